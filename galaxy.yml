@@ -33,6 +33,7 @@ build_ignore:
   # Of `node`, only `__init__.py` and `config` remain.
   - node/[!c_]*
   - node/c[!o]*
+  - node/co[!n]*
   # An operator's own files in the checkout may contain secrets.
   - "*.ini"
   - "*.key"

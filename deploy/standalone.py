@@ -118,7 +118,7 @@ def build(machine: str, out: Path) -> Path:
         (tree / "bin/spore").write_text(LAUNCHER)
         (tree / "bin/spore").chmod(0o755)
         if machine == native:
-            _run(tree / "libexec/python", "-I", "-c", "import node.daemon, node.cli.app, numpy, zstandard")
+            _run(tree / "libexec/python", "-I", "-c", "import node.agent.daemon, node.cli.app, numpy, zstandard")
         _progress(4, "writing the archive")
         return _pack(tree, _release_name(work / "wheels", work / native), machine, out)
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from node.demo import local_fleet
-from node.demo.local_fleet import LocalFleet
-from node.host.fast_start import YOUNG_OBJECTS_MAX
-from node.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
+from node.base.host.fast_start import YOUNG_OBJECTS_MAX
+from node.cli.demo import local_fleet
+from node.cli.demo.local_fleet import LocalFleet
+from node.external.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
 from tests import tiers
 from tests.support import agents, forkserver, released, temp_disk
 from tests.support.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures

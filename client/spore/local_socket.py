@@ -1,1 +1,1 @@
-../../node/ipc/address.py
+../../node/base/ipc/address.py

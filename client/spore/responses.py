@@ -1,1 +1,1 @@
-../../node/ipc/responses.py
+../../node/base/ipc/responses.py

@@ -1,1 +1,1 @@
-../../node/ingest/sqlite/checks.py
+../../node/sqlite/checks.py

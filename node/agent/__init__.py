@@ -1,1 +1,6 @@
-"""The agent: builds the services, executes the core's effects and runs the background tasks. Start at `agent`."""
+"""The agent: builds the services, executes the core's effects and runs the background tasks.
+
+`daemon` is the process, and `agent` builds its parts; start there. `api` serves the local socket, and `dashboard` the
+web page. `safety` and `verifier` answer `spore safe`, and `delivery` checks that wanted files have arrived.
+`enrollment`, `alerts`, `preemption` and `dbsearch` are services that import nothing else from this package.
+"""

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from node.runtime.polling import next_poll
+from node.capture.context.polling import next_poll
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.maintenance.former_stores import names_without_copy
@@ -19,7 +19,7 @@ from protocol.values import Digest, Place
 from storage.manifest.manifest import ManifestFailedError
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 FACT = "absent_content"  # digests; the locations are withdrawn, so the next start could not find them again
 DIGESTS_MAX = 200  # per start; a disk returns as a whole, so a sample tells whether it has

@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 
 def rejection_reason(context: AgentContext) -> str:

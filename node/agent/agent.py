@@ -16,13 +16,18 @@ from random import SystemRandom
 
 from node.agent import erasure, guest_access, periodic, trash
 from node.agent.absent_content import AbsentContent
-from node.agent.alerts import Alerts
+from node.agent.alert_monitor import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
 from node.agent.database_lags import DatabaseLags
+from node.agent.dbsearch.queries import answer
 from node.agent.deleted_replicas import find_deleted
 from node.agent.delivery.monitor import DeliveryMonitor
 from node.agent.effects import EffectExecutor
+from node.agent.enrollment.enrollment import Enrollment
+from node.agent.enrollment.membership import membership_in
+from node.agent.enrollment.ssh_tunnels import SshTunnels
+from node.agent.enrollment.token_role import stored_role
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.leftovers import Leftovers
 from node.agent.metrics import Metrics
@@ -38,40 +43,35 @@ from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
 from node.agent.transport_setup import TransportSetup
 from node.agent.unreadable_files import UnreadableFiles
-from node.backup.scheduler import BackupScheduler
-from node.bulk.server import BulkServer, Hooks
-from node.bulk.transfers import TransferHooks, Transfers
+from node.base.host.cloud_detection import detect
+from node.base.ipc.address import LAPTOP_MARK
+from node.capture.context.context import AgentContext, ReportSink, Stage
+from node.capture.context.group_commit import GroupCommitter
+from node.capture.context.polling import next_poll
+from node.capture.context.store_monitor import HANG_SECONDS, StoreMonitor
+from node.capture.context.wal_index import PendingEntries
+from node.capture.directories.service import Directories
+from node.capture.live.files import LiveFiles
+from node.capture.root.ingestor import Ingestor
+from node.capture.streams.registry import Streams
+from node.capture.watch.service import Watches
 from node.config.local_host import on_this_machine, root_of, unexpanded_root
 from node.config.reloading import needing_restart, overridden
 from node.config.tunnel_routes import stored_tunnel, tunnel_routes
-from node.dbsearch.copies import Copies
-from node.dbsearch.queries import answer
-from node.directories.service import Directories
-from node.enrollment.enrollment import Enrollment
-from node.enrollment.membership import membership_in
-from node.enrollment.ssh_tunnels import SshTunnels
-from node.enrollment.token_role import stored_role
-from node.host.cloud_detection import detect
-from node.ingest.ingestor import Ingestor
-from node.ingest.sqlite.snapshot import quick_check
-from node.ipc.address import LAPTOP_MARK
-from node.live.files import LiveFiles
-from node.mirror.deliveries import Deliveries
-from node.mirror.tunnels import Tunnels
-from node.network.listener import Listener, ListenError
-from node.network.metrics_port import MetricsPort
-from node.network.session import SessionLimits
-from node.network.sessions import Sessions
-from node.network.web import Web
-from node.pki.identity import Identity
-from node.runtime.context import AgentContext, ReportSink, Stage
-from node.runtime.group_commit import GroupCommitter
-from node.runtime.polling import next_poll
-from node.runtime.store_monitor import HANG_SECONDS, StoreMonitor
-from node.runtime.wal_index import PendingEntries
-from node.streams.registry import Streams
-from node.transfer.job_watcher import JobWatcher
-from node.watch.service import Watches
+from node.external.backup.scheduler import BackupScheduler
+from node.external.bucket_jobs.job_watcher import JobWatcher
+from node.external.mirror.deliveries import Deliveries
+from node.external.mirror.tunnels import Tunnels
+from node.peers.content.server import BulkServer, Hooks
+from node.peers.content.transfers import TransferHooks, Transfers
+from node.peers.pki.identity import Identity
+from node.peers.sessions.listener import Listener, ListenError
+from node.peers.sessions.metrics_port import MetricsPort
+from node.peers.sessions.session import SessionLimits
+from node.peers.sessions.sessions import Sessions
+from node.peers.sessions.web import Web
+from node.sqlite.copies import Copies
+from node.sqlite.snapshot import quick_check
 from protocol import effects as f
 from protocol import events as e
 from protocol.composites import count_artifacts
@@ -239,7 +239,7 @@ class Agent(AgentContext):
         self.spawn(self.persist(JobWatcher(self).follow_jobs), permanent="periodic: follow_orders")
         self.deliveries.follow_fleet()
         if (self.directory / "mirrors").is_dir():
-            from node.mirror.registry import resume_all
+            from node.external.mirror.registry import resume_all
 
             self.spawn(asyncio.to_thread(resume_all, self.directory))
 

@@ -14,9 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import chain, count
 
-from node.enrollment.membership import Membership
+from node.agent.enrollment.membership import Membership
+from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.reader import catalog
-from node.runtime.context import DISK_ERRORS, AgentContext
 from protocol.composites import RETIRED
 from protocol.holds import HELD
 from protocol.names import INDEX_KIND, PART_KIND

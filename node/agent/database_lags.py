@@ -8,19 +8,19 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from node.ingest.sqlite.header import HEADER_BYTES
-from node.ingest.sqlite.snapshot import close_between_copies
-from node.live.advice import JournalUse, advice_for, journal_use
-from node.runtime.polling import next_poll
+from node.capture.context.polling import next_poll
+from node.capture.live.advice import JournalUse, advice_for, journal_use
+from node.sqlite.header import HEADER_BYTES
+from node.sqlite.snapshot import close_between_copies
 from protocol.alerts.lag import DatabaseLag, LagReport
 from protocol.streams.summary import stream_of
 from storage.portable.no_follow import FILE_FLAGS
 
 if TYPE_CHECKING:
-    from node.backup.scheduler import BackupScheduler
-    from node.live.files import LiveFiles
-    from node.runtime.context import AgentContext
-    from node.watch.service import Watches
+    from node.capture.context.context import AgentContext
+    from node.capture.live.files import LiveFiles
+    from node.capture.watch.service import Watches
+    from node.external.backup.scheduler import BackupScheduler
 
 SAMPLE_SECONDS = 2.0
 SAMPLE_LIFE_SECONDS = 10.0  # covers the upload after a slow read, so that the advice does not alternate

@@ -19,8 +19,8 @@ from weakref import WeakValueDictionary
 from node.agent import shared_root
 from node.agent.snapshot_sync import SnapshotSyncDriver
 from node.agent.verifier.holding import check_held
-from node.live.renamed import compare_rows
-from node.live.replicas import Replicas
+from node.capture.live.renamed import compare_rows
+from node.capture.live.replicas import Replicas
 from protocol import effects as f
 from protocol import events as e
 from protocol.collector.admission import dropped_numbers
@@ -37,7 +37,7 @@ from storage.blobstore.trash import Dropped, TrashReason
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 PAGES_WAITING_MAX = 4_096  # fingerprint pages of 16 kB, eight million rows; dropped pages are compared later
 RECORD_SECONDS_MAX = 1.0  # that a commit waits for the trash

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from node.pki.certificates import CertificateFacts
+from node.peers.pki.certificates import CertificateFacts
 from protocol.scope import Access
 from protocol.values import Digest
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 
 def may_read(context: AgentContext, guest: CertificateFacts, digest: Digest) -> bool:

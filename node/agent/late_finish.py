@@ -13,12 +13,12 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
 from node.agent.runs import RunLeases, Tenure
-from node.host.atomic_files import replace_file
-from node.ipc.errors import ApiError
-from node.ipc.runs import DIRECTORY, FINISHED, INTERRUPTED, RUNNING, UNSAFE
-from node.runtime.polling import next_poll
-from node.watch import attempts
-from node.watch.registry import Registration
+from node.base.host.atomic_files import replace_file
+from node.base.ipc.errors import ApiError
+from node.base.ipc.runs import DIRECTORY, FINISHED, INTERRUPTED, RUNNING, UNSAFE
+from node.capture.context.polling import next_poll
+from node.capture.watch.registry import Registration
+from node.saves import attempts
 from protocol.effects import Report
 from protocol.errors import Reason
 from protocol.streams.order import snapshots_of
@@ -27,8 +27,8 @@ from protocol.values import Record, text_in
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
-    from node.watch.service import Watches
+    from node.capture.context.context import AgentContext
+    from node.capture.watch.service import Watches
 
 FILE_NAME = "succeeded.json"
 POLL_SECONDS = 1.0

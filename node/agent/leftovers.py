@@ -25,7 +25,7 @@ from storage.blobstore.trash import Dropped
 from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 ARRIVALS = "arrivals"
 ARRIVALS_BYTES_MAX = 1 << 20  # 12,000 paths; only those of the last seconds matter

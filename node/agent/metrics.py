@@ -15,7 +15,7 @@ from protocol.runs.health import Protection, RunHealth
 
 if TYPE_CHECKING:
     from node.agent.delivery.monitor import DeliveryMonitor
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 # Investigate if it exceeds a minute for any `name`. Run `spore risk`.
 LAG = ("spore_replication_lag_seconds", "age of the oldest change to a live database or log that is not durable yet")

@@ -10,8 +10,8 @@ import asyncio
 import time
 from typing import TYPE_CHECKING
 
-from node.pki.certificates import renewal_due
-from node.runtime.polling import next_poll
+from node.capture.context.polling import next_poll
+from node.peers.pki.certificates import renewal_due
 from protocol.clock import COUNTER_BITS
 from protocol.effects import Report
 from protocol.events import DiskChanged, Withdrawn
@@ -23,7 +23,7 @@ from storage.blobstore.disk_space import DiskState
 from storage.manifest.manifest import ManifestFailedError
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 DISK_POLL_SECONDS = 2.0  # between disk space checks; each transfer also makes an exact reservation
 COUNT_SECONDS = 300.0  # between counts of the replica bytes, which take 9 s for a million files

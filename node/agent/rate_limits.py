@@ -6,11 +6,11 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.bulk.throttle import Throttle
+from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.config.errors import BadValueError
 from node.config.local_host import replace_host
 from node.config.values import read_rate
-from node.ipc.errors import EXIT_USAGE, ApiError
+from node.peers.content.throttle import Throttle
 from protocol.errors import Code, reason_of
 from protocol.events import FleetChanged
 from protocol.fleet import BANDWIDTH_VARIABLE, PROVIDER_BANDWIDTH, Bandwidth, Priority
@@ -19,8 +19,8 @@ from protocol.names import InvalidNameError, check_node
 from protocol.values import NodeId
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.nodes import LimitRow
-    from node.runtime.context import AgentContext
+    from node.base.ipc.json_types.nodes import LimitRow
+    from node.capture.context.context import AgentContext
 
 DEFAULT = "default"  # the argument of `spore limit` that restores the configured limit
 DELAY_SECONDS = 2.0  # a limit that made a sender wait this recently is the bottleneck

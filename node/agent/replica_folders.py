@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.agent.verifier.root import BYPRODUCTS, is_origin
-from node.ingest.scan import State, examine
+from node.capture.root.scan import State, examine
 from protocol.effects import Report
 from protocol.names import is_folder_path
 from protocol.values import Place
@@ -27,8 +27,8 @@ from storage.errors import StoreError
 from storage.portable.walk import files_below, remove_empty_folders
 
 if TYPE_CHECKING:
-    from node.directories.replicas import DirectoryReplicas
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
+    from node.capture.directories.replicas import DirectoryReplicas
 
 CHECK_SECONDS = 3.0  # between checks, each of which costs one stat per file
 REST_FACTOR = 20  # a slow check is followed by a rest of this many times its duration

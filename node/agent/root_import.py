@@ -37,7 +37,7 @@ from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.salvage import salvage
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 
 class RootImport:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.render.text import in_time
+from node.base.render.text import in_time
 from protocol.run_states import RUNNING
 from protocol.runs.health import Protection, RunHealth
 

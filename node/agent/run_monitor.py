@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from node.agent.run_alerts import alerts_about
 from node.agent.run_index import RunIndex
-from node.ipc.errors import ApiError
-from node.runtime import procedures
-from node.runtime.polling import next_poll
+from node.base.ipc.errors import ApiError
+from node.capture.context import procedures
+from node.capture.context.polling import next_poll
 from protocol.composites import is_index
 from protocol.errors import Code, Reason
 from protocol.holds import HELD
@@ -33,7 +33,7 @@ from protocol.values import Batch, Record, text_in
 if TYPE_CHECKING:
     from node.agent.run_obstacles import Obstacles
     from node.agent.runs import RunLeases
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 POLL_SECONDS = 1.0
 QUIET_SECONDS = 10.0  # between observations of a protected run that only prints and logs

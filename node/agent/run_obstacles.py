@@ -8,8 +8,8 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from node.agent.admission_status import rejection_reason
-from node.ipc.address import default_folder
-from node.render.text import in_bytes, in_time
+from node.base.ipc.address import default_folder
+from node.base.render.text import in_bytes, in_time
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import BANDWIDTH_VARIABLE
 from protocol.runs import fit as run_fit
@@ -18,10 +18,10 @@ from protocol.runs.reports import Report
 
 if TYPE_CHECKING:
     from node.agent.rate_limits import Limits
-    from node.backup.scheduler import BackupScheduler
-    from node.runtime.context import AgentContext
-    from node.watch.service import Watches
-    from node.watch.watch import Watch
+    from node.capture.context.context import AgentContext
+    from node.capture.watch.service import Watches
+    from node.capture.watch.watch import Watch
+    from node.external.backup.scheduler import BackupScheduler
 
 SAMPLES_MIN, SAMPLES_MAX = 5, 60  # seconds of uploading over which the link's speed is averaged
 

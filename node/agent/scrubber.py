@@ -22,8 +22,8 @@ from protocol.maintenance.scrub_round import DAY_MS, Round, decoded, rate_bytes_
 from protocol.values import Place
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.nodes import ScrubStatus
-    from node.runtime.context import AgentContext
+    from node.base.ipc.json_types.nodes import ScrubStatus
+    from node.capture.context.context import AgentContext
 
 FACT = "scrub"
 PAGE = 200  # places looked up at once

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.host.release import release_name
+from node.base.host.release import release_name
 from protocol.effects import ServeTable, TakeRows
 from protocol.events import RowsTaken
 from protocol.gossip.rumors import pages
@@ -21,7 +21,7 @@ from protocol.values import NodeId, Rows
 from storage.manifest.snapshot_pages import read_page
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 # Digests are random, so even a small transaction of records rewrites most of their index. A large one blocks other
 # writers for some tenths of a second. The other half of the pages arrives while one group is committed.

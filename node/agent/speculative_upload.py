@@ -1,9 +1,9 @@
 """Uploads the chunks of a large file while a trainer still writes it, so that little remains when it is closed.
 
 This module follows growing files, asks the core for their likely receivers, and runs one sender for each receiver
-(`node.bulk.speculative_sender`). A file that appears complete is sent in the same way while it is hashed. This module
-also runs the senders that forward other nodes' uploads. Correctness does not depend on it: the artifact is accepted,
-offered, verified and acknowledged as usual, and its receivers find that they already have most chunks.
+(`node.peers.content.speculative_sender`). A file that appears complete is sent in the same way while it is hashed. This
+module also runs the senders that forward other nodes' uploads. Correctness does not depend on it: the artifact is
+accepted, offered, verified and acknowledged as usual, and its receivers find that they already have most chunks.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from itertools import islice
 from random import SystemRandom
 from typing import TYPE_CHECKING
 
-from node.bulk.client import Connections
-from node.bulk.speculative_receiver import SpeculativeReceiver
-from node.bulk.speculative_sender import SpeculativeSender, UnfinishedFile
-from node.bulk.stream import Timeouts
+from node.capture.root.incoming_puts import PUT_BYTES_MIN, IncomingPuts, is_put_key
+from node.capture.root.ingestor import NUMBER
+from node.capture.root.open_files import SIZE_BYTES_MIN, GrowingFile, Identity, Sighting, sightings
+from node.capture.root.open_logs import Meta
 from node.config.errors import ConfigError, Findings
-from node.ingest.checkpoints.frameworks import is_temp_file
-from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPuts, is_put_key
-from node.ingest.ingestor import NUMBER
-from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Identity, Sighting, sightings
-from node.ingest.open_logs import Meta
+from node.peers.content.client import Connections
+from node.peers.content.speculative_receiver import SpeculativeReceiver
+from node.peers.content.speculative_sender import SpeculativeSender, UnfinishedFile
+from node.peers.content.stream import Timeouts
+from node.saves.frameworks import is_temp_file
 from protocol.effects import Report
 from protocol.fleet import MIB
 from protocol.names import InvalidNameError, folder_name, is_folder, name_of
@@ -36,7 +36,7 @@ from protocol.replication.speculative import Waste, are_alike, followers, rank_a
 from protocol.values import STAND_IN, Digest, NodeId
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 SWITCH = "SPORE_GUESSES"
 IDLE_SECONDS, POLL_SECONDS = 0.25, 0.05  # between polls of open files, while none grows and while one does

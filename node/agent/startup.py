@@ -1,4 +1,4 @@
-"""Reports how far a starting agent has come, for the progress file of `node.ipc.startup`."""
+"""Reports how far a starting agent has come, for the progress file of `node.base.ipc.startup`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.ipc.startup import Phase
-from node.runtime.context import Stage
+from node.base.ipc.startup import Phase
+from node.capture.context.context import Stage
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent

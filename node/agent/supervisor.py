@@ -15,8 +15,8 @@ import time
 from collections.abc import MutableMapping
 from typing import NoReturn
 
-from node.host.process_status import stat_fields
-from node.host.restart import EXIT_FAILED, HELD_SIGNALS
+from node.base.host.process_status import stat_fields
+from node.base.host.restart import EXIT_FAILED, HELD_SIGNALS
 
 VARIABLE = "SPORE_SUPERVISOR"  # the supervisor's process id, so that a restarted agent does not fork again
 POLL_SECONDS = 0.05

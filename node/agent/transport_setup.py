@@ -6,20 +6,20 @@ import asyncio
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from node.bulk.breakers import P2P_HTTP
-from node.bulk.client import Connections
-from node.ipc.errors import ApiError
-from node.transports.base import TransportContext
-from node.transports.failover import Failover
-from node.transports.relay_server import RelayServer
-from node.transports.rsync_export import RsyncExporter
-from node.transports.scratch import sweep
+from node.base.ipc.errors import ApiError
+from node.peers.content.breakers import P2P_HTTP
+from node.peers.content.client import Connections
+from node.peers.transports.base import TransportContext
+from node.peers.transports.failover import Failover
+from node.peers.transports.relay_server import RelayServer
+from node.peers.transports.rsync_export import RsyncExporter
+from node.peers.transports.scratch import sweep
 from protocol.errors import Code
 from protocol.events import Want
 from protocol.values import Digest, NodeId, Record, State
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 SCRATCH = -1  # the reservation number for the files of external programs; the core's transfers start at 1
 

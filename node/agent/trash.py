@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
-from node.backup.ssh_index import note
-from node.dbsearch.queries import QueryFailedError, request
+from node.agent.dbsearch.queries import QueryFailedError, request
+from node.reader.backups.ssh_index import note
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
@@ -28,7 +28,7 @@ from storage.blobstore.trash import Trash, Trashed, TrashReason
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 NODES_AT_ONCE = 32  # connections of one listing
 PAGE_SECONDS = 30.0  # for one page of a listing, which reads 1,000 small files

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.host.accounts import permission_denied
+from node.base.host.accounts import permission_denied
 from protocol.alerts.values import printable
 from protocol.errors import Reason
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
-    from node.watch.service import Watches
+    from node.capture.context.context import AgentContext
+    from node.capture.watch.service import Watches
 
 ALERT_BYTES_MAX = 320  # shares a record's 2,048 bytes of metadata with the texts about lag and delivery
 PATH_CHARACTERS_MAX = 120  # leaves room for the remedy

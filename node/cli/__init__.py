@@ -1,13 +1,14 @@
 """The `spore` command line.
 
-A command parses its options, calls the agent over the local socket or a workflow in `node.workflows`, and prints the
-result. Commands import slow dependencies (tables, configuration, certificates, the simulator) when they run, so that
-`spore --help` and a `put` in a loop start quickly.
+A command parses its options, calls the agent over the local socket or a workflow in `node.commands.workflows`, and
+prints the result. Commands import slow dependencies (tables, configuration, certificates, the simulator) when they run,
+so that `spore --help` and a `put` in a loop start quickly.
 
 - `app`: the command groups and the error handler
 - `options`: the `command` decorator, and options that several commands share
 - `cmd/`: one module per command
 - `views/`: output that is long, or shared between commands
+- `demo/`: the local cluster and the workloads of `spore demo`
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from __future__ import annotations
 import io
 import sys
 
-from node.host.fast_start import prepare_process
-from node.host.thread_errors import ignore_daemon_errors_at_exit
+from node.base.host.fast_start import prepare_process
+from node.base.host.thread_errors import ignore_daemon_errors_at_exit
 
 
 def main() -> None:

@@ -13,9 +13,9 @@ from typing import Any, NoReturn
 
 import click
 
+from node.base.ipc.address import FOLDER_VARIABLE, default_folder
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
 from node.cli.cmd.completion import ARTIFACT, NODE, PATH_TEXT
-from node.ipc.address import FOLDER_VARIABLE, default_folder
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
 from protocol.errors import Code
 
 # The sections of `spore --help-all`. Each command is defined in the module of its name in `node.cli.cmd`.
@@ -149,7 +149,7 @@ def _explain(error: CommandError, directory: Path | None) -> str:
     if isinstance(error, AgentResponseError) and error.code is Code.UNSUPPORTED_REQUEST:
         return f"the running agent is too old for this ({error.message.partition(';')[0]}); upgrade it, and restart it"
     if error.code is Code.NO_AGENT and directory and (directory / "identity").is_dir():
-        from node.pki.load_node import why_cannot_start
+        from node.peers.pki.load_node import why_cannot_start
 
         if why := why_cannot_start(directory):
             return f"no agent runs at {directory}, and none can start: {why}"

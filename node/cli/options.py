@@ -11,10 +11,10 @@ from typing import Any
 
 import click
 
-from node.ipc.address import FOLDER_VARIABLE, default_folder
-from node.ipc.client import Client
-from node.ipc.errors import require_linux
-from node.render import WIDE
+from node.base.ipc.address import FOLDER_VARIABLE, default_folder
+from node.base.ipc.client import Client
+from node.base.ipc.errors import require_linux
+from node.base.render import WIDE
 
 SECONDS_MAX = 365 * 86_400.0  # a duration above a year is almost certainly a typo
 # These create, start or inspect an agent. Other commands refuse a system other than Linux when they connect to one.
@@ -33,7 +33,7 @@ class UserPath(click.Path):
 
 def usable_default_folder() -> Path:
     """Return the default data directory of a command that may create an ephemeral node."""
-    from node.enrollment.data_directory import choose_default_folder
+    from node.agent.enrollment.data_directory import choose_default_folder
 
     return choose_default_folder()
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.render.text import plain
 from node.cli.options import UserPath
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import plain
 
 if TYPE_CHECKING:
-    from node.recovery.view import StoreView
+    from node.commands.without_agent.view import StoreView
 
 store_option = click.option(
     "--store",
@@ -32,7 +32,7 @@ def locations(stores: tuple[Path, ...], to: str | None) -> tuple[tuple[Path, ...
 
     A directory that `spore run --to` has written is a bucket. Any other, such as a root or a download, is a store.
     """
-    from node.objectstore.locations import volume_id
+    from node.external.objectstore.locations import volume_id
 
     if to is not None and os.path.isdir(to) and not volume_id(Path(to)):
         return (*stores, Path(to)), None
@@ -41,8 +41,8 @@ def locations(stores: tuple[Path, ...], to: str | None) -> tuple[tuple[Path, ...
 
 def view_of(stores: Sequence[Path]) -> StoreView:
     """Read the directories, and say where a root without a catalog has the data that cannot be listed."""
+    from node.commands.without_agent.view import StoreView
     from node.reader.catalog import CATALOG
-    from node.recovery.view import StoreView
     from protocol.names import OWN_FOLDER
 
     store = StoreView(stores)
@@ -59,7 +59,7 @@ def view_of(stores: Sequence[Path]) -> StoreView:
 @contextmanager
 def opened(stores: Sequence[Path], to: str | None) -> Iterator[tuple[StoreView, Path]]:
     """Yield the directories' content, and a stand-in for the data directory. Warns of damaged descriptions."""
-    from node.recovery.requests import serving
+    from node.commands.without_agent.requests import serving
 
     if to is not None:
         raise CommandError("use only one of --store and --to", EXIT_USAGE)

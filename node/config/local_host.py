@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from node.base.host.cloud_detection import Machine
 from node.config import apply_environment, apply_host_environment
 from node.config.errors import StartupError
-from node.host.cloud_detection import Machine
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
 from protocol.names import OWN_FOLDER
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from node.host.atomic_files import replace_file
+from node.base.host.atomic_files import replace_file
 from protocol.fleet import Fleet, split_address
 
 FILE = "tunnel"

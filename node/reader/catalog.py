@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from node.backup.ssh_index import note, noted
+from node.reader.backups.ssh_index import note, noted
 from protocol.names import OWN_FOLDER
 from protocol.values import NO_DIGEST, Digest, Hlc, Record, RecordKey
 from protocol.wire.fields import WireError

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from node.backup.ssh_index import FILE, noted, remote_name
-from node.backup.streams import layout
+from node.reader.backups import layout
+from node.reader.backups.ssh_index import FILE, noted, remote_name
 from node.reader.catalog import Journal, journal_names, read_journal
 from node.reader.content import Copy, members_of
 from protocol.errors import Code, SporeError

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from node.backup.streams.layout import DOCUMENT, SNAPSHOTS
+from node.reader.backups.layout import DOCUMENT, SNAPSHOTS
 from node.reader.store import Reader
 from protocol.clock import COUNTER_BITS
 from protocol.composites import NEEDS, Numbers, Position, index_name, part_name

@@ -13,10 +13,11 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from node.ipc import runs
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.objectstore.locations import directory_in
-from node.objectstore.volumes import Durability
+from node.base.ipc import runs
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.commands.workflows.errors import usage_errors
+from node.external.objectstore.locations import directory_in
+from node.external.objectstore.volumes import Durability
 from node.run import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, EXIT_PREEMPTED, EXIT_UNSAFE
 from node.run.agent.bucket_directory import prepare_directory
 from node.run.checkpoint.resume_arguments import with_arguments
@@ -36,7 +37,6 @@ from node.run.restoring.finished import why_not_skipped
 from node.run.restoring.resume import KnownRun, Resumption
 from node.run.writer import directories
 from node.run.writer.protections import describe_other_writer
-from node.workflows.errors import usage_errors
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 
 

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.ipc.runs import FINISHED, require_run_name
-from node.render.text import plain
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.base.ipc.runs import FINISHED, require_run_name
+from node.base.render.text import plain
 from protocol.errors import Code
 
 POLL_SECONDS = 0.5

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 
-from node.render.text import plain
+from node.base.render.text import plain
 from node.run.command.output.follower import leave_out
 
 

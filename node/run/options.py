@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.ipc.address import default_folder
+from node.base.ipc.address import default_folder
 from node.run.hosts.launcher import Launch
 from node.run.writer import directories
 

@@ -10,8 +10,9 @@ from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
 
-from node.ipc import runs
-from node.ipc.errors import CommandError
+from node.base.ipc import runs
+from node.base.ipc.errors import CommandError
+from node.commands.workflows.errors import usage_errors
 from node.run.command.observer import Observer
 from node.run.hosts.agreement import Agreement, Start, watch_name
 from node.run.hosts.launcher import ALONE
@@ -27,9 +28,8 @@ from node.run.writer.directories import possible_watch_names
 from node.run.writer.lease import Lease
 from node.run.writer.other_runs import RunFiles
 from node.run.writer.prefetch import prefetching
-from node.watch.private_directory import make_private_directory
-from node.watch.unclosed import search_data_directory
-from node.workflows.errors import usage_errors
+from node.saves.private_directory import make_private_directory
+from node.saves.unclosed import search_data_directory
 from protocol.errors import Code
 from protocol.shares.records import Job
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from functools import partial
 
-from node.ipc import runs
+from node.base.ipc import runs
 from node.run.agent.agent_link import AgentLink
 from node.run.command.observer import Observer
 from node.run.command.output.recorder import Recorder

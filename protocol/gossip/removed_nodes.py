@@ -14,7 +14,7 @@ The decision is therefore a replicated record.
 Revocation affects only certificates, and the handshake enforces it. A removed node is not alive, is not dialled, and
 its messages are ignored. Its copies stop counting, so repair begins at once.
 
-Only persistent nodes may create these records (see `node.pki.administration`).
+Only persistent nodes may create these records (see `node.peers.pki.administration`).
 
 A removal is a value and not a time, because the timestamps of a node that still runs would overtake any time.
 """

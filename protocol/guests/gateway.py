@@ -6,8 +6,8 @@ Guests are not in `Membership.sessions`, so no other component receives their me
 - `screen` sees every effect of the core. It drops those for a guest that are not listed, and rows outside the scope.
 
 A guest may read any content that a record in its scope names. A guest's record is therefore accepted only if the guest
-could read its content before, or has just uploaded every byte of it (see `node.bulk.possession`). `records` and
-`custody` keep a guest from ending the history of a stream.
+could read its content before, or has just uploaded every byte of it (see `node.peers.content.possession`). `records`
+and `custody` keep a guest from ending the history of a stream.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from simulations.engine.rng import between
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode
 
-COMMIT_POLL_MS = 20  # as in `node.backup.streams.copier`
+COMMIT_POLL_MS = 20  # as in `node.external.backup.streams.copier`
 BUCKET = "s3://simulated"
 UPLOAD_MS = (50, 4_000)
 FAILURE_CHANCE = 0.2  # per attempt; a failed upload is retried

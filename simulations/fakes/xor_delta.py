@@ -1,4 +1,4 @@
-"""Simulated delta transfers, as in `node.bulk.puller` and `node.bulk.range_reader`.
+"""Simulated delta transfers, as in `node.peers.content.puller` and `node.peers.content.range_reader`.
 
 Chunks from a speculative upload are skipped. The others are sent as deltas if both ends have the base and that is
 cheaper. Both ends read the base when the chunk arrives, by which time it may be corrupt or deleted.

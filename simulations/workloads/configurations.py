@@ -1,7 +1,7 @@
 """Issuers that publish configurations, and the part of each agent that installs them.
 
-It drives `protocol.gossip.config_history` as `node.enrollment.configuration` does. A hosts file is a number, which
-becomes the setting `wal_bytes_max`. A document is valid if it was created here, which stands for its signature.
+It drives `protocol.gossip.config_history` as `node.agent.enrollment.configuration` does. A hosts file is a number,
+which becomes the setting `wal_bytes_max`. A document is valid if it was created here, which stands for its signature.
 """
 
 from __future__ import annotations

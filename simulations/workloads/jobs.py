@@ -1,4 +1,5 @@
-"""Training jobs on several hosts. Each host's agent drives `ShareWriter` and prunes as `node.watch.shares` does.
+"""Training jobs on several hosts. Each host's agent drives `ShareWriter` and prunes as `node.capture.watch.shares`
+does.
 
 A job saves at a fixed interval until it dies, alone or with some of its machines. The next attempt takes other hosts,
 resumes from the newest whole checkpoint, and so writes some steps again. An attempt of `spore run` may

@@ -1,4 +1,4 @@
-"""A growing database or log, and the records that `node.live` writes for it. Pages are only counted.
+"""A growing database or log, and the records that `node.capture.live` writes for it. Pages are only counted.
 
 The stream writer, the compaction and the retention are the agent's own. A test compares the pace with the agent's.
 """

@@ -1,4 +1,4 @@
-"""Commits and prunes the snapshots of a simulated run's directory, as `node.watch.watch` and its pruner do."""
+"""Commits and prunes the snapshots of a simulated run's directory, as `node.capture.watch.watch` and its pruner do."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from deploy.standalone import build
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.netns import Machines, machines, spread
 from tests.support.sshd import sshd_in
 

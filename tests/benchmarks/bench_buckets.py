@@ -26,9 +26,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
-from node.objectstore.locations import read_location
-from node.objectstore.opening import open_bucket
+from node.cli.demo.local_fleet import LocalFleet
+from node.external.objectstore.locations import read_location
+from node.external.objectstore.opening import open_bucket
 from tests.support.minio import Minio, minio
 from tests.support.netns import Machines
 

@@ -15,7 +15,7 @@ import threading
 import time
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.links.egress import WEIGHTS
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, started, written
 from tests.support.netns import Machines, machines, spread

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.server import BulkServer, Hooks
-from node.bulk.throttle import Throttle
-from node.bulk.transfers import TransferHooks, Transfers
-from node.pki.identity import Identity, begin_join, init_identity, install_identity
-from node.pki.tls import IdentityContexts
+from node.peers.content.server import BulkServer, Hooks
+from node.peers.content.throttle import Throttle
+from node.peers.content.transfers import TransferHooks, Transfers
+from node.peers.pki.identity import Identity, begin_join, init_identity, install_identity
+from node.peers.pki.tls import IdentityContexts
 from protocol.effects import Fetch, PrivateCopy, Publication, Upload
 from protocol.events import Arrived
 from protocol.values import OfferItem, Record

@@ -36,7 +36,7 @@ from statistics import mean
 
 import psutil
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.peers import cpu_of, ssh_command
 from tests.support import busy_fleet as busy
 from tests.support.agents import process_id

@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from node.dashboard.feed import LINGER_SECONDS
-from node.demo.local_fleet import LocalFleet
+from node.agent.dashboard.feed import LINGER_SECONDS
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.maintenance.sweep import FIRST_MS
 from protocol.values import Member
 from storage.manifest.rows import MEMBER_COLUMNS, member_row

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.bench_race import AGENT_PORT, SSH_PORT, Track, large_file
 from tests.support.delays import distant
 from tests.support.guests import enrol, scope_of

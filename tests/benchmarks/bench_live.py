@@ -32,8 +32,8 @@ from pathlib import Path
 
 import psutil
 
-from node.demo.local_fleet import free_ports
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import free_ports
 from tests.benchmarks import reconnecting
 from tests.support.agents import ROUTING, process_id, running, stopped
 from tests.support.self_play import create

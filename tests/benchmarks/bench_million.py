@@ -24,7 +24,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from node.demo.local_fleet import CLUSTER, LocalFleet
+from node.cli.demo.local_fleet import CLUSTER, LocalFleet
 from protocol.clock import COUNTER_BITS
 from protocol.values import MODIFIED, Digest, Holding, Record
 from storage.manifest.file import prepare

@@ -24,7 +24,7 @@ from statistics import median, quantiles
 
 import psutil
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import process_id, running
 from tests.support.mirrors import live, read, ssh_command, workspace, write
 from tests.support.sshd import Sshd, sshd_in

@@ -31,8 +31,8 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
 from tests.benchmarks import peers
 from tests.benchmarks.peers import Link, LinkedFleet, cpu_of, fresh, wait_until
 

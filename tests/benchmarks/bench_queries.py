@@ -16,8 +16,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.bench_million import RECORDS, START_SECONDS_MAX, fill, processor_seconds
 
 ROUNDS = 15

@@ -33,7 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks import bench_watch, peers
 from tests.benchmarks.peers import PATIENCE, succeeds
 from tests.support.agents import process_id

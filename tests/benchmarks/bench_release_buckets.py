@@ -20,8 +20,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from node.demo import local_fleet
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo import local_fleet
+from node.cli.demo.local_fleet import LocalFleet
 from simulations.compat.history import sources
 from tests.benchmarks.bench_buckets import MIB, create_files
 from tests.support.buckets import Store

@@ -28,7 +28,7 @@ def main(rounds: int = 5) -> None:
         (old / "tests/benchmarks").mkdir(parents=True)
         script = (ROOT / "tests/benchmarks/bench_agents.py").read_text()
         (old / "tests/benchmarks/bench_agents.py").write_text(
-            script.replace("node.demo.local_fleet", "node.local_fleet")
+            script.replace("node.cli.demo.local_fleet", "node.local_fleet")
         )
         runs: dict[Path, list[list[int]]] = {old: [], ROOT: []}
         for number in range(rounds):

@@ -41,7 +41,7 @@ for each in old:
 
 
 def saving(outputs: Path, step: int, megabytes: float) -> list[str]:
-    demo = Path(__file__).parents[2] / "node/demo"
+    demo = Path(__file__).parents[2] / "node/cli/demo"
     return [sys.executable, "-I", "-c", SAVE, str(demo), str(outputs), str(step), str(megabytes)]
 
 

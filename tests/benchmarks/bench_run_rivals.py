@@ -39,7 +39,7 @@ from pathlib import Path
 import numpy
 import psutil
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.bench_race import cache
 from tests.benchmarks.peers import run_checked, wait_until
 from tests.support.netns import Machines

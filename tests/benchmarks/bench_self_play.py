@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import self_play_programs as programs
 from tests.support.example_fleet import example, example_routing, without_metadata_service
 from tests.support.netns import Machines, machines, spread

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import psutil
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks import peers
 from tests.benchmarks.bench_race import cache, large_file, until_idle
 from tests.support.agents import process_id

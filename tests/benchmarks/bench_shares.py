@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "client"))
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.guests import enrol, scope_of
 from tests.support.netns import Machines, spread
 from tests.support.resharding import Ranks, ranks_of

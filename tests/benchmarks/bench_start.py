@@ -21,8 +21,8 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import running
 from tests.support.paths import ROOT
 from tests.support.released import BEFORE_STREAMS, PACKAGES, unpacked

@@ -30,7 +30,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.netns import Machines
 
 SIZE = 256 << 20  # default; `--mib` and `--mbit` make the run smaller for busy machines

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.rented import Machine
 
 TRIAL = """

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from node.demo.local_fleet import LocalFleet, Node
+from node.cli.demo.local_fleet import LocalFleet, Node
 from tests.support.paths import ROOT
 from tests.support.sshd import Sshd, sshd_in
 

@@ -25,7 +25,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from tests.support.agents import ROUTING, running, started
 from tests.support.self_play import Workers, create, marks_in
 

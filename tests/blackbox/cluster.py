@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
-from node.demo.local_fleet import FOREIGN
+from node.cli.demo.local_fleet import FOREIGN
 from tests.blackbox import fingerprints
 from tests.blackbox.oracle import Oracle, Rule
 from tests.blackbox.tree_history import TreeHistory

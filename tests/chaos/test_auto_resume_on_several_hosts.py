@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from node.run import EXIT_PREEMPTED
 from tests.support.agents import running
 from tests.support.rented import KEEPERS, SCRIPTS, TRAINER_PYTHON, Machine, token_of

@@ -17,7 +17,7 @@ from statistics import median
 import psutil
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import busy_fleet as busy
 from tests.support.agents import GENEROUS_SECONDS, process_id
 from tests.support.lengths import scaled

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import self_play_programs as programs
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.example_fleet import like_example, replace_player, root_of, wait_for_copies

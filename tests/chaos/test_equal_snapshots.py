@@ -16,8 +16,8 @@ from random import Random
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.restore import restore
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import restore
 from storage.blobstore.leases import OpenState, writer_of
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.file_writers import Writers

@@ -11,9 +11,9 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.restore import restore
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.commands.restore import restore
 from tests.support.agents import running
 from tests.support.lengths import sampled
 from tests.support.pods import Pod, public_directory

@@ -15,9 +15,9 @@ from random import Random
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
-from node.workflows.get.download import fetch
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.workflows.get.download import fetch
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.lengths import scaled
 from tests.support.random_writer import MODES, WrittenDatabase

@@ -14,8 +14,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from node.ingest.pages import Outcome
-from node.ingest.sqlite.source import DatabaseSource
+from node.sqlite.pages import Outcome
+from node.sqlite.source import DatabaseSource
 from tests.support.components.database_races import LENGTHS, disturbances, disturbed
 from tests.support.live_files import Replicator
 from tests.support.random_writer import MODES, WrittenDatabase

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import FOREIGN, LocalFleet
+from node.cli.demo.local_fleet import FOREIGN, LocalFleet
 from node.reader.catalog import CATALOG
 from tests.blackbox import trainer
 from tests.blackbox.attempts import Attempt

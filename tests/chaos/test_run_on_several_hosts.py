@@ -19,7 +19,7 @@ from random import Random
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from node.run import EXIT_PREEMPTED
 from tests.support.agents import running
 from tests.support.lengths import scaled

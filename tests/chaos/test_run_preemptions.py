@@ -16,8 +16,8 @@ from random import Random
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from node.run import EXIT_PREEMPTED
 from tests.support.agents import running
 from tests.support.lengths import scaled

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import program_results as results
 from tests.support.agents import running
 from tests.support.programs import PROJECTS, SELF_RESUMING, DurableSaves, ProgramMachine

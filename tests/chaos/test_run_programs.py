@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import running
 from tests.support.paths import ROOT
 from tests.support.programs import ALL_PROGRAMS, PROGRAMS, DurableSaves, ProgramMachine

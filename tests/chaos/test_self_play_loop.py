@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import self_play_programs as programs
 from tests.support.agents import GENEROUS_SECONDS, announce_no_more_writes, running
 from tests.support.example_fleet import example_cluster, replace_player, root_of, wait_for_copies

@@ -8,7 +8,7 @@ from statistics import quantiles
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.final_flushes import DEPARTING, contents, end, hosts, put_all, troubled
 from tests.support.lengths import scaled

@@ -18,8 +18,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.objectstore.s3 import LABEL_SIZES
+from node.cli.demo.local_fleet import LocalFleet
+from node.external.objectstore.s3 import LABEL_SIZES
 from tests.support.buckets import Store, s3_store
 from tests.support.gates import Asked
 from tests.support.lengths import scaled

@@ -16,7 +16,7 @@ import fsspec
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from spore.connection import ask
 from spore.hooks.filesystem import SporeFileSystem
 from tests.support.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, stopped, written

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 import spore
-from node.ipc.client import response_error
+from node.base.ipc.client import response_error
 from protocol.errors import Code
 from spore.errors import error_of
 from spore.values import parse

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from spore import connection
 from spore.hooks import Run
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, announce_no_more_writes, running, started, stopped

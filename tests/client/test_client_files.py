@@ -17,7 +17,7 @@ from random import Random
 import pytest
 
 import spore
-from node.workflows.put.sources import Source, opened
+from node.commands.workflows.put.sources import Source, opened
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
 from spore import databases

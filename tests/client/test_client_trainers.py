@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from spore import api
 from spore.hooks import Run, runs, slime
 from spore.hooks.vllm import SporeClient

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.demo.game import SelfPlay, count_games
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import load_fleet
-from node.demo.game import SelfPlay, count_games
-from node.demo.local_fleet import LocalFleet
 from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
 from tests.support.agents import (

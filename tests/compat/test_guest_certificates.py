@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.pki.certificates import create_ca, create_csr, issue
+from node.peers.pki.certificates import create_ca, create_csr, issue
 from protocol.scope import GuestScope
 from tests.support.released import python, unpacked
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.transports import scratch
+from node.peers.transports import scratch
 from storage import files
 from storage.files import FileLayer
 from tests.tools.optional_features import in_the_product, is_optional, unguarded

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, started
 from tests.support.paths import ROOT
 
@@ -44,8 +44,8 @@ def left(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
         earlier_seconds = int(time.time()) - then
         (tmp_path / "sitecustomize.py").write_text(CLOCK.format(earlier_seconds))
         clock = SimpleNamespace(time=lambda: float(then), monotonic=time.monotonic, sleep=time.sleep)
-        monkeypatch.setattr("node.demo.local_fleet.time", clock)
-        monkeypatch.setattr("node.demo.local_fleet.CLUSTER", expected["cluster"])
+        monkeypatch.setattr("node.cli.demo.local_fleet.time", clock)
+        monkeypatch.setattr("node.cli.demo.local_fleet.CLUSTER", expected["cluster"])
         env = {"PYTHONPATH": str(tmp_path)}
         with LocalFleet(tmp_path / "fleet", HOSTS, {**ROUTING, "copy_max": "128 KiB"}, env=env) as fleet:
             unpack(archive, fleet.folder)

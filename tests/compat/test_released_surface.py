@@ -78,7 +78,7 @@ def commands() -> Table:
 
 def requests() -> Table:
     """Return the arguments of each command of the socket API."""
-    from node.ipc.routes import ROUTES
+    from node.base.ipc.routes import ROUTES
 
     return {
         command: {
@@ -105,7 +105,7 @@ def metrics() -> Table:
 
 RELEASED_IMPORTS = {
     "node.cli.app": "node.cli.commands",
-    "node.ipc.routes import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
+    "node.base.ipc.routes import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
     "node.agent.metrics": "node.metrics",
 }
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.clusters.versions import runs

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, LocalFleetError, free_ports
+from node.cli.demo.local_fleet import LocalFleet, LocalFleetError, free_ports
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, lines, started
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from node.agent.enrollment.installed_config import SKEW_SECONDS
+from node.cli.demo.local_fleet import LocalFleet, Node
 from node.config import HOSTS_FILE_NAME, load_fleet
-from node.demo.local_fleet import LocalFleet, Node
-from node.enrollment.installed_config import SKEW_SECONDS
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, logged, signalled, started
 from tests.support.command_line import spore

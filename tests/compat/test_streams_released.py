@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.restore import restore
+from node.commands.restore import restore
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.clusters import live_databases as live

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.alerts.settings import FILE_NAME, load_settings
+from node.agent.alerts.settings import FILE_NAME, load_settings
 from tests.support.paths import ROOT
 from tests.support.webhooks import SECRET
 

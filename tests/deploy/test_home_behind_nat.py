@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
 from tests.support.netns import Machines, machines
 from tests.support.paths import ROOT

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import logged, running, tool
 from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
 from tests.support.sshd import closed_port

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -67,7 +67,7 @@ def run(stage: str, facts: dict[str, Any]) -> tuple[int, str]:
 
 
 def test_a_healthy_host_reports_what_is_installed(facts: dict[str, Any], tmp_path: Path) -> None:
-    from node.pki.identity import init_identity
+    from node.peers.pki.identity import init_identity
 
     systemd = {"systemd": Path("/run/systemd/system").is_dir(), "service": False, "running": False}
     nothing = systemd | {"identity": False, "authority": False, "releases": [], "in_use": ["1.0"]}
@@ -121,7 +121,7 @@ def test_an_excluded_host_needs_no_space_for_replicas(facts: dict[str, Any]) -> 
 
 
 def test_the_identity_of_another_node_is_detected(facts: dict[str, Any], tmp_path: Path) -> None:
-    from node.pki.identity import init_identity
+    from node.peers.pki.identity import init_identity
 
     init_identity(tmp_path / "node", "fleet", "somebody", now=time.time())
     assert "holds the identity of ['somebody'], not of a: is this the right machine?" in says("host", facts)

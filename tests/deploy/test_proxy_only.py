@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ipc.address import substitute_folders
+from node.base.ipc.address import substitute_folders
 from tests.support.agents import tool
 from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
 from tests.support.netns import machines

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, LocalFleetError
+from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, started, tool
 from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
 from tests.support.netns import Machines, machines

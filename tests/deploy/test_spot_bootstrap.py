@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
 from tests.fleet import base
 from tests.support.agents import tool
 from tests.support.final_flushes import AMPLE_FLUSH_SECONDS

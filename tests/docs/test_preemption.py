@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from node.preemption import monitor
+from node.agent.preemption import monitor
 from protocol.fleet import OTHER_FLUSH_SECONDS, PROVIDER_FLUSH_SECONDS, WITHOUT_NOTICE
 from tests.docs.pages import read
 

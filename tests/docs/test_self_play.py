@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from tests.docs.pages import read
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.paths import ROOT

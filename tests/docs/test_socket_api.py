@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX, UNREAD_BYTES_MAX
-from node.api.server import CONNECTIONS_MAX
-from node.demo.local_fleet import LocalFleet
-from node.ipc.address import INLINE_BYTES_MAX
+from node.agent.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX, UNREAD_BYTES_MAX
+from node.agent.api.server import CONNECTIONS_MAX
+from node.base.ipc.address import INLINE_BYTES_MAX
+from node.cli.demo.local_fleet import LocalFleet
 from tests.docs.pages import read, rows
 from tests.support.agents import running
 from tests.tools.reference.json_output import outputs

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import psutil
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.docs.pages import read
 
 TUTORIAL_SECONDS = 300  # the tutorial promises five minutes

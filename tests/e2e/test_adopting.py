@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from node.backup.ssh_index import FILE, note, remote_name
-from node.demo.local_fleet import Node, free_ports
+from node.cli.demo.local_fleet import Node, free_ports
+from node.reader.backups.ssh_index import FILE, note, remote_name
 from protocol.chunks import digest_of
 from protocol.values import Record, State
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, lines, plain, running, spore, started, stopped

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, durable, holds, running, started, written
 from tests.support.netns import Machines, machines, spread
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, running, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.clusters.guest_tokens import add_guest_with_old_certificate

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
-from node.pki.certificates import DAY_SECONDS, CertificateFacts, issue
-from node.pki.identity import CA_KEY, Identity
-from node.workflows.background import agent_process
+from node.cli.demo.local_fleet import LocalFleet, free_ports
+from node.commands.workflows.background import agent_process
+from node.peers.pki.certificates import DAY_SECONDS, CertificateFacts, issue
+from node.peers.pki.identity import CA_KEY, Identity
 from tests.support import released
 from tests.support.agents import running, spore
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
-from node.transports.failover import IN_PROGRESS
-from node.transports.selection import ARIA2_BYTES_MIN
+from node.cli.demo.local_fleet import LocalFleet
+from node.peers.transports.failover import IN_PROGRESS
+from node.peers.transports.selection import ARIA2_BYTES_MIN
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, running, tool, written
 from tests.support.clusters.payloads import rot, written_below
 from tests.support.loop_disks import loop_disk

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, LocalFleetError
+from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
 from tests.support.agents import (
     GENEROUS_SECONDS,
     ROUTING,

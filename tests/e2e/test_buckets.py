@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, lines, logged, running, signalled, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.checkpoints import safetensors

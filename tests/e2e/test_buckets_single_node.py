@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, copies_below, holds, lines, logged, signalled, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.clusters.backups import ALONE, LONG, MIB, arrived, fleet_with, readable

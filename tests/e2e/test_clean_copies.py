@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from node.demo.local_fleet import COMMAND_SECONDS_MAX, LocalFleet
+from node.cli.demo.local_fleet import COMMAND_SECONDS_MAX, LocalFleet
 from tests.support.buckets import Store, s3_store
 from tests.support.loop_disks import small_disk
 from tests.support.mirrors import everything, write

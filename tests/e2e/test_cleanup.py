@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from node.base.ipc.errors import CommandError
 from node.cli.cmd import rm
-from node.ipc.errors import CommandError
 from protocol.retention.cleanup import Request
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
@@ -24,7 +24,7 @@ SAVE_BYTES = 1_000_000
 TRAINER = f"""
 import os, sys, zipfile
 from pathlib import Path
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 node = next(Path(os.environ["SPORE_DIR"]).glob("**/manifest.db")).parent
 for step in "1234":
     with zipfile.ZipFile(Path(sys.argv[1], "ckpt.pt"), "w") as file:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import durable, holders, holds, running, started, written
 
 pytestmark = pytest.mark.system

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from spore.hooks import shares
 from tests.support.agents import HOSTS, running
 from tests.support.paths import ROOT
@@ -20,7 +20,7 @@ SITE = """
 import pathlib, time
 real_ns = time.time_ns
 time.time_ns = lambda: real_ns() - 60 * 10**9
-import node.ingest.wall_clock
+import node.capture.root.wall_clock
 time.time_ns = lambda: int(pathlib.Path(__file__).with_name("step").read_text()) * 10**9 + real_ns()
 """
 

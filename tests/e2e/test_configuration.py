@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from node.agent.enrollment.installed_config import read_installed
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from node.cli.views.summary import health_lines
 from node.config import HOSTS_FILE_NAME, load_fleet
-from node.demo.local_fleet import LocalFleet, Node, free_ports
-from node.enrollment.installed_config import read_installed
-from node.pki.identity import Identity, init_identity
-from node.pki.signed import seal, unseal
+from node.peers.pki.identity import Identity, init_identity
+from node.peers.pki.signed import seal, unseal
 from protocol.gossip.documents import CONFIGS, TOKENS
 from tests.support.agents import GENEROUS_SECONDS, logged, running, signalled, started
 from tests.support.command_line import spore

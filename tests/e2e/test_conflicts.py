@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, holds, plain, running, written
 from tests.support.error_codes import printed_code
 

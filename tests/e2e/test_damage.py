@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, copies_below, durable, holds, plain, running, started, written
 from tests.support.folders import read_folder, write_folder
 from tests.support.trees import corrupt

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, holds, plain, running, started, written
 from tests.support.clusters.payloads import sent_payload, staged_bytes
 

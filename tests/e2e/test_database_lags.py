@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.support.agents import GENEROUS_SECONDS, durable, running
 from tests.support.clusters.guest_tokens import add_guest_with_old_certificate
 from tests.support.self_play import Workers, create

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, holders, one_sentence, running, started, stopped
 from tests.support.released import keep_released
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, holds, running, written
 from tests.support.self_play import Workers, create
 from tests.support.webhooks import Webhook, write_settings

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.agents import running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.network_volume import network_volume
@@ -25,7 +25,7 @@ SAVE_BYTES = 2_000_000
 TRAINER = f"""
 import os, sys, time, zipfile
 from pathlib import Path
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 name, out, saves = sys.argv[1:]
 data = Path(os.environ["SPORE_DIR"])
 node = next(data.glob(f"runs/{{name}}-*"), data)

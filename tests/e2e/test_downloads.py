@@ -13,7 +13,7 @@ import pytest
 from blake3 import blake3
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.scan import MANY_FILES
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.blobstores import some_bytes

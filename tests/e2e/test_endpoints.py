@@ -18,8 +18,8 @@ from random import Random
 import pytest
 from blake3 import blake3
 
-from node.demo.local_fleet import LocalFleet
-from node.pki.identity import Identity, begin_join, init_identity, install_identity
+from node.cli.demo.local_fleet import LocalFleet
+from node.peers.pki.identity import Identity, begin_join, init_identity, install_identity
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, logged, process_id, running, started, tool, written
 from tests.support.checkpoints import COMPLETE
 from tests.support.folders import read_folder, write_folder

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from node.api.server import CONNECTIONS_MAX
-from node.ipc.address import SOCKET_NAME, address_of
+from node.agent.api.server import CONNECTIONS_MAX
+from node.base.ipc.address import SOCKET_NAME, address_of
 from tests.support.agents import HOSTS, running
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, holders, holds, started, written
 from tests.support.netns import Machines, machines, spread
 from tests.support.paths import ROOT

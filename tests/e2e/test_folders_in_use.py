@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, running
 from tests.support.checkpoints import COMPLETE, safetensors
 from tests.support.folders import read_folder, write_folder

@@ -17,9 +17,9 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
-from node.restore.following import Follower
-from node.restore.workflow import Restored
+from node.cli.demo.local_fleet import LocalFleet, free_ports
+from node.commands.restore.following import Follower
+from node.commands.restore.workflow import Restored
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.clusters.guest_tokens import guest_token

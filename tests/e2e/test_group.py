@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, plain, running, started, written
 
 pytestmark = pytest.mark.processes

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest import open_logs
-from node.ingest.checkpoints.names import stays_open
-from node.ingest.open_logs import CopyThrottle, copied_so_far
+from node.capture.root import open_logs
+from node.capture.root.open_logs import CopyThrottle, copied_so_far
+from node.saves.names import stays_open
 from protocol.effects import Inline, PrivateCopy
 from protocol.values import NO_DIGEST, OPEN_MARK
 from storage.errors import FileGoneError

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import durable, holders, running
 from tests.support.clusters.guest_tokens import PAIR, guest_token, join
 

@@ -19,17 +19,17 @@ from typing import Any, cast, get_args
 
 import pytest
 
-from node.bulk import server as bulk_server
-from node.bulk.client import Connections, Job
-from node.bulk.stream import Timeouts
-from node.bulk.uploader import end_push
-from node.demo.local_fleet import LocalFleet
-from node.network.web import Web
-from node.pki.administration import signed
-from node.pki.certificates import describe, split_pem
-from node.pki.identity import Identity
-from node.pki.issuer_client import ask
-from node.pki.tls import WEB_ALPN, IdentityContexts
+from node.cli.demo.local_fleet import LocalFleet
+from node.peers.content import server as bulk_server
+from node.peers.content.client import Connections, Job
+from node.peers.content.stream import Timeouts
+from node.peers.content.uploader import end_push
+from node.peers.pki.administration import signed
+from node.peers.pki.certificates import describe, split_pem
+from node.peers.pki.identity import Identity
+from node.peers.pki.issuer_client import ask
+from node.peers.pki.tls import WEB_ALPN, IdentityContexts
+from node.peers.sessions.web import Web
 from protocol import messages as m
 from protocol.chunks import CHUNK_BYTES
 from protocol.events import Declare

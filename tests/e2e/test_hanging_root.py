@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, logged, running, signalled, tool, written
 
 pytestmark = pytest.mark.processes

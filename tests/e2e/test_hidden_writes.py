@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, holds, running, started, written
 from tests.support.mapped_files import Mapping, folder_in_memory, write_through_mapping
 from tests.support.trees import flip, flip_open, save_checkpoint, write

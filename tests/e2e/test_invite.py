@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
-from node.ipc.routes import OWNERS_ONLY
+from node.base.ipc.routes import OWNERS_ONLY
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import running
 from tests.support.command_line import spore
 from tests.support.sshd import Sshd, sshd_in

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
 from tests.support.agents import ROUTING, durable, started, written
 
 pytestmark = pytest.mark.system
@@ -37,7 +37,7 @@ def test_a_node_joins_and_receives_replicas_on_an_ipv6_only_network(tmp_path: Pa
 @pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, ("unshare", "ip"))), reason="needs root and ip")
 def test_the_first_node_detects_its_address_on_an_ipv6_only_host() -> None:
     network = "ip link set lo up && ip address add 2001:db8:5::7/64 dev lo && ip -6 route add default dev lo"
-    ask = "from node.workflows.create_cluster import _own_address; print(_own_address())"
+    ask = "from node.commands.workflows.create_cluster import _own_address; print(_own_address())"
     enclosed = ["unshare", "--net", "sh", "-c", f'{network} && exec "$0" -c "$1"', sys.executable, ask]
     done = subprocess.run(enclosed, capture_output=True, text=True, check=False, timeout=60)
     assert (done.stdout.strip(), done.stderr) == ("[2001:db8:5::7]", "")

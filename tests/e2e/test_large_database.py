@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.live.capture import PART_BYTES
+from node.capture.live.capture import PART_BYTES
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, fetched, no_faults
 from tests.support.live_files import dump_of, program

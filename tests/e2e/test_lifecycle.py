@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.workflows import background
-from node.workflows.lifecycle import restart_agent, stop_agent
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.workflows import background
+from node.commands.workflows.lifecycle import restart_agent, stop_agent
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, durable, one_sentence, running, spore, written
 from tests.support.paths import ROOT
 from tests.support.recipes import installed

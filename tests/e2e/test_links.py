@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ingest import ingestor
+from node.capture.root import ingestor
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.values import LINK_MARK, NO_DIGEST
 from storage.blobstore.ingest import Accepted
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, holds, lines, running, written

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.game import SCHEMA, SelfPlay, count_games
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.game import SCHEMA, SelfPlay, count_games
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, running
 from tests.support.databases import writing
 from tests.support.lengths import scaled

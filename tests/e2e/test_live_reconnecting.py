@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.clusters.live_databases import CREATE, FILL, PLAY, acknowledged
 from tests.support.components.database_races import COUNT, rows_in_main_file

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from node.demo.local_fleet import LocalFleet
-from node.demo.scenario import Demo, Screen
+from node.cli.demo.local_fleet import LocalFleet
+from node.cli.demo.scenario import Demo, Screen
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from node.agent.dashboard.safety import Evidence
+from node.cli.demo.local_fleet import LocalFleet
 from node.cli.views.summary import health_lines
-from node.dashboard.safety import Evidence
-from node.demo.local_fleet import LocalFleet
 from tests.support.agents import running
 from tests.support.rented import Machine
 from tests.support.webhooks import Webhook, write_settings

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.sources import Archive
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, lines, running, started
 from tests.support.clusters.many_files import FILES, NAME, PATH, archive_of, hash_of, knows, saved

@@ -15,14 +15,14 @@ from typing import Any
 import psutil
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.address import SOCKET_NAME
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.mirror import tunnels
-from node.mirror.addresses import Address
-from node.mirror.connection import connect
-from node.mirror.endpoint.channel import ChannelBrokenError
+from node.base.ipc.address import SOCKET_NAME
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.external.mirror import tunnels
+from node.external.mirror.addresses import Address
+from node.external.mirror.connection import connect
+from node.external.mirror.endpoint.channel import ChannelBrokenError
 from tests.support import released
 from tests.support.agents import (
     GENEROUS_SECONDS,

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.docs.pages import read
 from tests.support.bare_machines import add_bundle
 from tests.support.manual_user import COMPLAINT, Command, Machine, User, until

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from storage.blobstore.store import open_store
 from storage.files import FileLayer
 from tests.support.agents import GENEROUS_SECONDS, durable, plain, running, started, written

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
-from node.ipc.errors import AgentResponseError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import AgentResponseError
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.framing import request_line
 from tests.support.agents import (
     GENEROUS_SECONDS,

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from node.workflows.background import is_locked
-from node.workflows.lifecycle import stop_agent
+from node.commands.workflows.background import is_locked
+from node.commands.workflows.lifecycle import stop_agent
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.netns import Machines, machines
 from tests.support.recipes import installed

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from node.demo import local_fleet
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo import local_fleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support import command_line
 from tests.support.agents import GENEROUS_SECONDS, logged, running, spore
 from tests.support.clusters.old_roots import KINDS, copied, copy_plainly, new_cluster, restored_step, train

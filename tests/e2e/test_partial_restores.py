@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.backup.streams.layout import CONTROL, CONTROLS
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet
+from node.reader.backups.layout import CONTROL, CONTROLS
 from storage.portable.scan import MANY_FILES
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures

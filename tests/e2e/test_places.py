@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from node.agent.safety import nodes
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from protocol.chunks import digest_of
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.lengths import scaled

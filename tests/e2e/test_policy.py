@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import spore
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

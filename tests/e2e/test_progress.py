@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, running, written
 
 pytestmark = pytest.mark.processes

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import durable, holds, logged, plain, running, started, written
 
 pytestmark = pytest.mark.processes

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from node.demo import trainer
-from node.ipc.client import Client
-from node.workflows.background import agent_process
-from node.workflows.lifecycle import stop_agent
+from node.base.ipc.client import Client
+from node.cli.demo import trainer
+from node.commands.workflows.background import agent_process
+from node.commands.workflows.lifecycle import stop_agent
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.command_line import until
 from tests.support.netns import Machines, machines
@@ -27,7 +27,7 @@ NAMES = ("a", "b", "c")
 # On b it trains until it is preempted.
 TRAIN = """
 from pathlib import Path
-from node.demo.trainer import train
+from node.cli.demo.trainer import train
 train(Path("outputs"), {steps}, 0.05)
 """
 

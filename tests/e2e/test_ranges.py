@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from spore.connection import Connection, ask
 from spore.hooks.filesystem import SporeFileSystem
 from spore.ranges import Reader

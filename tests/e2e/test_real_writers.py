@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from node.ingest.checkpoints.formats import damage_of
+from node.saves.formats import damage_of
 from tests.support.agents import durable, running
 from tests.support.checkpoints import lacks, named_writer
 from tests.support.paths import ROOT
@@ -28,7 +28,7 @@ with wandb.init(project="tests") as run:
 READ = """
 import json, sys
 from wandb.proto.wandb_internal_pb2 import Record
-from node.ingest.checkpoints.formats import log_records
+from node.saves.formats import log_records
 log = open(sys.argv[1], "rb").read()
 kinds = [Record.FromString(record).WhichOneof("record_type") for record in log_records(log, 7)]
 print(json.dumps({kind: kinds.count(kind) for kind in kinds if kind}))

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from node.config import HOSTS_FILE_NAME, load_fleet
 from node.config.editing import with_value, without_value
-from node.demo.local_fleet import LocalFleet, Node, free_ports
-from node.pki.certificates import DAY_SECONDS
-from node.pki.identity import Identity
-from node.pki.load_node import load_node
-from node.pki.rotation import STEPS
-from node.pki.tokens import parse_token
+from node.peers.pki.certificates import DAY_SECONDS
+from node.peers.pki.identity import Identity
+from node.peers.pki.load_node import load_node
+from node.peers.pki.rotation import STEPS
+from node.peers.pki.tokens import parse_token
 from protocol.errors import SporeError
 from tests.support.agents import GENEROUS_SECONDS, durable, holds, logged, running, signalled, started, written
 from tests.support.command_line import spore

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from node.demo import trainer
+from node.cli.demo import trainer
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.command_line import until
 from tests.support.recipes import installed

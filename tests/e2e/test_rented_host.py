@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.restore import restore
+from node.commands.restore import restore
 from tests.support import host_probe, old_kernel
 from tests.support.agents import running
 from tests.support.pods import Pod, public_directory

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, LocalFleetError
+from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
 from tests.support.agents import GENEROUS_SECONDS, lines, running, started, stopped
 
 pytestmark = pytest.mark.processes

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, logged, plain, running, signalled, started, written
 from tests.support.paths import ROOT
 

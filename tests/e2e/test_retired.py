@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
 from tests.support import released, wrong_rules
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, running, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures

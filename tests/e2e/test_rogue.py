@@ -17,14 +17,14 @@ import aiohttp
 import msgpack
 import pytest
 
-from node.bulk.client import Connections
-from node.bulk.stream import StreamBrokenError, Timeouts
-from node.bulk.uploader import end_push
-from node.demo.local_fleet import LocalFleet
-from node.network.dialer import ClientSocket, new_client, open_socket
-from node.network.session import SessionLimits
-from node.pki.identity import Identity
-from node.pki.tls import IdentityContexts
+from node.cli.demo.local_fleet import LocalFleet
+from node.peers.content.client import Connections
+from node.peers.content.stream import StreamBrokenError, Timeouts
+from node.peers.content.uploader import end_push
+from node.peers.pki.identity import Identity
+from node.peers.pki.tls import IdentityContexts
+from node.peers.sessions.dialer import ClientSocket, new_client, open_socket
+from node.peers.sessions.session import SessionLimits
 from protocol import messages as m
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Member, OfferItem, Record, Rows

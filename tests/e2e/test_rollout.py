@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.pki.identity import Identity
+from node.cli.demo.local_fleet import LocalFleet
+from node.peers.pki.identity import Identity
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, logged, running, spore, started, written
 from tests.support.error_codes import printed_code
 

@@ -14,10 +14,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.demo import trainer
-from node.demo.local_fleet import free_ports
-from node.ipc.client import Client
-from node.pki.identity import Identity
+from node.base.ipc.client import Client
+from node.cli.demo import trainer
+from node.cli.demo.local_fleet import free_ports
+from node.peers.pki.identity import Identity
 from tests.support.agents import GENEROUS_SECONDS, running, stopped
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.rented import SCRIPTS, TRAINER_PYTHON, Machine

@@ -11,9 +11,9 @@ from urllib.request import urlopen
 
 import pytest
 
+from node.cli.demo import local_fleet
+from node.cli.demo.local_fleet import free_ports
 from node.cli.views.summary import health_lines
-from node.demo import local_fleet
-from node.demo.local_fleet import free_ports
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.rented import KEEPERS, Machine, token_of
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.agents import running
 from tests.support.disks.memory_disks import MIB, tmpfs
 from tests.support.rented import Machine, token_of

@@ -11,7 +11,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.agents import running
 from tests.support.clusters.attempts import TRAINER, step_in
 from tests.support.error_codes import printed_code
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 
 SAVES_SETTINGS = """
 import os, sys, zipfile
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from pathlib import Path
 with zipfile.ZipFile(Path(sys.argv[1], "args.pt"), "w") as file:
     file.writestr("pid", str(os.getpid()))

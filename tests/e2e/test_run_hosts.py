@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from node.ipc.client import Client
-from node.restore.publication import Aside
-from node.restore.source import Source
+from node.base.ipc.client import Client
+from node.commands.restore.publication import Aside
+from node.commands.restore.source import Source
 from node.run.hosts.restored_saves import RunSaves
 from node.run.hosts.saves import Recipient, Saves
 from storage.portable.shares import PARTIAL

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.error_codes import raises_code
 from tests.support.rented import Machine

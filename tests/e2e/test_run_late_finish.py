@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.gates import error

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.clusters.attempts import kill
 from tests.support.rented import Machine
 from tests.support.set_ups import SetUp, set_ups

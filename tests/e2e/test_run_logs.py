@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from node.run.command.output.recorder import Sender, Target
 from protocol.streams.output import SESSION_BYTES_MAX, SESSIONS_MAX
 from tests.support.agents import GENEROUS_SECONDS, lines

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.clusters.jobs import start

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.watch.private_directory import private_directory
+from node.saves.private_directory import private_directory
 from tests.support.clusters.attempts import kill
 from tests.support.rented import Machine
 from tests.support.set_ups import SetUp, set_ups

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc import runs
-from node.ipc.errors import CommandError
-from node.restore import restore
-from node.restore.workflow import TREE, discard_staged
+from node.base.ipc import runs
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import restore
+from node.commands.restore.workflow import TREE, discard_staged
 from node.run.restoring.resume import KnownRun, Resumption
 from node.run.writer import prefetch
 from node.run.writer.prefetch import prefetching

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import free_ports
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import free_ports
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.rented import TRAINER_PYTHON, Machine
 from tests.support.set_ups import SetUp, set_ups

@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, copies_below, running, signalled, started
 from tests.support.databases import games_in, writing
 from tests.support.preempted_machines import ended

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from node.config import few_issuers, inspect_fleet, parse_fleet, starter_hosts_file
-from node.pki.identity import CA_KEY, IdentityError, begin_join, init_identity, install_identity
-from node.pki.second_issuer import take_key
-from node.pki.tls import IdentityContexts
+from node.peers.pki.identity import CA_KEY, IdentityError, begin_join, init_identity, install_identity
+from node.peers.pki.second_issuer import take_key
+from node.peers.pki.tls import IdentityContexts
 from tests.support.agents import GENEROUS_SECONDS, running
 
 pytestmark = pytest.mark.system

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 import spore
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import restore
+from node.commands.workflows.get.download import fetch
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.restore import restore
-from node.workflows.get.download import fetch
 from protocol.errors import Code
 from storage.archive.layout import Layout, Listing
 from storage.blobstore.mappings import CLOCK_REALTIME_COARSE

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, running, written
 from tests.support.loop_disks import loop_disk
 

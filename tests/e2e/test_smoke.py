@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from node.demo.local_fleet import ROUTING as LIMITS
-from node.demo.local_fleet import LocalFleet, Node, free_ports
+from node.cli.demo.local_fleet import ROUTING as LIMITS
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import CLUSTER, LocalFleet
+from node.cli.demo.local_fleet import CLUSTER, LocalFleet
 from protocol.clock import COUNTER_BITS
 from storage.manifest.sketch_store import SketchStore
 from tests.benchmarks.bench_million import FIRST_MS, fill

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.daemon import TOGETHER_SECONDS
-from node.demo.local_fleet import LocalFleet
+from node.agent.daemon import TOGETHER_SECONDS
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import (
     GENEROUS_SECONDS,
     durable,

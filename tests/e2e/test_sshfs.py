@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.sqlite.openers import opened_here
+from node.sqlite.openers import opened_here
 from storage.blobstore.leases import OpenState, writer_of
 from storage.files import FileLayer
 from tests.support.clusters.shared_roots import mounted, sshd

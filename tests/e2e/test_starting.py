@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-import node.daemon
-from node.demo.local_fleet import LocalFleet
-from node.ipc.startup import NAME, starting_at
+import node.agent.daemon
+from node.base.ipc.startup import NAME, starting_at
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -83,8 +83,8 @@ def test_a_data_directory_on_a_network_file_system_is_rejected(
     fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(fleet, "a", tmp_path / "shared")
-    monkeypatch.setattr(node.daemon, "network_file_system", lambda path: "nfs4" if path == folder else None)
-    assert node.daemon.run(folder) == 2
+    monkeypatch.setattr(node.agent.daemon, "network_file_system", lambda path: "nfs4" if path == folder else None)
+    assert node.agent.daemon.run(folder) == 2
     message = one_sentence(capsys.readouterr().err)
     assert "network file system (nfs4)" in message
     assert "local disk" in message

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from node.backup.streams.live import PASS_SECONDS, PASSES_BURST
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import restore
+from node.commands.workflows.adopt import adopt_stream
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
-from node.restore import restore
-from node.workflows.adopt import adopt_stream
+from node.external.backup.streams.live import PASS_SECONDS, PASSES_BURST
 from protocol.errors import Code
 from spore.ranges import Reader
 from tests.support.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.scan import MANY_FILES
 from tests.support.agents import GENEROUS_SECONDS, lines, logged, running, started
 from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, PLAY, acknowledged, fetched, no_faults
@@ -26,9 +26,9 @@ if "agent" in sys.orig_argv:
     now, now_ns, ahead = time.time, time.time_ns, int(os.environ.get("AHEAD_SECONDS", 0))
     time.time = lambda: now() + ahead
     time.time_ns = lambda: now_ns() + ahead * 10**9
-    import node.streams.assembler as assembler
+    import node.capture.streams.assembler as assembler
     assembler.SWEEP_SECONDS, assembler.HELD_SECONDS = 0.5, 0.25
-    from node.live.tracker import Tracker
+    from node.capture.live.tracker import Tracker
     def take(self, *arguments, take=Tracker.take):
         while self._path.with_suffix(".delayed").exists():
             time.sleep(0.05)

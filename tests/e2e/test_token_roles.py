@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from node.base.ipc.errors import EXIT_USAGE
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from node.config import load_fleet
-from node.demo.local_fleet import LocalFleet, Node, free_ports
-from node.ipc.errors import EXIT_USAGE
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, running, started, written
 from tests.support.command_line import spore

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.maintenance.headroom import needed_bytes
 from spore.hooks import Run, shares
 from spore.hooks.gathering import files_in

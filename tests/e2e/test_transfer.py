@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.mirror.endpoint.channel import EndpointError
-from node.transfer.rpc_client import AgentRpc
+from node.cli.demo.local_fleet import LocalFleet
+from node.external.bucket_jobs.rpc_client import AgentRpc
+from node.external.mirror.endpoint.channel import EndpointError
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.support.buckets import Store, s3_store
 from tests.support.gates import Asked, Reply, error

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, logged, running, signalled, written
 from tests.support.error_codes import printed_code
 

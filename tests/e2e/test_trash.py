@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, written
 
 pytestmark = pytest.mark.processes

@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.support.agents import GENEROUS_SECONDS, running, written
 
 pytestmark = pytest.mark.processes

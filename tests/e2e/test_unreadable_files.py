@@ -11,8 +11,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.demo.trainer import save_checkpoint
+from node.cli.demo.local_fleet import LocalFleet
+from node.cli.demo.trainer import save_checkpoint
 from tests.support.agents import holds, running
 from tests.support.example_fleet import without_metadata_service
 

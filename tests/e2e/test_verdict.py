@@ -14,8 +14,8 @@ from contextlib import closing
 import pytest
 
 from node.agent.safety.files import UNRECORDED
-from node.demo.local_fleet import LocalFleet
-from node.ingest.unmatched import TICK_NS
+from node.capture.root.unmatched import TICK_NS
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

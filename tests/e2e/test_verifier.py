@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.paths import ROOT
 from tests.support.rented import Machine, token_of
@@ -18,10 +18,10 @@ pytestmark = pytest.mark.system
 
 # No events arrive, a file's stamp never changes, and no scan finds a file named `invisible`.
 BROKEN = """
-from node.host import inotify as kernel
-from node.ingest import overwrites
-from node.mirror import inotify
-from node.watch import capture, databases, file_store, rechecks, scan
+from node.base.host import inotify as kernel
+from node.capture.root import overwrites
+from node.base.files import inotify
+from node.capture.watch import capture, databases, file_store, rechecks, scan
 
 kernel._decode = lambda _: []
 inotify.Notifications.watch = lambda *_: None

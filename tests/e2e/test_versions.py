@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.chunks import digest_of
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, holds, plain, running, started, written
 from tests.support.error_codes import printed_code

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from tests.support.agents import GENEROUS_SECONDS, running, started
 
 pytestmark = pytest.mark.system

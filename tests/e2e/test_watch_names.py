@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from protocol.errors import Code
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.error_codes import raises_code

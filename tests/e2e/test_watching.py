@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
-from node.restore import restore
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import restore
 from protocol.errors import Code
 from protocol.replication.withdrawals import HEARD_MS
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, lines, plain, running, started, written
 from tests.support.checkpoints import COMPLETE
 from tests.support.folders import write_folder

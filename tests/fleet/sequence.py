@@ -169,10 +169,10 @@ def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
     running = {host.name: (fleet.release(host.name), fleet.started(host.name)) for host in fleet.hosts}
     line, bad = "    logger = _logger()\n", '    raise SystemExit("a bad release")\n'
     good = fleet.control.bundled
-    _edit(fleet, "node/daemon.py", line, bad)
+    _edit(fleet, "node/agent/daemon.py", line, bad)
     fleet.control.shell("make -C ../.. bundle")
     result = fleet.play("upgrade.yml", fails=True)
-    _edit(fleet, "node/daemon.py", bad, line)
+    _edit(fleet, "node/agent/daemon.py", bad, line)
     fleet.control.use(good)
     assert "no other host was changed" in result.output, result.output[-5_000:]
     for name, (release, started) in running.items():

@@ -27,6 +27,7 @@ BELOW = {
 }
 
 # The subpackages of each package, one layer per line from the bottom up. Each may import only from lower layers.
+# `*` stands for all other modules of the package, which may import each other.
 LAYERS = {
     "protocol": """
         errors log_events
@@ -65,32 +66,58 @@ LAYERS = {
         remedies shrink
     """,
     "node": """
-        host
-        ipc
-        render
+        base
         config
-        pki
-        ingest
-        bulk
-        network
-        transports
-        runtime
-        enrollment objectstore dbsearch preemption streams alerts
-        live
-        mirror
-        transfer watch
-        directories
-        backup
         reader
+        peers sqlite
+        saves
+        capture
+        external
         agent
+        commands
+        run
+        cli
+    """,
+    "node/base": """
+        host
+        ipc files
+        render
+    """,
+    "node/peers": """
+        pki
+        content
+        sessions
+        transports
+    """,
+    "node/capture": """
+        root
+        context
+        streams
+        live
+        watch
+        directories
+    """,
+    "node/external": """
+        objectstore
+        mirror
+        bucket_jobs
+        backup
+    """,
+    "node/agent": """
+        enrollment dbsearch preemption alerts
+        *
         api
         dashboard
         daemon
+    """,
+    "node/commands": """
         workflows
         restore
-        run recovery
+        without_agent
+    """,
+    "node/cli": """
         demo
-        cli
+        *
     """,
 }
 
@@ -104,10 +131,10 @@ PURE = {
 # Libraries that only the listed modules may import, so that all other modules use the project's own types.
 ONLY = {
     "msgpack": "protocol/wire/codec.py",
-    "cryptography": "node/pki/certificates.py",
+    "cryptography": "node/peers/pki/certificates.py",
     "yaml": "node/config/__init__.py node/config/editing.py",
     "prometheus_client": "node/agent/metrics.py",
-    "zstandard": "node/bulk/byte_planes.py",
+    "zstandard": "node/peers/content/byte_planes.py",
     "cronsim": "node/config/cron.py",
 }
 
@@ -115,7 +142,7 @@ ONLY = {
 ALLOWED_IMPORTS: dict[str, str] = {
     "node/reader": """
         protocol.chunks protocol.clock protocol.composites protocol.errors protocol.names protocol.values protocol.wire
-        protocol.streams.summary node.backup.ssh_index node.backup.streams.layout
+        protocol.streams.summary node.reader.backups.ssh_index node.reader.backups.layout
         storage.errors storage.archive storage.snapshots storage.blobstore.folder_blob storage.blobstore.trees
         storage.blobstore.trash_entries
     """,
@@ -127,8 +154,8 @@ ALLOWED_IMPORTS: dict[str, str] = {
         storage.archive storage.errors storage.files storage.portable storage.snapshots
         storage.blobstore.file_io storage.blobstore.leases storage.blobstore.mappings storage.blobstore.own_links
         storage.blobstore.safe_paths
-        node.agent.agent node.runtime.context node.backup.buckets node.backup.uploads
-        node.watch.content node.watch.exclusions node.ingest.sqlite.snapshot
+        node.agent.agent node.capture.context.context node.external.backup.buckets node.external.backup.uploads
+        node.capture.watch.content node.base.files.exclusions node.sqlite.snapshot
     """,
 }
 
@@ -144,8 +171,8 @@ ALLOWED_INDIRECTLY: dict[str, str] = {
     "node/agent/verifier": """
         protocol.chunks protocol.composites protocol.config_hash protocol.fleet protocol.log_events protocol.messages
         protocol.scope protocol.placement.ranking protocol.sketch.cells protocol.swim.claims
-        storage.blobstore.hashing node.mirror.gitignore node.mirror.ignore_text node.ingest.stability
-        node.ingest.sqlite.checks node.ingest.sqlite.header storage.segments.format
+        storage.blobstore.hashing node.base.files.gitignore node.base.files.ignore_text node.base.files.stability
+        node.sqlite.checks node.sqlite.header storage.segments.format
     """,
 }
 
@@ -207,15 +234,21 @@ def test_subpackages_import_only_from_lower_layers(package: str) -> None:
     levels = {
         subpackage: at for at, line in enumerate(LAYERS[package].strip().splitlines()) for subpackage in line.split()
     }
-    upwards = [
-        f"{path}:{line} imports {name}"
-        for path in modules(package)
-        if (subpackage := subpackage_of(path)) != "__init__"
-        for name, line in imports(ROOT / path)
-        if name.startswith(f"{package}.")
-        and (other := name.split(".")[1]) != subpackage
-        and levels[other] >= levels[subpackage]
-    ]
+    prefix = f"{name_of(package)}."
+
+    def subpackage_of(module: str) -> str:
+        name = module.removeprefix(prefix).partition(".")[0]
+        assert name in levels or "*" in levels, f"LAYERS lacks {module}"
+        return name if name in levels else "*"
+
+    upwards = []
+    for path in modules(package):
+        if path == f"{package}/__init__.py":
+            continue
+        own = subpackage_of(name_of(path))
+        for name in sorted(imported(ROOT / path, types=True)):
+            if name.startswith(prefix) and (other := subpackage_of(name)) != own and levels[other] >= levels[own]:
+                upwards.append(f"{path} imports {name}")
     assert upwards == []
 
 
@@ -249,10 +282,6 @@ def import_chains(package: str) -> dict[str, str]:
             chains[other] = f"{chains[name]} -> {other}"
             waiting.append(other)
     return chains
-
-
-def subpackage_of(path: str) -> str:
-    return Path(path).parts[1].removesuffix(".py")
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -308,17 +337,17 @@ def test_at_most_one_module_imports_psutil() -> None:
 # --- one rule in one place ---
 
 # These run on other machines or in a user's trainer, where the project's other modules do not exist.
-STANDALONE = ("node/mirror/endpoint/", "node/run/checkpoint/injected/")
+STANDALONE = ("node/external/mirror/endpoint/", "node/run/checkpoint/injected/")
 
 # Modules that tell subdirectories from files in a listing of their own, and why `storage.portable.walk` does not fit.
 OWN_LISTINGS = {
     "storage/portable/walk.py": "it is the walker",
     "storage/portable/scan.py": "counting files is faster without their paths",
-    "node/directories/source.py": "it checks a user's rights on each open directory",
-    "node/watch/exclusions.py": "it reads the ignore file of each open directory",
-    "node/transfer/upload_dir.py": "it sorts on disk, in the order of a bucket",
+    "node/capture/directories/source.py": "it checks a user's rights on each open directory",
+    "node/base/files/exclusions.py": "it reads the ignore file of each open directory",
+    "node/external/bucket_jobs/upload_dir.py": "it sorts on disk, in the order of a bucket",
     "node/run/rehearsal/outside.py": "several trees share one limit",
-    "node/workflows/get/resuming.py": "it cleans one directory",
+    "node/commands/workflows/get/resuming.py": "it cleans one directory",
 }
 
 
@@ -356,7 +385,7 @@ def test_one_module_has_the_flags_for_reading_without_following_symlinks() -> No
 
 
 def test_one_module_calls_inotify() -> None:
-    assert using("inotify_init1") | using("inotify_add_watch") == {"node/host/inotify.py"}
+    assert using("inotify_init1") | using("inotify_add_watch") == {"node/base/host/inotify.py"}
 
 
 def test_one_function_says_whether_our_store_holds_a_digest() -> None:
@@ -366,9 +395,9 @@ def test_one_function_says_whether_our_store_holds_a_digest() -> None:
 
 
 def test_only_the_readers_of_the_socket_open_blobs() -> None:
-    """`find` gives SQLite a file. Other handlers use `node.api.artifacts`, which verifies what it reads."""
-    opening = {path for path in modules("node/api") if "open_blob(" in (ROOT / path).read_text()}
-    assert opening == {"node/api/reader.py", "node/api/live_reader.py", "node/api/handlers/find.py"}
+    """`find` gives SQLite a file. Other handlers use `node.agent.api.artifacts`, which verifies what it reads."""
+    opening = {path for path in modules("node/agent/api") if "open_blob(" in (ROOT / path).read_text()}
+    assert opening == {"node/agent/api/reader.py", "node/agent/api/live_reader.py", "node/agent/api/handlers/find.py"}
 
 
 # --- purity of the core ---

@@ -17,38 +17,34 @@ REMOVING_CALLS = (
     "links.discard",
 )
 # These run in a command's process, or work on a user's directories.
-OUTSIDE_THE_STORE = tuple(
-    f"node/{name}/"
-    for name in [
-        "cli",
-        "dashboard",
-        "demo",
-        "ipc",
-        "mirror",
-        "pki",
-        "recovery",
-        "restore",
-        "run",
-        "transfer",
-        "workflows",
-    ]
+OUTSIDE_THE_STORE = (
+    "node/cli/",
+    "node/agent/dashboard/",
+    "node/base/ipc/",
+    "node/external/mirror/",
+    "node/peers/pki/",
+    "node/commands/without_agent/",
+    "node/commands/restore/",
+    "node/run/",
+    "node/external/bucket_jobs/",
+    "node/commands/workflows/",
 )
 # For each reason, the modules and the number of their calls.
 ALLOWED = {
     "execute the decisions of the gate and the collector": """
         storage/blobstore/removal.py:5 storage/blobstore/trash.py:2 storage/blobstore/trees.py:4
-        storage/blobstore/volume_links.py:1 node/objectstore/directory.py:2
+        storage/blobstore/volume_links.py:1 node/external/objectstore/directory.py:2
     """,
     "call `Removal`": """
-        storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/leftovers.py:2 node/api/handlers/put.py:1
-        node/streams/writer.py:1
+        storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/leftovers.py:2
+        node/agent/api/handlers/put.py:1 node/capture/streams/writer.py:1
     """,
-    "remove the probe of a mount": "node/objectstore/volumes.py:1",
+    "remove the probe of a mount": "node/external/objectstore/volumes.py:1",
     "define the removing functions": "storage/archive/tree.py:1 storage/blobstore/safe_paths.py:2 storage/files.py:1",
     "remove a second name or an assembled copy of stored content": """
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
-        node/api/handlers/conflict.py:1 node/directories/replica_trees.py:1 node/directories/replicas.py:1
-        node/live/transactions.py:2 node/live/noted_files.py:2
+        node/agent/api/handlers/conflict.py:1 node/capture/directories/replica_trees.py:1
+        node/capture/directories/replicas.py:1 node/capture/live/transactions.py:2 node/capture/live/noted_files.py:2
     """,
     "remove a temporary directory, or a damaged one that an intact copy replaces": """
         storage/blobstore/folder_ingest.py:5 storage/blobstore/folder_publication.py:4
@@ -58,17 +54,18 @@ ALLOWED = {
         storage/blobstore/shared_root.py:1 storage/blobstore/speculative.py:1 storage/blobstore/staged_bytes.py:3
         storage/blobstore/staging.py:7 storage/blobstore/store.py:2 storage/portable/destination.py:2
         storage/portable/shares.py:1 storage/portable/sqlite_files.py:1 storage/snapshots/packs.py:1
-        node/api/handlers/get.py:1 node/backup/streams/downloads.py:1 node/backup/streams/plain_files.py:2
-        node/backup/streams/targets.py:1 node/host/atomic_files.py:2 node/live/capture.py:1
-        node/live/stored_pages.py:1 node/live/renamed.py:1 node/live/replica_files.py:1
-        node/transports/rsync_export.py:2 node/transports/scratch.py:2
-        node/watch/database_copy.py:1
+        node/agent/api/handlers/get.py:1 node/external/backup/streams/downloads.py:1
+        node/external/backup/streams/plain_files.py:2 node/external/backup/streams/targets.py:1
+        node/base/host/atomic_files.py:2 node/capture/live/capture.py:1 node/capture/live/stored_pages.py:1
+        node/capture/live/renamed.py:1 node/capture/live/replica_files.py:1 node/peers/transports/rsync_export.py:2
+        node/peers/transports/scratch.py:2 node/capture/watch/database_copy.py:1
     """,
     "remove the agent's own state": """
         storage/blobstore/claims.py:2 storage/wal/log.py:2 storage/wal/recovery.py:1 node/agent/catalog.py:1
-        node/agent/root_import.py:1 node/api/server.py:2 node/backup/scheduler.py:1 node/backup/verified_cache.py:1
-        node/directories/replica_notes.py:2 node/enrollment/installed_config.py:1 node/watch/attempts.py:1
-        node/watch/unclosed.py:1 node/live/replica_notes.py:1
+        node/agent/root_import.py:1 node/agent/api/server.py:2 node/external/backup/scheduler.py:1
+        node/external/backup/verified_cache.py:1 node/capture/directories/replica_notes.py:2
+        node/agent/enrollment/installed_config.py:1 node/saves/attempts.py:1 node/saves/unclosed.py:1
+        node/capture/live/replica_notes.py:1
     """,
 }
 
@@ -95,4 +92,6 @@ def test_no_other_module_removes_stored_content() -> None:
 def test_one_module_removes_stored_content_from_backups() -> None:
     """`targets` implements the deletion, and `bucket_copy` deletes its own temporary object."""
     modules = ("removal", "streams/targets", "bucket_copy")
-    assert count_calls("node/backup", ("delete",)) == {f"node/backup/{name}.py": 1 for name in modules}
+    assert count_calls("node/external/backup", ("delete",)) == {
+        f"node/external/backup/{name}.py": 1 for name in modules
+    }

@@ -73,7 +73,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "treats a recreated database as a continuation of the old one",
-        "node/ingest/sqlite/reset_detection.py",
+        "node/sqlite/reset_detection.py",
         "return not continues(copy, rows, scan=not self._rewrites_rows, stop=stop)",
         "return False",
         "-x tests/node/ingest/test_reset_detection.py",
@@ -81,7 +81,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "does not detect a database by its header",
-        "node/ingest/stability.py",
+        "node/base/files/stability.py",
         "writer, is_database(descriptor)",
         "writer, False",
         "-x tests/node/ingest/test_databases.py",
@@ -89,7 +89,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "opens a live database that a process on another host has open",
-        "node/ingest/sqlite/shared_root.py",
+        "node/capture/root/databases/shared_root.py",
         "return opened_here(source)",
         "return True",
         "-x tests/node/ingest/test_databases.py -k 'shared_root_is or changes_that_a'",
@@ -105,7 +105,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "never finishes its first scan while a file cannot be ingested",
-        "node/ingest/preexisting.py",
+        "node/capture/root/preexisting.py",
         "        if complete:",
         "        if complete and not self.files and not unread:",
         "-x tests/node/ingest/test_preexisting.py",

@@ -40,7 +40,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "compares blocks with a delta base that has been modified",
-        "node/bulk/store.py",
+        "node/peers/content/store.py",
         "    blob.check()\n    if at < len(view):",
         "    if at < len(view):",
         "-x tests/node/bulk/test_block_delta.py tests/node/bulk/test_bulk.py",

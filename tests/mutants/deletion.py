@@ -218,7 +218,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         DELETION,
         "treats a deleted name with brackets as a glob",
-        "node/api/handlers/removal.py",
+        "node/agent/api/handlers/removal.py",
         " or (named and is_glob(plain)):",
         ":",
         "-x tests/e2e/test_trash.py -k globs_and",
@@ -340,7 +340,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         DELETION,
         "misses a reset because one short row recurs",
-        "node/ingest/sqlite/row_sample.py",
+        "node/sqlite/row_sample.py",
         "> len(replaced):",
         "> 0:",
         "-x tests/node/ingest/test_reset_detection.py",
@@ -348,7 +348,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         DELETION,
         "takes updates in place for a reset",
-        "node/ingest/sqlite/row_sample.py",
+        "node/sqlite/row_sample.py",
         'if table.has_rowid(">=", start_of_tail):',
         "if False:",
         "-x tests/node/ingest/test_reset_detection.py",

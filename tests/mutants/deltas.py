@@ -11,7 +11,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "pads a compressed plane that is too short",
-        "node/bulk/byte_planes.py",
+        "node/peers/content/byte_planes.py",
         "stored) != length:\n        raise",
         "stored) < 0:\n        raise",
         f"{_PACKED} -k exactly_its",
@@ -19,7 +19,7 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "computes deltas for chunks that have not arrived yet",
-        "node/bulk/server.py",
+        "node/peers/content/server.py",
         '            return self._refuse(404, f"{node} does not have these bytes yet", keep, {**NOT_YET})',
         "            pass",
         f"{_WIRE} -k serves_deltas",

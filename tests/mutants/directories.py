@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-_SOURCE, _TREES = "node/directories/source.py", "node/directories/replica_trees.py"
+_SOURCE, _TREES = "node/capture/directories/source.py", "node/capture/directories/replica_trees.py"
 _TESTS, _AGENTS = "tests/node/directories/test_directory_snapshots.py", "tests/e2e/test_many_files.py"
 
 DIRECTORY_MUTANTS: tuple[Mutant, ...] = (
@@ -67,7 +67,7 @@ DIRECTORY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "keeps no conflict copy of another writer's snapshot of a directory",
-        "node/directories/service.py",
+        "node/capture/directories/service.py",
         "if head is not None and is_foreign(context.core.ctx, head):",
         "if head is not None and not is_foreign(context.core.ctx, head):",
         f"{_AGENTS} -k another_writer",

@@ -8,7 +8,7 @@ ENROLLMENT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "replaces the root that only a node's own hosts file sets",
-        "node/enrollment/configuration.py",
+        "node/agent/enrollment/configuration.py",
         "            self._check_root(fleet, before, version)",
         "            pass",
         "tests/e2e/test_recovery_advice.py -k local_root",

@@ -33,7 +33,7 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "never rescans the root while inotify is active",
-        "node/ingest/watcher.py",
+        "node/capture/root/watcher.py",
         "            async with asyncio.timeout(max(wait_seconds, pause_seconds)):",
         "            async with asyncio.timeout(None):",
         "-x tests/node/ingest/test_watcher.py tests/node/ingest/test_watcher_scans.py"

@@ -11,7 +11,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "calls a save whole although every host lacks a rank",
-        "node/ingest/checkpoints/proofs.py",
+        "node/saves/proofs.py",
         "for rank in range(min(world, RANKS_MAX))}",
         "for rank in range(2 * len(ranks)) if rank in ranks or rank == 2}",
         PROOFS,
@@ -19,7 +19,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes one rank's half of a save without collectives for a checkpoint",
-        "node/ingest/checkpoints/frameworks.py",
+        "node/saves/frameworks.py",
         "if sum(chunks[name].values()) < count:",
         "if False:",
         PROOFS,
@@ -59,7 +59,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "accepts the remainder of a checkpoint that is being deleted",
-        "node/ingest/checkpoints/ingest.py",
+        "node/capture/root/checkpoints/ingest.py",
         "is_being_deleted(folder, tree)",
         "False",
         "-x tests/e2e/test_folders.py -k first_seen",

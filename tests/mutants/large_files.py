@@ -24,7 +24,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "accepts a put whose client left before the last byte",
-        "node/api/content.py",
+        "node/agent/api/content.py",
         "        self.is_cut |= not count\n",
         "        self.left *= bool(count)\n",
         "-x tests/node/api/test_content.py",

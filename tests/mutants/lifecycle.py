@@ -11,7 +11,7 @@ LIFECYCLE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIFECYCLE,
         "leaves the cluster although some data exists only here",
-        "node/workflows/leaving.py",
+        "node/commands/workflows/leaving.py",
         '        if not verdict["safe"]:',
         "        if False:",
         REAL_AGENTS,
@@ -19,7 +19,7 @@ LIFECYCLE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIFECYCLE,
         "reports a stop as safe although the final flush failed",
-        "node/workflows/lifecycle.py",
+        "node/commands/workflows/lifecycle.py",
         "    if (safe or only_copy) and not reasons:",
         "    if True:",
         REAL_AGENTS,

@@ -14,7 +14,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "trusts the commit count of a wal-index that it had closed",
-        "node/ingest/sqlite/wal.py",
+        "node/sqlite/wal.py",
         "        self.balance = None  # a later index may have the same inode, process and count",
         "        pass",
         f"{USERS} -k inode",
@@ -22,7 +22,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "takes an empty WAL for WAL mode",
-        "node/ingest/sqlite/source.py",
+        "node/sqlite/source.py",
         "self.wal.generation.header is not None or is_wal_mode(header)",
         "True",
         f"{USERS} -k empty",
@@ -30,7 +30,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "overwrites a user's commit after an interrupted update",
-        "node/live/plain_file.py",
+        "node/capture/live/plain_file.py",
         "if checksum not in (note.checksum, note.next_checksum):",
         "if False:",
         f"{REPLICAS} -k interrupted",
@@ -38,7 +38,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "overwrites a user's commit that arrives during the checkpoint of a replica",
-        "node/live/transactions.py",
+        "node/capture/live/transactions.py",
         " and self._wal.read_index().commits == self._wal.index.commits:",
         ":",
         f"{REPLICAS} -k our_checkpoint",
@@ -46,7 +46,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "takes a reader's switch to WAL mode for an edit",
-        "node/live/plain_file.py",
+        "node/capture/live/plain_file.py",
         "_FIELDS_WITHOUT_DATA = (FORMAT_VERSIONS, ",
         "_FIELDS_WITHOUT_DATA = (",
         f"{REPLICAS} -k wal_mode",
@@ -54,7 +54,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "writes frames that SQLite cannot recover",
-        "node/live/wal_writer.py",
+        "node/capture/live/wal_writer.py",
         "checksum_of(start + content, order, checksum)",
         "checksum_of(start + content, order)",
         f"{REPLICAS} -k wal_mode",
@@ -62,7 +62,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "ignores the commit count after a restart of the WAL",
-        "node/ingest/sqlite/wal.py",
+        "node/sqlite/wal.py",
         "is_proven = balance == before",
         "is_proven = True",
         f"{SOURCE} -k removed",
@@ -70,7 +70,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "trusts the end of a WAL that was restarted twice",
-        "node/ingest/sqlite/wal.py",
+        "node/sqlite/wal.py",
         "if not successor.directly_follows(ended):",
         "if False:",
         f"{SOURCE} -k removed",
@@ -78,7 +78,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "reads a database that a crash has left with half a transaction",
-        "node/ingest/sqlite/source.py",
+        "node/sqlite/source.py",
         "            return False  # a crash has left half a transaction in the file",
         "            pass",
         f"{SOURCE} -k half",
@@ -86,7 +86,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "overlooks the reused leaves of the free list",
-        "node/ingest/sqlite/journal.py",
+        "node/sqlite/journal.py",
         "for page in (number, *_free_list_leaves(original, self.old_pages))",
         "for page in (number,)",
         f"{SOURCE} -k outlasts",
@@ -102,7 +102,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "updates a plain file while a program reads it",
-        "node/live/transactions.py",
+        "node/capture/live/transactions.py",
         "if not _within(READERS_SECONDS, self._lock_out_readers):",
         "if False:",
         f"{REPLICAS} -k open_connection",
@@ -118,7 +118,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "misses the pages that a commit appends right after VACUUM",
-        "node/ingest/sqlite/source.py",
+        "node/sqlite/source.py",
         "min(pages_min, pages_before, pages)",
         "min(pages_before, pages)",
         f"{SOURCE} -k shrinks_and_grows_again",
@@ -126,7 +126,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "counts the frames of a restarted WAL as those of the old one",
-        "node/ingest/sqlite/wal.py",
+        "node/sqlite/wal.py",
         "return  # the log was restarted, so these unchecked frames may belong to the next generation",
         "pass",
         f"{SOURCE} -k restarts_just_before",
@@ -134,7 +134,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "overlooks a commit through a journal that still exists",
-        "node/ingest/sqlite/source.py",
+        "node/sqlite/source.py",
         "log.has_writes and (log.is_reused or not has_commits)",
         "False",
         f"{SOURCE} -k rolled_back_journal",
@@ -142,7 +142,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "overlooks a commit without a journal after a rollback",
-        "node/ingest/sqlite/source.py",
+        "node/sqlite/source.py",
         "evidence.has_missed_log or ",
         "",
         f"{MODES} -k without_one",
@@ -150,7 +150,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "copies a locked database that has no journal",
-        "node/ingest/sqlite/offline_copy.py",
+        "node/sqlite/offline_copy.py",
         "_is_locked(files) and not _has_own_log(files, before)",
         "False",
         f"{MODES} -k own_journal",
@@ -158,7 +158,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "trusts the times of a watched WAL during a commit",
-        "node/watch/databases.py",
+        "node/capture/watch/databases.py",
         "not locks.is_known_exclusive(index.fileno(), locks.WAL_WRITE)",
         "True",
         "-x tests/node/watch/test_databases.py -k shared_memory",
@@ -166,7 +166,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "trusts a journal that was used for several commits",
-        "node/ingest/sqlite/source.py",
+        "node/sqlite/source.py",
         "counters == list(range(first, first + len(counters)))",
         "True",
         "-x tests/node/live/test_reconnecting.py -k reused",
@@ -174,7 +174,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "trusts a deleted WAL that was restarted",
-        "node/ingest/sqlite/activity.py",
+        "node/sqlite/activity.py",
         "log.is_identified and not log.is_reused",
         "log.is_identified",
         "-x tests/node/live/test_reconnecting.py -k reused",
@@ -222,7 +222,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "expires a database whose changes are unread",
-        "node/live/replicas.py",
+        "node/capture/live/replicas.py",
         "if not context.core.retention.has_started() or context.ingestor.live.lags().get(stream):",
         "if False:",
         "tests/e2e/test_stream_history.py -k expires",
@@ -230,7 +230,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "counts a database's free pages as data",
-        "node/ingest/sqlite/header.py",
+        "node/sqlite/header.py",
         "max(1, size - free_bytes)",
         "size",
         "tests/e2e/test_stream_history.py -k rows",

@@ -10,7 +10,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "overwrites a file that was edited at the destination",
-        "node/mirror/endpoint/destination.py",
+        "node/external/mirror/endpoint/destination.py",
         "row.digest == digest or",
         "True or",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -18,7 +18,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "trusts size and mtime at the destination",
-        "node/mirror/endpoint/destination.py",
+        "node/external/mirror/endpoint/destination.py",
         "status.st_ino if self.whole else status.st_ctime_ns",
         "0",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -26,7 +26,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "forgets the renames that it made before a crash",
-        "node/mirror/endpoint/destination.py",
+        "node/external/mirror/endpoint/destination.py",
         "if self.index.coming and not dry:",
         "if False:",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -34,7 +34,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "renames before fsync",
-        "node/mirror/endpoint/receiver.py",
+        "node/external/mirror/endpoint/receiver.py",
         "staging.sync()",
         "pass",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -42,7 +42,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "deletes files that are only ignored",
-        "node/mirror/endpoint/sender.py",
+        "node/external/mirror/endpoint/sender.py",
         " and folder.status(path) is None",
         "",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -50,7 +50,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "deletes everything when the source is empty",
-        "node/mirror/endpoint/sender.py",
+        "node/external/mirror/endpoint/sender.py",
         "if not self._tree.entries:",
         "if False:",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -58,7 +58,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "sends a mix of two versions",
-        "node/mirror/endpoint/sender.py",
+        "node/external/mirror/endpoint/sender.py",
         "source.confirm(digest)",
         "pass",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -66,7 +66,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "publishes unverified bytes",
-        "node/mirror/endpoint/staging.py",
+        "node/external/mirror/endpoint/staging.py",
         "self._digest.hexdigest() != digest or ",
         "",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -74,7 +74,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "deletes a job's results together with an earlier directory version",
-        "node/mirror/endpoint/generations.py",
+        "node/external/mirror/endpoint/generations.py",
         "elif identity(now := os.lstat(last, dir_fd=above)) in known or now.st_nlink > 1:",
         "else:",
         "-x tests/node/mirror/test_mirror_endpoints.py",
@@ -82,7 +82,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "follows symlinks out of the destination",
-        "node/mirror/endpoint/folder.py",
+        "node/external/mirror/endpoint/folder.py",
         "os.O_DIRECTORY | os.O_NOFOLLOW",
         "os.O_DIRECTORY",
         "-x tests/node/mirror/test_mirror_permissions.py",
@@ -90,7 +90,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "undoes a replacement at the destination",
-        "node/mirror/endpoint/receiver.py",
+        "node/external/mirror/endpoint/receiver.py",
         "raise OSError(REPLACED_THERE)",
         "pass",
         "-x tests/node/mirror/test_mirror_working_trees.py",
@@ -98,7 +98,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "replaces a database that another process has open",
-        "node/mirror/endpoint/folder.py",
+        "node/external/mirror/endpoint/folder.py",
         "has_content or has_writer(file.fileno()) or _is_locked(file.fileno())",
         "has_content",
         "-x tests/node/mirror/test_mirror_working_trees.py",
@@ -106,7 +106,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "replaces a database whose WAL has content",
-        "node/mirror/endpoint/folder.py",
+        "node/external/mirror/endpoint/folder.py",
         "if has_content or ",
         "if ",
         "-x tests/node/mirror/test_mirror_working_trees.py",
@@ -114,7 +114,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "deletes files from another host name without a backup",
-        "node/mirror/endpoint/destination.py",
+        "node/external/mirror/endpoint/destination.py",
         "writer=self.writer, found=True",
         "writer=self.writer",
         "-x tests/node/mirror/test_mirror_working_trees.py",
@@ -122,7 +122,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "takes another machine's directory for its own",
-        "node/mirror/endpoint/destination.py",
+        "node/external/mirror/endpoint/destination.py",
         "only_host_differs and same_folder",
         "only_host_differs",
         "-x tests/node/mirror/test_mirror_working_trees.py",
@@ -130,7 +130,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "deletes the copy of a followed link's unmounted target",
-        "node/mirror/endpoint/folder.py",
+        "node/external/mirror/endpoint/folder.py",
         'raise OSError("a directory above it is skipped")',
         "pass",
         "-x tests/node/mirror/test_mirror_working_trees.py",
@@ -138,7 +138,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "writes below the root",
-        "node/mirror/permissions.py",
+        "node/external/mirror/permissions.py",
         "min(right, READ) if",
         "right if",
         "-x tests/node/mirror/test_mirror_permissions.py",
@@ -146,7 +146,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "trusts the index of a deleted destination",
-        "node/mirror/endpoint/destination.py",
+        "node/external/mirror/endpoint/destination.py",
         " or self._was_replaced()",
         "",
         "-x tests/node/mirror/test_mirror_state.py",
@@ -154,7 +154,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "replaces a file that is open for writing",
-        "node/mirror/endpoint/folder.py",
+        "node/external/mirror/endpoint/folder.py",
         "if has_writer(file.fileno()):",
         "if False:",
         "-x tests/node/mirror/test_mirror_state.py",
@@ -162,7 +162,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "replaces a log with its own beginning",
-        "node/mirror/endpoint/receiver.py",
+        "node/external/mirror/endpoint/receiver.py",
         "self._conflicts.add(path)",
         "pass",
         "-x tests/node/mirror/test_mirror_state.py",
@@ -170,7 +170,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "mirrors a fetched result over a newer one",
-        "node/mirror/endpoint/fetched.py",
+        "node/external/mirror/endpoint/fetched.py",
         "row.writer != mirror",
         "False",
         "-x tests/node/mirror/test_mirror_state.py",
@@ -178,7 +178,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "leaves an older release's state in the tree",
-        "node/mirror/endpoint/state.py",
+        "node/external/mirror/endpoint/state.py",
         "_migrate(earlier, state)",
         "pass",
         "-x tests/node/mirror/test_mirror_state.py",

@@ -20,7 +20,7 @@ NAME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         NAMES,
         "waits for a namesake of a local file",
-        "node/workflows/resolution.py",
+        "node/commands/workflows/resolution.py",
         'if vouches and found.match == "suffix" and os.path.lexists(text):',
         "if False:",
         f"{SHORT} -k anything",
@@ -28,7 +28,7 @@ NAME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         NAMES,
         "a stream has the copies of its most common part",
-        "node/api/snapshots.py",
+        "node/agent/api/snapshots.py",
         "return min(len(stores_of(holdings))",
         "return max(len(stores_of(holdings))",
         STREAMS,
@@ -36,7 +36,7 @@ NAME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         NAMES,
         "an ephemeral node deletes another node's stream",
-        "node/api/handlers/removal.py",
+        "node/agent/api/handlers/removal.py",
         "if others and agent.core.members.own.ephemeral:",
         "if False:",
         STREAMS,
@@ -44,7 +44,7 @@ NAME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         NAMES,
         "a run's directory waits for its live database",
-        "node/ingest/checkpoints/ingest.py",
+        "node/capture/root/checkpoints/ingest.py",
         "if self._has_live_files(path, paths, writing or log):",
         "if False:",
         "-x tests/node/ingest/test_whole_folders.py -k live_files",

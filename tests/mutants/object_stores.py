@@ -10,7 +10,7 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "commits an upload's label as its last part",
-        "node/objectstore/s3.py",
+        "node/external/objectstore/s3.py",
         "if size != plan.ranges[-1][1])",
         "if size)",
         CONTRACT + "label_is_never",
@@ -18,7 +18,7 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "resumes an upload of other content with the same part sizes",
-        "node/objectstore/s3.py",
+        "node/external/objectstore/s3.py",
         "    return all(parts[number].tag == ",
         "    return any(parts[number].tag == ",
         CONTRACT + "garage",
@@ -26,7 +26,7 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "does not check a condition that the store ignores",
-        "node/objectstore/bucket.py",
+        "node/external/objectstore/bucket.py",
         "        if not self.enforces_conditions:\n",
         "        if False:\n",
         CONTRACT + "garage",
@@ -34,7 +34,7 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "replaces an object that it could not copy",
-        "node/backup/bucket_copy.py",
+        "node/external/backup/bucket_copy.py",
         "        if there is not None and not self._keep(there):\n",
         "        if there is not None and self._keep(there) is None:\n",
         CONTRACT + "archived",
@@ -42,7 +42,7 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes an object that was dropped from a long listing for absent",
-        "node/transfer/listing.py",
+        "node/external/bucket_jobs/listing.py",
         "(self._has_ended and key > self._forgotten)",
         "self._has_ended",
         "-x tests/node/objectstore/test_bucket_readers.py -k never_hides",

@@ -42,7 +42,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "returns the checkpoint that was ingested last as the newest",
-        "node/api/lookup.py",
+        "node/agent/api/lookup.py",
         "order, record.order",
         "record.hlc, record.order",
         "-x tests/e2e/test_folders_in_use.py -k survives",
@@ -50,7 +50,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "stores a checkpoint without its linked weights",
-        "node/ingest/checkpoints/ingest.py",
+        "node/capture/root/checkpoints/ingest.py",
         "    tree = with_link_targets(folder, tree)",
         "    return tree, ''",
         "-x tests/node/ingest/test_linked_weights.py -k cut_off",
@@ -58,7 +58,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "calls a checkpoint with a dangling link complete",
-        "node/ingest/checkpoints/ingest.py",
+        "node/capture/root/checkpoints/ingest.py",
         "if temp_file else broken",
         'if temp_file else ""',
         "-x tests/node/ingest/test_linked_weights.py -k directory",
@@ -74,7 +74,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "mirrors a database beside the log of a deleted one",
-        "node/mirror/endpoint/commit.py",
+        "node/external/mirror/endpoint/commit.py",
         "entry.kind == FILE and self._has_leftover_log(path, staged)",
         "False",
         "-x tests/client/test_leftover_logs.py -k mirror",
@@ -82,7 +82,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "serves corrupt chunks of its own copy",
-        "node/api/verified_chunks.py",
+        "node/agent/api/verified_chunks.py",
         "if not self._is_right(index, chunk_digest(chunk)):",
         "if False:",
         "-x tests/e2e/test_damage.py -k damaged_directory",
@@ -90,7 +90,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "skips the check of a database with a custom schema",
-        "node/ingest/sqlite/checks.py",
+        "node/sqlite/checks.py",
         "found[:limit] or list(islice(_structural_findings(connection), limit))",
         "found[:limit]",
         "-x tests/node/ingest/test_custom_sqlite.py -k damaged_page",
@@ -114,7 +114,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "trusts the bytes that an interrupted restore wrote",
-        "node/restore/staging.py",
+        "node/commands/restore/staging.py",
         " and not piece.held\n",
         "\n",
         "-x tests/node/watch/test_restore.py -k continues_at",
@@ -122,7 +122,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "trusts the bytes that an interrupted get wrote",
-        "node/workflows/get/download.py",
+        "node/commands/workflows/get/download.py",
         ' and not header.get("resumed")',
         "",
         "-x tests/e2e/test_downloads.py -k damaged",

@@ -91,7 +91,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes the agent's own read of a checkpoint for the command's",
-        "node/watch/reads.py",
+        "node/capture/watch/reads.py",
         "self.poll(ignored)",
         "self.poll()",
         "-x tests/node/watch/test_own_reads.py",

@@ -11,7 +11,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RUNTIME,
         "the core continues after an exception",
-        "node/runtime/context.py",
+        "node/capture/context/context.py",
         "        self.halted = why",
         "        self.halted = ''",
         "-x tests/node/agent/test_restart.py -k failed_event",
@@ -19,7 +19,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RUNTIME,
         "answers from a halted core",
-        "node/api/connection.py",
+        "node/agent/api/connection.py",
         "        if why := self._halted():",
         '        if why := "":',
         "-x tests/node/api/test_limits.py -k halted",

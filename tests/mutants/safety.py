@@ -11,7 +11,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         VERDICT,
         "a probe returns a result from before the call",
-        "node/runtime/store_monitor.py",
+        "node/capture/context/store_monitor.py",
         "                if self._running is not None:",
         "                if False:",
         "-x tests/node/agent/test_store_monitor.py",

@@ -34,7 +34,7 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "ingests a replica whose location is not committed yet",
-        "node/ingest/ingestor.py",
+        "node/capture/root/ingestor.py",
         "recent(path) or self.live.knows(path, status)",
         "self.live.knows(path, status)",
         "-x tests/node/ingest/test_ingestor.py -k bulk_lookup",
@@ -42,7 +42,7 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "calls the list of unprotected files complete although one did not fit",
-        "node/ingest/unprotected.py",
+        "node/capture/root/unprotected.py",
         " and not self._overflowed",
         "",
         "-x tests/node/ingest/test_unprotected.py -k burst",
@@ -50,7 +50,7 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "lets a burst of waiting files take the entries of unreadable ones",
-        "node/ingest/unprotected.py",
+        "node/capture/root/unprotected.py",
         "if writer is OpenState.PRESENT or path in self._blocked or len(self._blocked) < BLOCKED_MAX:",
         "if True:",
         "-x tests/node/ingest/test_unprotected.py -k burst",

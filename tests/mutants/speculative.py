@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, Mutant
 
-ORIGIN = "node/ingest/open_files.py"
+ORIGIN = "node/capture/root/open_files.py"
 TESTS = "-x tests/node/bulk/test_speculative.py"
 
 SPECULATIVE_MUTANTS: tuple[Mutant, ...] = (

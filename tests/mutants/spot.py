@@ -42,7 +42,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         SPOT,
         "exits at the deadline in the middle of logging the unreplicated artifacts",
-        "node/daemon.py",
+        "node/agent/daemon.py",
         "        if self.telling.acquire(timeout=TELL_SECONDS) and not self.told:",
         "        if not self.told:",
         "-x tests/node/agent/test_last_seconds.py",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import CORRUPTING, LOSING, Mutant
 
 _WRITER, _PRUNING, _VIEW = (f"protocol/streams/{name}.py" for name in ("writer", "pruning", "view"))
-_ARCHIVE, _BACKUP_RULES = "node/backup/streams/archive.py", "protocol/retention/backup_retention.py"
+_ARCHIVE, _BACKUP_RULES = "node/external/backup/streams/archive.py", "protocol/retention/backup_retention.py"
 _SEEDS, _BACKUPS = "seeds streams", "tests/node/backup/test_stream_archive.py"
 _UPLINK = "tests/protocol/core/test_slow_uplink.py"
 
@@ -189,7 +189,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "snapshots what was copied in after an attempt was killed with its agent",
-        "node/watch/leftovers.py",
+        "node/capture/watch/leftovers.py",
         "    return path is not None\n",
         "    return False\n",
         "tests/e2e/test_run_local_files.py -k before",

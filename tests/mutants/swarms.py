@@ -16,7 +16,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "ends an upload before its side connections have delivered their chunks",
-        "node/bulk/uploader.py",
+        "node/peers/content/uploader.py",
         "            shared.wait()\n",
         "",
         "-x tests/node/bulk/test_long_links.py",

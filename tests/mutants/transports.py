@@ -8,7 +8,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "does not verify the bytes that an external program wrote",
-        "node/transports/scratch.py",
+        "node/peers/transports/scratch.py",
         "            wrong = chunk_digest(chunk) != leaves[index] if chunk else True\n",
         "            wrong = False\n",
         "tests/node/transports/test_transports_rsync.py -k chunks_over_ssh",

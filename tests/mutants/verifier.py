@@ -48,7 +48,7 @@ VERIFIER_MUTANTS = (
     Mutant(
         HEADING,
         "calls a run safe without comparing its directory",
-        "node/api/handlers/watch.py",
+        "node/agent/api/handlers/watch.py",
         "if ended and not (why or _why_stalled(watch, behind)):",
         "if False:",
         "tests/e2e/test_verifier.py -k a_run_repairs",

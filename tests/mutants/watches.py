@@ -10,7 +10,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "drops a deleted checkpoint while its successor is incomplete",
-        "node/watch/removals.py",
+        "node/capture/watch/removals.py",
         "                kept = self.missing.path\n",
         "                kept = None\n",
         f"{SNAPSHOTS} a_torn_checkpoint",
@@ -18,7 +18,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes an unmounted directory for one whose files were deleted",
-        "node/watch/root.py",
+        "node/capture/watch/root.py",
         "            is_other = self.identity != (status.st_dev, status.st_ino)\n",
         "            is_other = False\n",
         f"{SNAPSHOTS} vanished",
@@ -34,7 +34,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "deletes a restored file that the user has edited",
-        "node/restore/refresh.py",
+        "node/commands/restore/refresh.py",
         " and is_same(self.record.entries[path]._replace(stamp=0), status, local)",
         "",
         "tests/node/watch/test_repeated_restore.py -k only_the_users",
@@ -42,7 +42,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "overwrites a local file that differs from the snapshot",
-        "node/restore/publication.py",
+        "node/commands/restore/publication.py",
         '                move(source, f"{self.directory}/{path}")\n',
         "                pass\n",
         f"{RESTORES} local_data_is_set_aside",
@@ -50,7 +50,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "snapshots a checkpoint that changed while it was read",
-        "node/watch/change_reader.py",
+        "node/capture/watch/change_reader.py",
         "        if mark_of(folder, self._unchecked_in(path)) != before.mark:\n",
         "        if False:\n",
         f"{SNAPSHOTS} changes_while_it_is_read",
@@ -58,7 +58,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "assumes that a file which grew was only appended to",
-        "node/watch/content.py",
+        "node/capture/watch/content.py",
         "    if whole.hexdigest() != old.text:\n",
         "    if False:\n",
         f"{SNAPSHOTS} an_open_log",
@@ -74,7 +74,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes a checkpoint that it cannot read for a torn one, which a preempted run may leave out",
-        "node/watch/checkpoints.py",
+        "node/saves/checkpoints.py",
         "    if lacks.endswith(UNREADABLE):\n",
         "    if False:\n",
         "tests/node/watch/test_real_directories.py -k unreadable",
@@ -82,7 +82,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "misses a write that keeps a file's size and time",
-        "node/watch/capture.py",
+        "node/capture/watch/capture.py",
         "stamp_of(status, ctime_while_linked(status)) == old.stamp",
         "True",
         "tests/node/watch/test_real_directories.py -k keeps_its_size",
@@ -90,7 +90,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "a cut-off file replaces the whole save",
-        "node/watch/capture.py",
+        "node/capture/watch/capture.py",
         "if may_be_finished or replaces_whole_save:",
         "if False:",
         "tests/node/watch/test_whole_saves.py -k cut_off_save",
@@ -98,7 +98,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "the copy of an open file replaces the closed version",
-        "node/watch/capture.py",
+        "node/capture/watch/capture.py",
         "        if self._is_finished_version(old):\n",
         "        if False:\n",
         "tests/node/watch/test_whole_saves.py -k goes_beside",
@@ -106,7 +106,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "lists a file before `spore run` could record it as unclosed",
-        "node/watch/staging.py",
+        "node/capture/watch/staging.py",
         "batch.read_at = time.monotonic()",
         "pass",
         "tests/node/watch/test_whole_saves.py -k just_after",

@@ -7,17 +7,18 @@ from tests.support.paths import ROOT
 
 SCRIPT = """
 import gc, os, sys
-from node.host.fast_start import importing_agent, prepare_process
+from node.base.host.fast_start import importing_agent, prepare_process
 
 os.environ["SSL_CERT_FILE"] = "the user's"
 prepare_process()
 with importing_agent():
-    import node.daemon
+    import node.agent.daemon
 
 assert gc.isenabled() and os.environ["SSL_CERT_FILE"] == "the user's"
 
 # `requests` creates a TLS context at import, which would trust nobody. The others are slow.
-unwanted = {"requests", "numpy", "prometheus_client", "psutil", "rich", "importlib.metadata", "node.objectstore.s3"}
+unwanted = {"requests", "numpy", "prometheus_client", "psutil", "rich", "importlib.metadata"}
+unwanted.add("node.external.objectstore.s3")
 assert not unwanted & set(sys.modules), unwanted & set(sys.modules)
 """
 

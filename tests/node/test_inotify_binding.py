@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from node.host.inotify import FOLDER_ONLY, IN_CREATE, IN_IGNORED, Inotify
+from node.base.host.inotify import FOLDER_ONLY, IN_CREATE, IN_IGNORED, Inotify
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from node.live.advice import advice_for, journal_use
+from node.capture.live.advice import advice_for, journal_use
 from tests.support.self_play import create
 
 PRAGMA, CONNECTION = "journal_mode=WAL", "keep one connection open"

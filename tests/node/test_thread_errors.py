@@ -7,7 +7,7 @@ from tests.support.paths import ROOT
 
 SCRIPT = """
 import atexit, threading
-from node.host.thread_errors import ignore_daemon_errors_at_exit
+from node.base.host.thread_errors import ignore_daemon_errors_at_exit
 
 def failing(message, wait, daemon):
     def fail():

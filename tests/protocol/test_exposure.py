@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api.handlers.put import apply_back_pressure
+from node.agent.api.handlers.put import apply_back_pressure
 from protocol import effects as f
 from protocol.fleet import Bandwidth, Fleet, Host
 from protocol.gossip.members import FOREVER_MS

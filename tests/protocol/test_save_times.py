@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from node.ingest import wall_clock
-from node.ingest.checkpoints.contents import save_time_ns
+from node.capture.root import wall_clock
+from node.saves.contents import save_time_ns
 from protocol.clock import COUNTER_BITS, saved_stamp
 from protocol.replication.save_times import save_order
 from protocol.values import SAVED_NS, Record

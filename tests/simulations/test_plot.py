@@ -9,9 +9,9 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner
 
+from node.base.render.svg import LEFT, RIGHT, WIDTH, Curve, Panel, picture
 from node.cli.app import spore
 from node.cli.views.simulation_plot import draw
-from node.render.svg import LEFT, RIGHT, WIDTH, Curve, Panel, picture
 from simulations import Case, run_sampled
 from simulations.reporting.samples import theory
 from tests.support.paths import ROOT

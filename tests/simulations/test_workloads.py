@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from node.capture.live import capture, pacing, pruner, resets
 from node.cli.app import spore
 from node.cli.workload import read_write
 from node.config import load_fleet
-from node.live import capture, pacing, pruner, resets
 from protocol.replication.policy import Policy
 from simulations import Case, Request, run_case
 from simulations.shrink import shrink

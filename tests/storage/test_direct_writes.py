@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.transports import scratch
+from node.peers.transports import scratch
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Publication, Pull
 from protocol.values import SNAPSHOT_MARK, ChunkRange, OfferItem, Record

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import storage.files
-from node.mirror.endpoint.folder import link_or_rename
+from node.external.mirror.endpoint.folder import link_or_rename
 from storage.files import FileLayer
 from tests.support.loop_disks import loop_disk
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.api.put_source import put_meta
+from node.agent.api.put_source import put_meta
 from protocol.names import folder_name, is_rescued
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.values import DELETED_BYTES, NO_DIGEST, Digest, Place, Record, State

@@ -13,9 +13,9 @@ from random import Random
 
 import pytest
 
-from node.backup import ssh_copy
-from node.bulk.client import Job
-from node.transports import subprocesses
+from node.external.backup import ssh_copy
+from node.peers.content.client import Job
+from node.peers.transports import subprocesses
 from protocol.chunks import CHUNK_BYTES, list_matches, root_digest, split_leaves
 from protocol.values import DIGEST_BYTES, OfferItem, Record
 from spore import connection

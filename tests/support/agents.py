@@ -17,8 +17,8 @@ import psutil
 import pytest
 from blake3 import blake3
 
-from node.demo.local_fleet import LocalFleet, LocalFleetError
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
 
 GENEROUS_SECONDS = 90.0  # reached only on a failure, even when the test machine is busy
 TRACEBACK_LINES_MAX = 100

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from node.api.server import ApiServer
-from node.ipc.address import address_of
+from node.agent.api.server import ApiServer
+from node.base.ipc.address import address_of
 from tests.support.fake_api import FakeApi
 
 LARGE = 3_000_000  # a few blocks

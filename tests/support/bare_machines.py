@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 
-from node.demo.local_fleet import free_ports
-from node.host.release import release_name
+from node.base.host.release import release_name
+from node.cli.demo.local_fleet import free_ports
 from tests.support.agents import GENEROUS_SECONDS, tool
 from tests.support.paths import ROOT
 

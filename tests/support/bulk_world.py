@@ -16,16 +16,16 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import Connection, Connections, Job
-from node.bulk.server import BulkServer, Hooks
-from node.bulk.stream import Timeouts
-from node.bulk.throttle import Throttle
-from node.bulk.transfers import TransferHooks, Transfers
-from node.bulk.upload_frames import FrameWriter
-from node.bulk.uploader import begin_push
-from node.pki.identity import Identity, begin_join, init_identity, install_identity
-from node.pki.tls import IdentityContexts
+from node.peers.content.breakers import CircuitBreakers
+from node.peers.content.client import Connection, Connections, Job
+from node.peers.content.server import BulkServer, Hooks
+from node.peers.content.stream import Timeouts
+from node.peers.content.throttle import Throttle
+from node.peers.content.transfers import TransferHooks, Transfers
+from node.peers.content.upload_frames import FrameWriter
+from node.peers.content.uploader import begin_push
+from node.peers.pki.identity import Identity, begin_join, init_identity, install_identity
+from node.peers.pki.tls import IdentityContexts
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.effects import Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded

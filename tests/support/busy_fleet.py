@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, started
 from tests.support.example_fleet import without_metadata_service
 from tests.support.released import keep_released

@@ -26,9 +26,9 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from node.demo.local_fleet import LocalFleetError
-from node.ingest.open_files import SIZE_BYTES_MIN
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.capture.root.open_files import SIZE_BYTES_MIN
+from node.cli.demo.local_fleet import LocalFleetError
 from tests.support.checkpoints import safetensors
 from tests.support.folders import read_folder
 from tests.support.kills import left_behind

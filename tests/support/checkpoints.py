@@ -14,7 +14,7 @@ import zlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.ingest.checkpoints.frameworks import Checkpoint, framework_of
+from node.saves.frameworks import Checkpoint, framework_of
 from storage.archive.tree import read_tree
 from tests.support.folders import write_folder
 

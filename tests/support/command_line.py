@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.api.server import ApiServer
+from node.agent.api.server import ApiServer
 from node.cli.app import spore as command
 from tests.support.fake_api import FakeApi
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import yaml
 
-from node.demo import local_fleet
-from node.demo.local_fleet import LocalFleet, Node, free_ports
+from node.cli.demo import local_fleet
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, running
 from tests.support.paths import ROOT
 

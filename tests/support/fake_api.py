@@ -5,8 +5,8 @@ import fnmatch
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NamedTuple
 
-from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject, PutRequest
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.interface import JsonObject, PutRequest
 from protocol.chunks import digest_of
 from protocol.errors import Code, Reason
 from storage.archive.layout import read_listing
@@ -23,7 +23,7 @@ class WaitRequest(NamedTuple):
 
 
 class FakeApi:
-    """Implements `node.ipc.interface.AgentApi`. Kinds are `model` and, per node, `game`."""
+    """Implements `node.base.ipc.interface.AgentApi`. Kinds are `model` and, per node, `game`."""
 
     def __init__(self) -> None:
         self.held: dict[str, bytes] = {}

@@ -15,9 +15,9 @@ from typing import Any
 
 from blake3 import blake3
 
-from node.demo.local_fleet import LocalFleet
-from node.host.priority import NICE
-from node.ipc.client import Client
+from node.base.host.priority import NICE
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.framing import request_line
 from tests.support.agents import process_id, signalled, started, stopped
 

@@ -25,27 +25,28 @@ from importlib import import_module
 from typing import IO, Any
 
 from node import cli
+from node.base.host.fast_start import importing_agent, prepare_process
+from node.capture.root.patterns import KindPatterns
 from node.config import parse_fleet
-from node.host.fast_start import importing_agent, prepare_process
-from node.ingest.patterns import KindPatterns
 from tests.support.orphans import die_with_the_parent
 from tests.support.paths import ROOT
 
 SPORE = [sys.executable, "-m", "node.cli"]
 REQUEST_BYTES_MAX = 1 << 17
 DESCRIPTORS_MAX = 1024  # the server has one for each running child
-PRELOADED = ("node.daemon", "numpy", "rich.progress", "cryptography.hazmat.backends.openssl", "encodings.idna")
+PRELOADED = ("node.agent.daemon", "numpy", "rich.progress", "cryptography.hazmat.backends.openssl", "encodings.idna")
 # Commands import these on demand, which would cost each child up to a third of a second.
 PRELOADED_PACKAGES = (
     "node.cli",
-    "node.backup",
-    "node.live",
-    "node.objectstore",
-    "node.render",
-    "node.restore",
+    "node.external.backup",
+    "node.capture.live",
+    "node.external.objectstore",
+    "node.base.render",
+    "node.commands.restore",
     "node.run",
-    "node.watch",
-    "node.workflows",
+    "node.saves",
+    "node.capture.watch",
+    "node.commands.workflows",
 )
 
 
@@ -163,7 +164,7 @@ def _preload() -> None:
     for package in PRELOADED_PACKAGES:
         for path in sorted(ROOT.joinpath(*package.split(".")).rglob("[a-z]*.py")):
             parts = path.relative_to(ROOT).with_suffix("").parts
-            if "injected" not in parts:  # that code belongs in a trainer
+            if {"injected", "demo"}.isdisjoint(parts):  # those run in other processes
                 import_module(".".join(parts))
 
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import aiohttp
 
+from node.cli.demo.local_fleet import CLUSTER, LocalFleet, Node
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import CLUSTER, LocalFleet, Node
-from node.network.dialer import ClientSocket, new_client, open_socket
-from node.network.session import SessionLimits
-from node.pki.certificates import issue
-from node.pki.identity import CA_KEY, Identity, begin_join, install_identity
-from node.pki.tls import IdentityContexts
+from node.peers.pki.certificates import issue
+from node.peers.pki.identity import CA_KEY, Identity, begin_join, install_identity
+from node.peers.pki.tls import IdentityContexts
+from node.peers.sessions.dialer import ClientSocket, new_client, open_socket
+from node.peers.sessions.session import SessionLimits
 from protocol import messages as m
 from protocol.fleet import DEFAULT_KINDS
 from protocol.scope import GuestScope, guest_scope

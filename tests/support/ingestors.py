@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from node.ingest.ingestor import Ingestor
+from node.capture.root.ingestor import Ingestor
 from protocol.effects import Answer, Report
 from protocol.events import Event, Put, RootKnown, Withdrawn
 from protocol.fleet import Fleet, Kind, Routing

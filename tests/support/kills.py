@@ -34,13 +34,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from blake3 import blake3
 
-from node.demo.game import SelfPlay
-from node.demo.local_fleet import LocalFleet, LocalFleetError
-from node.ingest.open_files import SIZE_BYTES_MIN
-from node.ingest.sqlite.header import HEADER_BYTES
-from node.ipc.client import Client
-from node.ipc.errors import AgentResponseError, CommandError
-from node.live.files import WHOLE_BYTES_MAX
+from node.base.ipc.client import Client
+from node.base.ipc.errors import AgentResponseError, CommandError
+from node.capture.live.files import WHOLE_BYTES_MAX
+from node.capture.root.open_files import SIZE_BYTES_MIN
+from node.cli.demo.game import SelfPlay
+from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
+from node.sqlite.header import HEADER_BYTES
 from storage.portable.framing import request_line
 from tests.support.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
 from tests.support.tallies import (

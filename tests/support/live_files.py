@@ -13,8 +13,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, cast
 
-from node.ingest.pages import Outcome, PageReader, Source
-from node.live.capture import Capture
+from node.capture.live.capture import Capture
+from node.sqlite.pages import Outcome, PageReader, Source
 from protocol.chunks import digest_of
 from protocol.effects import Inline
 from protocol.values import Digest

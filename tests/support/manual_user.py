@@ -17,8 +17,8 @@ from typing import Any
 
 import psutil
 
-from node.demo.local_fleet import free_ports
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import free_ports
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.moved_clock import MovedClock
 from tests.support.paths import ROOT

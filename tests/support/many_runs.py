@@ -12,7 +12,7 @@ import os
 import time
 from dataclasses import replace
 
-from node.demo.local_fleet import CLUSTER
+from node.cli.demo.local_fleet import CLUSTER
 from protocol.clock import COUNTER_BITS
 from protocol.composites import is_index
 from protocol.scope import guest_store

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.support.buckets import CLOSED
 from tests.support.gates import KEY, SECRET
 from tests.support.orphans import die_with_the_parent

@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
-from node.mirror.addresses import Address
-from node.mirror.destination import DestinationSync
-from node.mirror.endpoint.access import Access, is_ours, login_access
-from node.mirror.endpoint.channel import Channel
-from node.mirror.endpoint.sender import SyncOptions
-from node.mirror.endpoint.service import serve
-from node.mirror.endpoint.state import existing_states
-from node.mirror.endpoint.tree import Tree
+from node.cli.demo.local_fleet import LocalFleet
+from node.external.mirror.addresses import Address
+from node.external.mirror.destination import DestinationSync
+from node.external.mirror.endpoint.access import Access, is_ours, login_access
+from node.external.mirror.endpoint.channel import Channel
+from node.external.mirror.endpoint.sender import SyncOptions
+from node.external.mirror.endpoint.service import serve
+from node.external.mirror.endpoint.state import existing_states
+from node.external.mirror.endpoint.tree import Tree
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.paths import ROOT
 from tests.support.sshd import Sshd

@@ -15,16 +15,16 @@ from types import TracebackType
 
 import pytest
 
-from node.enrollment.issuer import Issuer, JoinServer, NodeStatus
-from node.network.connections import ConnectionLimits
-from node.network.listener import BulkHandler, Listener
-from node.network.session import SessionLimits
-from node.network.sessions import Sessions
-from node.network.web import Pace, Web
-from node.pki.identity import Identity, begin_join, init_identity, install_identity
-from node.pki.rejection_log import RefusalLog
-from node.pki.tls import IdentityContexts, client_context
-from node.pki.tokens import TOKENS_FILE, TokenStore
+from node.agent.enrollment.issuer import Issuer, JoinServer, NodeStatus
+from node.peers.pki.identity import Identity, begin_join, init_identity, install_identity
+from node.peers.pki.rejection_log import RefusalLog
+from node.peers.pki.tls import IdentityContexts, client_context
+from node.peers.pki.tokens import TOKENS_FILE, TokenStore
+from node.peers.sessions.connections import ConnectionLimits
+from node.peers.sessions.listener import BulkHandler, Listener
+from node.peers.sessions.session import SessionLimits
+from node.peers.sessions.sessions import Sessions
+from node.peers.sessions.web import Pace, Web
 from protocol.chunks import Hasher
 from protocol.effects import Report
 from protocol.events import Challenged, Event

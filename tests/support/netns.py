@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import tool
 
 SECONDS_MAX = 30.0

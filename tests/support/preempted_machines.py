@@ -17,9 +17,9 @@ from random import Random
 
 from blake3 import blake3
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.framing import request_line
 from tests.support.final_flushes import held_by
 from tests.support.vanishing import newcomer

@@ -16,9 +16,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandError
-from node.restore import restore
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import restore
 from node.run import EXIT_PREEMPTED
 from storage.snapshots.entries import ASIDE, RESTORING
 from tests.support import program_results

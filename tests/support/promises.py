@@ -15,8 +15,8 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.demo.game import count_games
-from node.demo.local_fleet import LocalFleet, Node
+from node.cli.demo.game import count_games
+from node.cli.demo.local_fleet import LocalFleet, Node
 
 COPIES = 2  # receipts from other stores; the default of `min_copies`
 SIDECARS = ("-wal", "-shm", "-journal")

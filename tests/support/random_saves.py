@@ -7,12 +7,12 @@ import os
 import runpy
 from random import Random
 
-from node.watch import snapshotter
-from node.watch.checkpoints import SELECTED, framework_at
-from node.watch.deferral import UNCLOSED, Deferred
-from node.watch.paths import parent_of
-from node.watch.save_gate import SaveGate
-from node.watch.saves import SaveFinder
+from node.base.files.paths import parent_of
+from node.capture.watch import snapshotter
+from node.capture.watch.deferral import UNCLOSED, Deferred
+from node.capture.watch.save_gate import SaveGate
+from node.capture.watch.saves import SaveFinder
+from node.saves.checkpoints import SELECTED, framework_at
 
 
 def answer(root, question, choices):

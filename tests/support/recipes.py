@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import FOREIGN, LocalFleet
+from node.cli.demo.local_fleet import FOREIGN, LocalFleet
 from tests.support.paths import ROOT
 
 TOOLS = ROOT / ".venv/recipes"  # from tests/setup/system.sh

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
 

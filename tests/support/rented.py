@@ -15,8 +15,8 @@ from typing import Any
 
 import psutil
 
-from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
-from node.watch.private_directory import private_directory
+from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from node.saves.private_directory import private_directory
 from tests.support.paths import ROOT
 
 SPORE = [sys.executable, "-m", "node.cli"]

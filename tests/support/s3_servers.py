@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from tests.support.buckets import Store
 from tests.support.gates import KEY, SECRET
 from tests.support.orphans import die_with_the_parent

@@ -8,10 +8,10 @@ from typing import Any
 
 import aiohttp
 
-from node.network.dialer import FRAME_BYTES_MAX, new_client
-from node.network.session import SessionLimits
-from node.pki.identity import Identity
-from node.pki.tls import WEB_ALPN
+from node.peers.pki.identity import Identity
+from node.peers.pki.tls import WEB_ALPN
+from node.peers.sessions.dialer import FRAME_BYTES_MAX, new_client
+from node.peers.sessions.session import SessionLimits
 from protocol.events import Event, Received, SessionDown, SessionUp
 from protocol.messages import Goodbye, Hello
 from protocol.values import Member

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client
+from node.base.ipc.client import Client
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import running
 from tests.support.loop_disks import loop_disk
 from tests.support.rented import KEEPERS, SPORE, Machine, token_of

@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from node.ipc.errors import AgentResponseError
-from node.restore import Restored, restore, workflow
-from node.restore.source import Source
-from node.watch.access import Access
-from node.watch.attempts import recording
-from node.watch.parts import Parts
-from node.watch.settings import Settings
-from node.watch.snapshotter import Snapshotter
-from node.watch.update import Update
+from node.base.ipc.errors import AgentResponseError
+from node.capture.watch.access import Access
+from node.capture.watch.parts import Parts
+from node.capture.watch.settings import Settings
+from node.capture.watch.snapshotter import Snapshotter
+from node.capture.watch.update import Update
+from node.commands.restore import Restored, restore, workflow
+from node.commands.restore.source import Source
+from node.saves.attempts import recording
 from protocol.chunks import digest_of
 from protocol.effects import Inline
 from protocol.errors import Code
@@ -114,7 +114,7 @@ class Watched:
         with (
             patch.multiple(Source, blocks=blocks, remains=remains),
             patch.object(workflow._Job, "_ask", return_value=rows[::-1]),
-            patch("node.restore.stored_content._candidates", return_value=[rows]),
+            patch("node.commands.restore.stored_content._candidates", return_value=[rows]),
             patch.object(workflow, "kept_snapshots", return_value=rows[::-1]),
         ):
             return restore(self.top.parent, self.name, target, warn=self.warnings.append, **options)

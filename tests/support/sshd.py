@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import free_ports
+from node.cli.demo.local_fleet import free_ports
 from protocol.fleet import Ssh
 
 GENEROUS_SECONDS = 60.0

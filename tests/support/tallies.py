@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.chunks import CHUNK_BYTES
 from storage.blobstore import direct_writes, partials, staged_bytes
 from storage.files import Bytes, file_system_of
@@ -140,8 +140,8 @@ def _count(owner: type, method: str, letters: Callable[[Any], bytes]) -> None:
 
 
 if __name__ == "__main__":
-    from node.bulk.xor_delta import XorDeltaReader
     from node.cli import main
+    from node.peers.content.xor_delta import XorDeltaReader
     from storage.blobstore.speculative import SpeculativeStaging
 
     die_with_the_parent()

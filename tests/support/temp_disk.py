@@ -10,7 +10,7 @@ import math
 import tempfile
 from pathlib import Path
 
-from node.demo.local_fleet import ROUTING
+from node.cli.demo.local_fleet import ROUTING
 from storage.blobstore.disk_space import RESUME_POINTS, disk_usage
 from storage.files import FileLayer
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from node.demo.local_fleet import COMMAND_SECONDS_MAX, LocalFleet
+from node.cli.demo.local_fleet import COMMAND_SECONDS_MAX, LocalFleet
 from tests.support.agents import process_id, running
 from tests.support.buckets import Store
 from tests.support.paths import ROOT
@@ -80,7 +80,7 @@ class Command:
 def workers_of(fleet: LocalFleet, node: str) -> list[psutil.Process]:
     with suppress(psutil.Error):
         children = psutil.Process(process_id(fleet, node)).children()
-        return [child for child in children if "transfer.worker" in " ".join(child.cmdline())]
+        return [child for child in children if "bucket_jobs.worker" in " ".join(child.cmdline())]
     return []
 
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.client import Job
-from node.bulk.progress import Meter
-from node.transports.base import TransportContext
-from node.transports.failover import Failover
+from node.peers.content.client import Job
+from node.peers.content.progress import Meter
+from node.peers.transports.base import TransportContext
+from node.peers.transports.failover import Failover
 from protocol.effects import Fetch
 from protocol.fleet import Fleet, Host
 from protocol.values import Record

@@ -16,11 +16,11 @@ from random import Random
 
 from blake3 import blake3
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet, Node, free_ports
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.pki.identity import Identity
+from node.peers.pki.identity import Identity
 from storage.portable.framing import request_line
 from tests.support.agents import GENEROUS_SECONDS, started
 from tests.support.final_flushes import held_by

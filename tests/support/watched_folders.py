@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from node.ingest.found import Found
-from node.ingest.stability import FileIdentity
-from node.ingest.watcher import Watcher
+from node.base.files.stability import FileIdentity
+from node.capture.root.found import Found
+from node.capture.root.watcher import Watcher
 
 PATTERNS: Mapping[str, Sequence[str]] = {
     "game": ["games/**/*.db"],

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import durable, running, written
 from tests.support.browser import Tab, browser
 from tests.support.paths import ROOT
@@ -83,7 +83,7 @@ def _rented(fleet: LocalFleet, folder: Path, node: str, provider: str) -> Iterat
 def _train(machine: Machine, run: str, fails_at: int) -> Machine:
     """Start the trainer as `python train.py`, which is the command line that the page shows."""
     project = machine.disk / "project"
-    words = [str(ROOT / "node/demo"), str(machine.outputs), str(fails_at)]
+    words = [str(ROOT / "node/cli/demo"), str(machine.outputs), str(fails_at)]
     (project / "train.py").write_text(f"import sys; sys.argv[1:] = {words!r}{TRAINER}")
     machine.env |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
     return machine.start(run, ["python", "train.py"], prefix=["env", "-C", str(project)])

@@ -16,7 +16,7 @@ from node.agent.deleted_replicas import withdraw_deleted
 from node.agent.delivery.causes import download_of, explain
 from node.agent.delivery.expected import PAGE, Expected, candidate_names, expected_of, subject_of
 from node.agent.delivery.on_disk import Found, find
-from node.runtime.polling import next_poll
+from node.capture.context.polling import next_poll
 from protocol.alerts.values import printable
 from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
@@ -25,10 +25,10 @@ from protocol.streams.marks import is_paged
 from protocol.values import Batch, Hlc, Record
 
 if TYPE_CHECKING:
-    from node.directories.replicas import DirectoryReplicas
-    from node.ipc.json_types.nodes import DeliveryStatus, UndeliveredFile
-    from node.live.replicas import Replicas
-    from node.runtime.context import AgentContext
+    from node.base.ipc.json_types.nodes import DeliveryStatus, UndeliveredFile
+    from node.capture.context.context import AgentContext
+    from node.capture.directories.replicas import DirectoryReplicas
+    from node.capture.live.replicas import Replicas
 
 GRACE_SECONDS = 10.0  # a healthy cluster delivers a commit within this time
 ALERT_SECONDS = 120.0

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from protocol.fleet import WATCH_KIND
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 LABEL_CHARACTERS_MAX = 40
 

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 from node.agent.safety.repair import DIFFERS, verify_watch
 from node.agent.safety.unknown_content import unadopted
 from node.agent.verifier import root
-from node.ingest.barrier import ingest_barrier
-from node.ingest.unprotected import IN_PROGRESS, Group
-from node.watch.sources import StoredDirectory
-from node.watch.threads import in_thread
+from node.capture.root.barrier import ingest_barrier
+from node.capture.root.unprotected import IN_PROGRESS, Group
+from node.capture.watch.sources import StoredDirectory
+from node.capture.watch.threads import in_thread
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State

@@ -12,8 +12,8 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from node.agent.dbsearch.queries import QueryFailedError, request
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
-from node.dbsearch.queries import QueryFailedError, request
 from protocol.errors import Code, Reason
 from protocol.fleet import matches_any
 from protocol.values import NodeId

@@ -13,8 +13,8 @@ from node.agent.safety.files import FileCheck
 from node.agent.safety.nodes import is_default, other_nodes
 from node.agent.safety.repair import Resender, lost_among
 from node.agent.verifier.copies import CopyCheck
-from node.ingest.unprotected import Group
-from node.watch.threads import in_thread
+from node.capture.root.unprotected import Group
+from node.capture.watch.threads import in_thread
 from protocol.errors import Code, Reason
 from protocol.events import Audit
 from protocol.verdict import STORE_UNCHECKED, Evidence, FileGroup, FileReport, Verdict, decide

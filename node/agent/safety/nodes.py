@@ -13,8 +13,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from node.ipc.address import SECOND_NODES, THROWAWAY_MARK, default_folders
-from node.mirror.endpoint.user_lists import NODES, add_to_list, listed
+from node.base.ipc.address import SECOND_NODES, THROWAWAY_MARK, default_folders
+from node.external.mirror.endpoint.user_lists import NODES, add_to_list, listed
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # the default of the Ansible role, and of spore-spot.sh for root
 PRIVATE_NODES = "runs"

@@ -21,19 +21,19 @@ from node.agent.safety.advice import watch_command
 from node.agent.safety.nodes import outermost
 from node.agent.safety.shares import not_in_shares
 from node.agent.verifier.directory import Comparison
-from node.ingest.unprotected import Group
-from node.mirror.endpoint.access import is_within
-from node.mirror.endpoint.state import beside, roots_of
-from node.mirror.endpoint.user_lists import DESTINATIONS, listed
-from node.mirror.outputs import outputs
-from node.mirror.permissions import workspace_of
-from node.runtime.context import DISK_ERRORS
-from node.transfer.job_watcher import existing_mounts
-from node.watch.exclusions import Scope, included_entries
-from node.watch.input_files import STATE, InputFiles
-from node.watch.registry import Registration
-from node.watch.sources import StoredDirectory
-from node.watch.stored_listing import read_listing
+from node.base.files.exclusions import Scope, included_entries
+from node.capture.context.context import DISK_ERRORS
+from node.capture.root.unprotected import Group
+from node.capture.watch.input_files import STATE, InputFiles
+from node.capture.watch.registry import Registration
+from node.capture.watch.sources import StoredDirectory
+from node.capture.watch.stored_listing import read_listing
+from node.external.bucket_jobs.job_watcher import existing_mounts
+from node.external.mirror.endpoint.access import is_within
+from node.external.mirror.endpoint.state import beside, roots_of
+from node.external.mirror.endpoint.user_lists import DESTINATIONS, listed
+from node.external.mirror.outputs import outputs
+from node.external.mirror.permissions import workspace_of
 from protocol.errors import Code, Reason, SporeError
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, snapshot_id, stream_of, taken_at

@@ -12,10 +12,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from node.agent.verifier.copies import CopyCheck
-from node.runtime.context import DISK_ERRORS
-from node.watch.leftovers import is_left_over, without_incomplete
-from node.watch.paths import with_parents
-from node.watch.threads import in_thread
+from node.base.files.paths import with_parents
+from node.capture.context.context import DISK_ERRORS
+from node.capture.watch.leftovers import is_left_over, without_incomplete
+from node.capture.watch.threads import in_thread
 from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.names import called
 from protocol.shutdown.audits import audit_of_run
@@ -26,8 +26,8 @@ from protocol.verdict import FileReport, decide
 if TYPE_CHECKING:
     from node.agent.agent import Agent
     from node.agent.verifier.directory import Written
-    from node.watch.sources import StoredDirectory
-    from node.watch.watch import Watch
+    from node.capture.watch.sources import StoredDirectory
+    from node.capture.watch.watch import Watch
 
 REPAIRS_MAX = 3  # one is enough, unless a file is rewritten within one tick of its clock
 REPAIR_SECONDS_MAX = 3600.0
@@ -79,7 +79,7 @@ async def _compare(agent: Agent, watch: Watch, earlier: Mapping[str, Written], u
     """Compare a directory with its newest snapshot, or only the `earlier` differences. "" means all of it."""
     from node.agent.safety.shares import not_in_shares
     from node.agent.verifier.directory import Comparison, Written
-    from node.watch.stored_listing import read_listing
+    from node.capture.watch.stored_listing import read_listing
 
     head = watch.writer.head
     records = agent.core.streams.whole(head) if head else None

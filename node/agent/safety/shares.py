@@ -11,11 +11,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from node.agent.verifier.directory import Comparison, Written
-from node.runtime.context import DISK_ERRORS
-from node.watch.paths import with_parents
-from node.watch.shares.registry import Shared
-from node.watch.shares.writing import on_loop
-from node.watch.stored_listing import read_listing
+from node.base.files.paths import with_parents
+from node.capture.context.context import DISK_ERRORS
+from node.capture.watch.shares.registry import Shared
+from node.capture.watch.shares.writing import on_loop
+from node.capture.watch.stored_listing import read_listing
 from protocol.errors import SporeError
 from protocol.streams.summary import taken_at
 from storage.portable.shares import PARTIAL

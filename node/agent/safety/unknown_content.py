@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from node.agent.safety.advice import name_for
 from node.agent.verifier import root
-from node.watch.threads import in_thread
+from node.capture.watch.threads import in_thread
 from protocol.fleet import FILE_KIND, WATCH_KIND
 from protocol.names import folder_name
 from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.artifacts import UnknownContent
-    from node.runtime.context import AgentContext
+    from node.base.ipc.json_types.artifacts import UnknownContent
+    from node.capture.context.context import AgentContext
 
 RECHECK_SECONDS = 0.5
 

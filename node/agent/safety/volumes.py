@@ -7,10 +7,10 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from node.ingest.unprotected import Group
-from node.objectstore.locations import directory_in
-from node.objectstore.volumes import Durability, durability_of, unobserved, why_not_uploaded
-from node.watch.threads import in_thread
+from node.capture.root.unprotected import Group
+from node.capture.watch.threads import in_thread
+from node.external.objectstore.locations import directory_in
+from node.external.objectstore.volumes import Durability, durability_of, unobserved, why_not_uploaded
 from protocol.errors import Code, Reason
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from protocol.values import Record, RecordKey
 from protocol.verdict import Shortfall
 
 if TYPE_CHECKING:
-    from node.backup.buckets import Buckets, UploadResult
-    from node.backup.uploads import Uploads
+    from node.external.backup.buckets import Buckets, UploadResult
+    from node.external.backup.uploads import Uploads
 
 RECHECKED_MAX = 1_000  # this many of the newest objects are checked again; if one is gone, all are
 RECHECK_SECONDS_MIN = 0.5  # for that check, when uploads have used up the time

@@ -16,8 +16,8 @@ from heapq import heappush, heappushpop
 from pathlib import Path
 from typing import NamedTuple
 
-from node.watch.content import has_content
-from node.watch.exclusions import Scope, included_entries
+from node.base.files.exclusions import Scope, included_entries
+from node.capture.watch.content import has_content
 from storage.archive.tree import clamp_time_ns
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import hides_writes, tick_of

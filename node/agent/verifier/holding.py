@@ -18,7 +18,7 @@ from protocol.events import HeldChecked
 from protocol.values import Digest
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 PROBE_SECONDS = 3.0  # a store that takes longer to answer confirms nothing
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
-from node.ingest.sqlite.snapshot import close_between_copies
+from node.sqlite.snapshot import close_between_copies
 from protocol.clock import stamp_ms
 from protocol.names import (
     FOLDER_KIND,
@@ -35,7 +35,7 @@ from storage.portable.sqlite_files import SIDECARS
 from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
-    from node.runtime.context import AgentContext
+    from node.capture.context.context import AgentContext
 
 BYPRODUCTS = (*SIDECARS, "/.DS_Store")  # programs create these when a user only reads replicas
 SLOW_BYTES_PER_MS = 100_000  # of a read from a network file system

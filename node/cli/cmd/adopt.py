@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from node.base.ipc.errors import CommandError
+from node.base.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
 from node.cli.options import UserPath, command
-from node.ipc.errors import CommandError
-from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
-from node.workflows.errors import row_code
+from node.commands.workflows.errors import row_code
 from protocol.errors import Code
 
 if TYPE_CHECKING:
-    from node.workflows.adopt.submit import Delivery
+    from node.commands.workflows.adopt.submit import Delivery
 
 FOLDER = UserPath(exists=True, file_okay=False)
 
@@ -35,7 +35,7 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     versions, are skipped. A run from another cluster's disk becomes NAME-adopted-1 if its name is taken. Exits 1 if an
     artifact could not be read or imported. In this node's own root, content without a record becomes file/recovered-*.
     """
-    from node.workflows.adopt import adopt_from
+    from node.commands.workflows.adopt import adopt_from
 
     delivery, errors = adopt_from(left, root, directory)
     if as_json:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.render.text import in_time, print_json_rows, print_table
 from node.cli.options import UserPath, ask, command
 from node.cli.views import write_plot
-from node.render.text import in_time, print_json_rows, print_table
 
 
 # JSON: list[AgeRow]
@@ -21,7 +21,7 @@ def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> 
     """
     rows = ask(directory, "age", glob=glob)
     if plot is not None:
-        from node.render.charts import ages
+        from node.base.render.charts import ages
 
         write_plot(plot, ages(rows, f"Age of the newest version, {time.strftime('%Y-%m-%d %H:%M %Z')}"))
     if as_json:

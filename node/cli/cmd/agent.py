@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from node.base.host.fast_start import importing_agent
 from node.cli.options import command, folder_argument
-from node.host.fast_start import importing_agent
 
 
 @command("spore agent ~/.spore")
@@ -16,10 +16,10 @@ def agent(folder: Path | None, directory: Path) -> int:
     files to 65,536, or to the hard limit.
     """
     place = folder or directory
-    from node.ipc.startup import Starting
+    from node.base.ipc.startup import Starting
 
     with Starting(place) as starting:
         with importing_agent():
-            from node.daemon import run
+            from node.agent.daemon import run
 
         return run(place, starting)

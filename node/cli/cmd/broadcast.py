@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.base.render.text import in_bytes, in_time, plain, print_json, print_table
 from node.cli.options import SECONDS, command
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.render.text import in_bytes, in_time, plain, print_json, print_table
-from node.workflows.progress import POLL_SECONDS, Position, ProgressLine
-from node.workflows.resolution import takes_short_names
+from node.commands.workflows.progress import POLL_SECONDS, Position, ProgressLine
+from node.commands.workflows.resolution import takes_short_names
 from protocol.errors import Code
 
 

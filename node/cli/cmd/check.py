@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE
+from node.base.render.text import print_json
 from node.cli.options import UserPath, command
-from node.ipc.errors import EXIT_USAGE
-from node.render.text import print_json
 
 
 # JSON: ConfigCheck

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.ipc.address import default_folder
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.cli.options import command
-from node.ipc.address import default_folder
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import code_of
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ def _remove(shell: str) -> None:
         lines = start.read_bytes().splitlines(keepends=True)
         kept = [line for line in lines if not line.rstrip().endswith(MARK.encode())]
         if kept != lines:
-            from node.host.atomic_files import replace_file
+            from node.base.host.atomic_files import replace_file
 
             # Resolve the path, because the file may be a symlink into a dotfiles repository.
             replace_file(start.resolve(), b"".join(kept), mode=start.stat().st_mode & 0o777)

@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
+from node.base.render.text import counted, moment, plain, print_json, print_json_rows, print_table
 from node.cli.options import SECONDS, ask, command
-from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
-from node.render.text import counted, moment, plain, print_json, print_json_rows, print_table
 from protocol.errors import Code
 
 # The arguments of each action. Those in brackets are optional.
@@ -58,7 +58,7 @@ def config(action: str, words: tuple[str, ...], wait: float, note: str | None, d
     first = words[0] if words else None
     if action == "show":
         return _print_text(ask(directory, "config", version=first or ""), first is not None, as_json)
-    from node.workflows.configuration import ConfigCommands
+    from node.commands.workflows.configuration import ConfigCommands
 
     commands = ConfigCommands(directory, wait, note)
     if action == "get":

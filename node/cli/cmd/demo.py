@@ -12,6 +12,6 @@ def demo(keep: bool) -> int:
 
     Checks the guarantees by inspecting the files on disk. Exits 0 only if all of them hold.
     """
-    from node.demo.scenario import run
+    from node.cli.demo.scenario import run
 
     return run(keep)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED
+from node.base.render.text import counted, plain, print_json
 from node.cli.options import command, folder_argument
-from node.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED
-from node.render.text import counted, plain, print_json
 
 
 # JSON: Diagnosis
@@ -32,10 +32,10 @@ def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory
     It also probes the optional features of the kernel and the file system with temporary files, and says what each
     missing one costs. A missing feature is neither a problem nor a warning.
     """
-    from node.workflows.doctor.alerts import check_alerts, send_test
-    from node.workflows.doctor.checks import diagnose
-    from node.workflows.doctor.examination import examine
-    from node.workflows.doctor.features import check_features
+    from node.commands.workflows.doctor.alerts import check_alerts, send_test
+    from node.commands.workflows.doctor.checks import diagnose
+    from node.commands.workflows.doctor.examination import examine
+    from node.commands.workflows.doctor.features import check_features
 
     if test_alert:
         findings = [("alerts", send_test(folder or directory))]

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client, patient
+from node.base.ipc.errors import CommandError
+from node.base.render.text import Fields, amount, in_time, print_json
 from node.cli.options import SECONDS, command
-from node.ipc.client import Client, patient
-from node.ipc.errors import CommandError
-from node.render.text import Fields, amount, in_time, print_json
-from node.workflows.errors import row_code
-from node.workflows.progress import LOGGED_SECONDS, Position, ProgressLine, watching
+from node.commands.workflows.errors import row_code
+from node.commands.workflows.progress import LOGGED_SECONDS, Position, ProgressLine, watching
 from protocol.errors import Code
 
 DRAIN_SECONDS = 3600.0  # a node may have terabytes of data to replicate

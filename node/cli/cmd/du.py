@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
+from node.base.render.text import Fields, counted, in_bytes, plain, print_json, print_table
 from node.cli.options import command, folder_argument
-from node.render.text import Fields, counted, in_bytes, plain, print_json, print_table
 
 RUN_COLUMNS = {"current": "current_bytes", "history": "history_bytes", "trash": "trash_bytes", "total": "bytes"}
 
@@ -21,7 +21,7 @@ def du(folder: Path | None, to: str | None, directory: Path, as_json: bool) -> N
     Measures the root and the data directory by purpose, and lists the largest groups of artifacts that are stored here.
     Shows the current files, the history and the trash of each run. Works without a running agent.
     """
-    from node.workflows.disk_usage import measure, run_rows
+    from node.commands.workflows.disk_usage import measure, run_rows
 
     facts: Fields
     if to is None:
@@ -47,7 +47,7 @@ def du(folder: Path | None, to: str | None, directory: Path, as_json: bool) -> N
 
 
 def _print_disk(facts: Fields) -> None:
-    from node.workflows.disk_usage import PURPOSES
+    from node.commands.workflows.disk_usage import PURPOSES
 
     rows = [
         (PURPOSES[row["purpose"]][0], f"{row['files']:,}", in_bytes(row["bytes"]), PURPOSES[row["purpose"]][1])

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.render.text import plain, print_json_rows
 from node.cli.options import command
-from node.ipc.client import Client
-from node.render.text import plain, print_json_rows
 
 
 # JSON: list[EventRow]

@@ -25,6 +25,6 @@ def fetch(directory: Path, as_json: bool, **options: Any) -> None:
     transfers only the changes.
     """
     from node.cli.views.mirror import finish
-    from node.workflows.mirroring import run_fetch
+    from node.commands.workflows.mirroring import run_fetch
 
     finish([run_fetch(directory=directory, **options)], options["dry"], as_json)

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import click
 
-from node.cli.options import SECONDS, command
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.render.text import (
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.base.render.text import (
     LISTED_MAX,
     Fields,
     counted,
@@ -21,6 +20,7 @@ from node.render.text import (
     print_table,
     short,
 )
+from node.cli.options import SECONDS, command
 
 
 # JSON: Find

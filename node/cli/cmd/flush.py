@@ -4,13 +4,13 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.base.render.text import amount, in_time, plain, print_json
 from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.render.text import amount, in_time, plain, print_json
-from node.workflows.errors import row_code
-from node.workflows.progress import ProgressLine, ReplicationProgress, watching
+from node.commands.workflows.errors import row_code
+from node.commands.workflows.progress import ProgressLine, ReplicationProgress, watching
 from protocol.errors import Code
 
 WHY_MAX = 300  # characters in the error line, because the reason may list a thousand open files

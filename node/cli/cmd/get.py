@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.render.text import counted, in_bytes, plain, print_json
 from node.cli.cmd.restore import parse_moment
 from node.cli.options import ask, command
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import counted, in_bytes, plain, print_json
-from node.workflows.resolution import resolve, takes_short_names
+from node.commands.workflows.resolution import resolve, takes_short_names
 from protocol.errors import Code
 
 STALE_FILES = (
@@ -47,7 +47,7 @@ def get(
     The file or directory appears under its name only after every byte is verified and on disk. NAME may be a file
     inside a directory artifact. If NAME ends in "/", everything below it is downloaded.
     """
-    from node.workflows.get.download import fetch, fetch_below, fetch_newest, is_folder
+    from node.commands.workflows.get.download import fetch, fetch_below, fetch_newest, is_folder
 
     if at is not None and (here or version):
         raise CommandError("--at cannot be combined with --here or --version", EXIT_USAGE)
@@ -91,14 +91,14 @@ def get(
 
 
 def _save_snapshot(directory: Path, header: dict[str, Any], target: Path) -> dict[str, Any]:
-    from node.restore.artifacts import save_snapshot  # its imports would slow down every other `get`
+    from node.commands.restore.artifacts import save_snapshot  # its imports would slow down every other `get`
 
     return save_snapshot(directory, header, target)
 
 
 def _restore(name: str, output: str | None, version: str, directory: Path, as_json: bool) -> None:
     """Restore the newest snapshot of a watched directory. Like any `get` of a directory, it changes no existing one."""
-    from node.restore import restore
+    from node.commands.restore import restore
     from storage.snapshots.entries import RESTORING
 
     target, advice = Path(output or name.rpartition("/")[2]), f"`spore restore {name.partition('/')[2]}`"

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.address import default_folder
 from node.cli.cmd.completion import offer
 from node.cli.cmd.token import TOKEN_SECONDS
 from node.cli.options import ask, command, folder_argument
-from node.ipc.address import default_folder
-from node.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
+from node.commands.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
 
 
 @command("spore init --node gpu-1 --host gpu-2=10.0.0.2:7946 --start")
@@ -41,9 +41,9 @@ def init(
     Creates the certificate authority, the node's identity and a commented hosts file in the data directory DIR. An
     existing hosts file in DIR is used unchanged.
     """
-    from node.workflows.create_cluster import create_cluster
-    from node.workflows.home_warnings import disk_warnings
-    from node.workflows.rate_choice import limit_here, limit_setting
+    from node.commands.workflows.create_cluster import create_cluster
+    from node.commands.workflows.home_warnings import disk_warnings
+    from node.commands.workflows.rate_choice import limit_here, limit_setting
 
     place, named, rate = folder or directory, node or host_name(), limit_setting(limit)
     identity = create_cluster(place, cluster, named, address, others, start, rate)
@@ -63,7 +63,7 @@ def init(
 
 
 def start_agent(place: Path, peers_seconds: float) -> None:
-    from node.workflows.background import LOG, start
+    from node.commands.workflows.background import LOG, start
 
     start(place, peers_seconds)
     print(f"its agent is running and logs to {place / LOG}")

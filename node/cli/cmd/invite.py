@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from node.base.render.text import counted, in_time, plain, print_result
 from node.cli.cmd.init import dir_option
 from node.cli.cmd.token import new_token, terms_options
 from node.cli.options import ask, command
-from node.render.text import counted, in_time, plain, print_result
 
 if TYPE_CHECKING:
-    from node.enrollment.installer import Bundle
+    from node.agent.enrollment.installer import Bundle
 
 BUILD = "spore invite --build"
 
@@ -58,11 +58,11 @@ def invite(
     With --ssh, a machine that cannot dial this node reaches it through an SSH tunnel. The agent maintains the tunnel,
     and `spore status` shows it. HOST is `[USER@]HOST[:PORT]`, or a quoted command such as `ssh -p 2222 -i KEY gpu`.
     """
-    from node.enrollment.installer import install_command, newest_bundles
-    from node.enrollment.invitations import join_command
-    from node.workflows.errors import usage_errors
-    from node.workflows.rate_choice import as_variable, check_invited, limit_setting, limit_there
-    from node.workflows.ssh_invitation import parse_destination
+    from node.agent.enrollment.installer import install_command, newest_bundles
+    from node.agent.enrollment.invitations import join_command
+    from node.commands.workflows.errors import usage_errors
+    from node.commands.workflows.rate_choice import as_variable, check_invited, limit_setting, limit_there
+    from node.commands.workflows.ssh_invitation import parse_destination
     from protocol.names import InvalidNameError, check_node
 
     if sum(map(bool, (build, close, hosts))) > 1 or (tunnel_port and not hosts):
@@ -72,7 +72,7 @@ def invite(
         print_result(ask(directory, "close_ssh_tunnel", host=host), as_json, f"the tunnel to {host} is closed")
         return
     if build:
-        from node.workflows.bundle_build import build_bundle
+        from node.commands.workflows.bundle_build import build_bundle
 
         with usage_errors(writing=directory):
             build_bundle(directory, build)
@@ -111,7 +111,7 @@ def invite(
 
 def _open_tunnels(directory: Path, hosts: tuple[str, ...], port: int) -> int:
     """Return this node's port on all the machines, or 0 if there are none."""
-    from node.workflows.ssh_invitation import open_tunnel, parse_destination
+    from node.commands.workflows.ssh_invitation import open_tunnel, parse_destination
 
     for destination in list(map(parse_destination, hosts)):
         port = open_tunnel(directory, destination, port)
@@ -121,9 +121,9 @@ def _open_tunnels(directory: Path, hosts: tuple[str, ...], port: int) -> int:
 
 
 def _warn_of_home(directory: Path, facts: dict[str, Any], as_json: bool) -> None:
+    from node.commands.workflows.home_warnings import disk_warnings, read_warnings
     from node.config.tunnel_routes import is_private
-    from node.pki.tokens import parse_token
-    from node.workflows.home_warnings import disk_warnings, read_warnings
+    from node.peers.pki.tokens import parse_token
 
     token = parse_token(facts["token"])
     if is_private(token.addresses[0]) and not (token.is_tunneled or as_json):
@@ -152,7 +152,7 @@ def _print_advice(bundles: list["Bundle"], uses: int, ttl_seconds: float) -> Non
 
 
 def _warn_of_other_versions(bundles: list["Bundle"]) -> None:
-    from node.host.release import release_name
+    from node.base.host.release import release_name
 
     version = release_name().partition("-")[0]
     for bundle in bundles:

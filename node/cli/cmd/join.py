@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from node.base.ipc.address import LAPTOP_MARK
+from node.base.ipc.errors import CommandError
 from node.cli.cmd.init import dir_option, host_name, start_agent
 from node.cli.options import command, folder_argument, usable_default_folder
-from node.ipc.address import LAPTOP_MARK
-from node.ipc.errors import CommandError
 
 if TYPE_CHECKING:
-    from node.enrollment.join import Joined
+    from node.agent.enrollment.join import Joined
 
 
 @command("spore join TOKEN --node gpu-2 --start")
@@ -48,14 +48,14 @@ def join(
     persistent node that the hosts file does not list is added to it on all nodes. An ephemeral node, or with
     --start any node, that has joined before applies the token and keeps its data.
     """
-    from node.enrollment.join import JoinError, join_cluster
-    from node.enrollment.token_role import role_messages
-    from node.pki.tokens import TokenError, parse_token
-    from node.workflows.background import PEERS_SECONDS, agent_at, is_locked
-    from node.workflows.certificates import former_name
-    from node.workflows.join_options import read_issuer, read_whereabouts
-    from node.workflows.joining import Joining, takes_token
-    from node.workflows.rate_choice import limit_here, limit_setting
+    from node.agent.enrollment.join import JoinError, join_cluster
+    from node.agent.enrollment.token_role import role_messages
+    from node.commands.workflows.background import PEERS_SECONDS, agent_at, is_locked
+    from node.commands.workflows.certificates import former_name
+    from node.commands.workflows.join_options import read_issuer, read_whereabouts
+    from node.commands.workflows.joining import Joining, takes_token
+    from node.commands.workflows.rate_choice import limit_here, limit_setting
+    from node.peers.pki.tokens import TokenError, parse_token
 
     place = folder or directory
     word = sys.stdin.read() if word == "-" else word

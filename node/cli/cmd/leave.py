@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.errors import CommandError
 from node.cli.cmd.drain import DRAIN_SECONDS, copies_option, request_drain
 from node.cli.options import SECONDS, command, folder_argument
-from node.ipc.errors import CommandError
-from node.workflows.errors import row_code
+from node.commands.workflows.errors import row_code
 from protocol.errors import Code
 
 
@@ -29,7 +29,7 @@ def leave(
     --abandon is for a machine that has since joined another cluster. It stops the old node and deletes nothing, but
     `spore safe` no longer checks that node's data. If the old node was the default one, the new node takes its place.
     """
-    from node.workflows.leaving import abandon_node, leave_cluster
+    from node.commands.workflows.leaving import abandon_node, leave_cluster
 
     place = folder or directory
     if abandon:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.render.text import plain
 from node.cli.options import command
-from node.ipc.client import Client
-from node.render.text import plain
 
 
 # JSON: Export | ChunkHashes

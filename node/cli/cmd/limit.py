@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
+from node.base.render.text import plain, print_json_rows, print_table
 from node.cli.options import ask, command
-from node.render.text import plain, print_json_rows, print_table
 
 
 # JSON: list[LimitRow]

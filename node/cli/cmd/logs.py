@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.cli.options import command
 from node.cli.stores import locations, opened, store_option
-from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import Code
 
 NODE_ENTRIES = ("identity", "agent.log", "spot.log")  # one of these marks a data directory
@@ -67,7 +67,7 @@ def _is_run(subject: str) -> bool:
 
 
 def _show_agent_log(directory: Path, lines: int, follow: bool) -> None:
-    from node.workflows.lifecycle import log_command
+    from node.commands.workflows.lifecycle import log_command
 
     words = log_command(directory, lines, follow)
     try:

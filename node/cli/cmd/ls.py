@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import AgentResponseError
+from node.base.render.text import in_bytes, plain, print_json_rows, print_table, short
 from node.cli.options import command
-from node.ipc.client import Client
-from node.ipc.errors import AgentResponseError
-from node.render.text import in_bytes, plain, print_json_rows, print_table, short
-from node.workflows.resolution import resolve
+from node.commands.workflows.resolution import resolve
 
 
 # JSON: list[ListRow]

@@ -5,9 +5,9 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import CommandError
+from node.base.render.text import counted
 from node.cli.options import SECONDS, UserPath, command
-from node.ipc.errors import CommandError
-from node.render.text import counted
 from protocol.errors import Code
 
 _FILE = UserPath()
@@ -54,7 +54,7 @@ def mirror(directory: Path, as_json: bool, **options: Any) -> None:
     refuse.
     """
     from node.cli.views.mirror import finish, print_mirrors
-    from node.workflows.mirroring import run_mirror
+    from node.commands.workflows.mirroring import run_mirror
 
     result = run_mirror(directory=directory, as_json=as_json, **options)
     if result.background is not None:

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import Any
 
+from node.base.render.text import in_bytes, plain, print_json_rows, print_table, yes
 from node.cli.options import ask, command
-from node.render.text import in_bytes, plain, print_json_rows, print_table, yes
 
 
 # JSON: list[Peer]

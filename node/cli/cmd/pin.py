@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
+from node.base.render.text import print_result
 from node.cli.options import ask, command
-from node.render.text import print_result
-from node.workflows.resolution import takes_short_names
+from node.commands.workflows.resolution import takes_short_names
 
 
 # JSON: PinState

@@ -5,10 +5,10 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.render.text import counted, plain, print_json, print_table, yes
 from node.cli.options import UserPath, ask, command
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import counted, plain, print_json, print_table, yes
-from node.workflows.resolution import takes_short_names
+from node.commands.workflows.resolution import takes_short_names
 
 
 # JSON: Plan
@@ -29,7 +29,7 @@ def plan(name: str, hosts_file: Path | None, origin: str | None, directory: Path
     the artifact need not exist.
     """
     if hosts_file is not None:
-        from node.workflows.offline_plan import plan_offline
+        from node.commands.workflows.offline_plan import plan_offline
 
         facts = plan_offline(name, hosts_file, origin)
     elif origin is not None:

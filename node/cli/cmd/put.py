@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.cli.options import SECONDS, command
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
-from node.workflows.progress import Position, ProgressLine, ReplicationProgress, watching
+from node.commands.workflows.progress import Position, ProgressLine, ReplicationProgress, watching
 
 if TYPE_CHECKING:  # keeps `spore --help` from importing these
-    from node.workflows.put.pipeline import Tally, Terms
-    from node.workflows.put.sources import Source
+    from node.commands.workflows.put.pipeline import Tally, Terms
+    from node.commands.workflows.put.sources import Source
 
 
 # JSON: Put
@@ -50,8 +50,8 @@ def put(
     command returns once spore has its own copy on this node's disk. With --wait K, it returns once K other nodes have
     confirmed their copies too.
     """
-    from node.workflows.artifact_names import name_sources
-    from node.workflows.put.pipeline import Terms
+    from node.commands.workflows.artifact_names import name_sources
+    from node.commands.workflows.put.pipeline import Terms
 
     if (domains or timeout) and not copies:
         raise CommandError("--domains and --timeout apply only to waiting; give --wait K with them", EXIT_USAGE)
@@ -70,8 +70,8 @@ def put(
 
 
 def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> list[dict[str, Any] | CommandError]:
-    from node.workflows.put.directories import MustSend, put_as_snapshot
-    from node.workflows.put.pipeline import Pipeline
+    from node.commands.workflows.put.directories import MustSend, put_as_snapshot
+    from node.commands.workflows.put.pipeline import Pipeline
 
     line = ProgressLine("put")
     display = _Display(terms, line)
@@ -100,7 +100,7 @@ class _Display:
     """The progress line: bytes for one file, a file count for many, and replication progress with `--wait`."""
 
     def __init__(self, terms: Terms, line: ProgressLine) -> None:
-        from node.workflows.put.pipeline import Tally
+        from node.commands.workflows.put.pipeline import Tally
 
         self._terms, self._line = terms, line
         self._waiting = Position(0)

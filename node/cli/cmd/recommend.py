@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from node.base.render.text import print_json_rows, print_table, yes
 from node.cli.options import ask, command
-from node.render.text import print_json_rows, print_table, yes
 
 
 # JSON: list[RecommendationRow]

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
+from node.base.render.text import print_result
 from node.cli.cmd.revoke import ended_tokens
 from node.cli.options import ask, command
-from node.render.text import print_result
 
 
 # JSON: NodeRemoval

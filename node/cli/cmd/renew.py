@@ -3,9 +3,9 @@
 import time
 from pathlib import Path
 
+from node.base.ipc.errors import NoAgentError
+from node.base.render.text import print_result
 from node.cli.options import ask, command
-from node.ipc.errors import NoAgentError
-from node.render.text import print_result
 
 
 # JSON: Renewal
@@ -20,7 +20,7 @@ def renew(directory: Path, as_json: bool) -> None:
     try:
         facts = ask(directory, "renew")
     except NoAgentError:
-        from node.workflows.certificates import renew_stopped_issuer
+        from node.commands.workflows.certificates import renew_stopped_issuer
 
         if (facts := renew_stopped_issuer(directory)) is None:
             raise

@@ -15,7 +15,7 @@ def restart(folder: Path | None, now: bool, directory: Path) -> None:
     Use it after an upgrade, or to apply a setting that needs a restart. If the hosts file or the certificate would keep
     the agent from starting, it is not stopped.
     """
-    from node.workflows.lifecycle import restart_agent
+    from node.commands.workflows.lifecycle import restart_agent
 
     restart_agent(folder or directory, now=now)
     print("the agent is running; `spore logs` shows its log")

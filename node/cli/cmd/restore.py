@@ -11,18 +11,27 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from node.base.ipc.address import default_folder
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.runs import DIRECTORY
+from node.base.render.text import (
+    counted,
+    in_bytes,
+    moment,
+    plain,
+    print_json,
+    print_json_rows,
+    print_result,
+    print_table,
+)
 from node.cli.options import SECONDS, UserPath, ask, command
 from node.cli.stores import locations, opened, store_option
-from node.ipc.address import default_folder
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.ipc.runs import DIRECTORY
-from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
 from protocol.errors import Code
 
 if TYPE_CHECKING:
-    from node.recovery.view import StoreView
-    from node.restore import Restored
+    from node.commands.restore import Restored
+    from node.commands.without_agent.view import StoreView
 
 NAMED_MAX = 3
 WARNINGS_MAX = 1024  # that --follow remembers, so that it does not repeat them at each poll
@@ -181,7 +190,7 @@ def _check_options(
 
 
 def _list(data: Path, name: str, as_json: bool, with_retired: bool) -> None:
-    from node.restore.retired import kept_snapshots, retired_snapshots
+    from node.commands.restore.retired import kept_snapshots, retired_snapshots
     from node.run.hosts.restored_saves import RunSaves
 
     rows = [*kept_snapshots(data, name), *RunSaves(data, name).listed()]
@@ -204,8 +213,8 @@ def _from_stores(
     retired: bool,
 ) -> None:
     """Restore from the directories of `--store`. Without a `target`, list the snapshots."""
-    from node.recovery.artifacts import restore_version, version_rows
-    from node.restore.workflow import matching
+    from node.commands.restore.workflow import matching
+    from node.commands.without_agent.artifacts import restore_version, version_rows
 
     name = name.rstrip("/")
     is_directory = name.removeprefix("watch/") in store.directories()
@@ -231,7 +240,7 @@ def _from_stores(
 
 
 def _hold(directory: Path, name: str, label: str, choice: Choice) -> dict[str, Any]:
-    from node.restore.workflow import matching
+    from node.commands.restore.workflow import matching
 
     snapshot = choice.snapshot
     if choice.at is not None or choice.node:
@@ -256,7 +265,7 @@ def _restore(
     as_json: bool,
     only: tuple[str, ...] = (),
 ) -> None:
-    from node.restore.selection import Selection
+    from node.commands.restore.selection import Selection
     from node.run.hosts.restored_saves import RunSaves
 
     saves = RunSaves(directory, name, records)
@@ -267,8 +276,8 @@ def _restore(
 def _follow(
     directory: Path, to: str | None, name: str, path: Path | None, node: str, keep_extra: bool, only: tuple[str, ...]
 ) -> None:
-    from node.restore.following import Follower, is_glob
-    from node.restore.selection import Selection
+    from node.commands.restore.following import Follower, is_glob
+    from node.commands.restore.selection import Selection
     from node.run.agent.bucket_access import node_following
     from node.run.hosts.restored_saves import RunSaves
     from node.run.logs import print_note

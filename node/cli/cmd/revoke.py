@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
+from node.base.render.text import print_result
 from node.cli.options import ask, command
-from node.render.text import print_result
 
 
 # JSON: Revocation

@@ -6,14 +6,14 @@ from typing import Any
 
 import click
 
+from node.base.ipc.address import CLUSTER_RISKS_MAX
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.render.advice import about_down_nodes
+from node.base.render.text import amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from node.cli.options import command
 from node.cli.views.artifacts import loss, print_unprotected, undurable_changes
-from node.ipc.address import CLUSTER_RISKS_MAX
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.advice import about_down_nodes
-from node.render.text import amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
-from node.workflows.errors import row_code
+from node.commands.workflows.errors import row_code
 from protocol.errors import Code
 
 

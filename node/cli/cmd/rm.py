@@ -10,11 +10,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from node.cli.options import SECONDS, command
-from node.cli.views.artifacts import print_conflict_copies
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import (
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.render.text import (
     LISTED_MAX,
     Fields,
     counted,
@@ -26,8 +24,10 @@ from node.render.text import (
     print_table,
     short,
 )
-from node.workflows.errors import row_code
-from node.workflows.removal import (
+from node.cli.options import SECONDS, command
+from node.cli.views.artifacts import print_conflict_copies
+from node.commands.workflows.errors import row_code
+from node.commands.workflows.removal import (
     purge,
     remove_listed,
     select_expired,
@@ -36,7 +36,7 @@ from node.workflows.removal import (
     select_purged,
     select_version,
 )
-from node.workflows.resolution import MISSING, resolve
+from node.commands.workflows.resolution import MISSING, resolve
 from protocol.errors import Code
 
 if TYPE_CHECKING:
@@ -147,8 +147,8 @@ def rm(
 
 def _remove_runs(directory: Path, to: str | None, pattern: str, request: "Request", options: _Options) -> None:
     """Apply a request to the runs that match a pattern. After a prompt, only what it has shown is deleted."""
+    from node.commands.workflows.run_removal import ClusterRuns, matching, remove_each
     from node.run.agent.stored_runs import stored_runs
-    from node.workflows.run_removal import ClusterRuns, matching, remove_each
 
     with closing(ClusterRuns(directory, request.purge)) if to is None else stored_runs(directory, to) as runs:
         names = matching(runs.names, pattern)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
+from node.base.render.text import plain, print_json
 from node.cli.options import command
-from node.render.text import plain, print_json
 
 
 # JSON: RotationState
@@ -21,8 +21,8 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
     `begin` creates a second CA, which the nodes then trust too. After `switch`, the second CA signs, and existing
     tokens are invalid. After `end`, only the second CA is trusted.
     """
-    from node.pki.rotation import state
-    from node.workflows.certificates import nodes_behind, other_issuers, rotate_authority
+    from node.commands.workflows.certificates import nodes_behind, other_issuers, rotate_authority
+    from node.peers.pki.rotation import state
 
     late = nodes_behind(directory)
     identity = rotate_authority(directory, step)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from node.base.ipc.address import FOLDER_VARIABLE
 from node.cli.options import SECONDS, UserPath, command, usable_default_folder
-from node.ipc.address import FOLDER_VARIABLE
 
 if TYPE_CHECKING:
     from node.run.options import Options

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from node.base.ipc.runs import resumed_after_edits
+from node.base.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 from node.cli.options import ask, command
 from node.cli.stores import locations, opened, store_option
-from node.ipc.runs import resumed_after_edits
-from node.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 
 NAMED_MAX = 3  # nodes for each reason that the trash has nothing
 

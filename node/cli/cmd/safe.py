@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import CommandError
+from node.base.render.text import LISTED_MAX, counted, plain, print_json
 from node.cli.cmd.flush import FLUSH_SECONDS
 from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons, print_unprotected
-from node.ipc.errors import CommandError
-from node.render.text import LISTED_MAX, counted, plain, print_json
-from node.workflows.errors import row_code
-from node.workflows.machine_safety import directory_option, machine_verdict
+from node.commands.workflows.errors import row_code
+from node.commands.workflows.machine_safety import directory_option, machine_verdict
 from protocol.errors import Code, Reason
 
 

@@ -28,6 +28,6 @@ def send(directory: Path, as_json: bool, **options: Any) -> None:
     .hsm/sync_config.yaml. Nothing is deleted at a target, and the previous version of a replaced file is kept.
     """
     from node.cli.views.mirror import finish
-    from node.workflows.mirroring import run_send
+    from node.commands.workflows.mirroring import run_send
 
     finish(run_send(directory=directory, **options), options["dry"], as_json)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.cli.options import command
-from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import code_of
 
 
@@ -21,8 +21,8 @@ def service(action: str, system: bool | None, name: str, directory: Path) -> Non
     `install` starts the agent now, at every boot, and whenever it exits. `remove` stops the agent and keeps its data
     directory. `show` prints the unit file and changes nothing.
     """
-    from node.workflows import systemd
-    from node.workflows.systemd_unit import Unit
+    from node.commands.workflows import systemd
+    from node.commands.workflows.systemd_unit import Unit
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
         raise CommandError(f"--name {name!r} is not a valid unit name; use letters, digits and '-'", EXIT_USAGE)

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
 from node.cli.options import SECONDS, UserPath, command
 from node.cli.views import write_plot
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
-from node.workflows.progress import LOGGED_SECONDS, Position, ProgressLine
+from node.commands.workflows.progress import LOGGED_SECONDS, Position, ProgressLine
 from protocol.errors import Code
 
 if TYPE_CHECKING:

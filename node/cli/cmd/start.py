@@ -12,7 +12,7 @@ def start(folder: Path | None, directory: Path) -> None:
 
     Waits until the agent answers, and does nothing if it is running already. Uses the systemd unit if one is installed.
     """
-    from node.workflows.background import PEERS_SECONDS, ensure_agent
+    from node.commands.workflows.background import PEERS_SECONDS, ensure_agent
 
     running = ensure_agent(folder or directory, PEERS_SECONDS)
     print(f"the agent {'is running' if running.started else 'was running already'}; `spore logs` shows its log")

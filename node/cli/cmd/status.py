@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from node.base.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 from node.cli.cmd.peers import print_peers
 from node.cli.options import ask, command
 from node.cli.views.artifacts import loss, undurable_changes
-from node.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 
 
 # JSON: Status

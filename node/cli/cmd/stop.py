@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.errors import CommandError
+from node.base.render.text import plain
 from node.cli.options import command, folder_argument
-from node.ipc.errors import CommandError
-from node.render.text import plain
 from protocol.errors import Code
 
 now_option = click.option("--now", is_flag=True, help="Kill the agent without a final flush, for example if it hangs.")
@@ -22,7 +22,7 @@ def stop(folder: Path | None, now: bool, directory: Path) -> None:
     Waits until the agent has exited. Exits 1 if the final flush left data unreplicated. That data stays on this disk,
     and the agent replicates it after the next start.
     """
-    from node.workflows.lifecycle import stop_agent
+    from node.commands.workflows.lifecycle import stop_agent
 
     stopped = stop_agent(folder or directory, now=now)
     if not stopped.was_running:

@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import AgentResponseError, CommandError
+from node.base.render.text import counted, in_bytes, print_json
 from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons
-from node.ipc.errors import AgentResponseError, CommandError
-from node.render.text import counted, in_bytes, print_json
-from node.workflows.errors import row_code
-from node.workflows.progress import stream_result
-from node.workflows.resolution import full_glob
+from node.commands.workflows.errors import row_code
+from node.commands.workflows.progress import stream_result
+from node.commands.workflows.resolution import full_glob
 from protocol.errors import Code
 
 PRIORITY_WORDS = ("low", "normal", "high", "critical")

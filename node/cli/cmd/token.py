@@ -8,9 +8,9 @@ from typing import Any, TypeVar
 
 import click
 
+from node.base.ipc.errors import NoAgentError
+from node.base.render.text import in_time, plain, print_json_rows, print_result, print_table
 from node.cli.options import SECONDS, ask, command
-from node.ipc.errors import NoAgentError
-from node.render.text import in_time, plain, print_json_rows, print_result, print_table
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
 F = TypeVar("F", bound=Callable[..., Any])
@@ -69,7 +69,7 @@ def token(action: str | None, which: str | None, directory: Path, as_json: bool,
     elif action == "update" and which is not None:
         _update(directory, which, terms, as_json)
     elif which is not None:
-        from node.workflows.certificates import token_id
+        from node.commands.workflows.certificates import token_id
 
         row = _ask(directory, "revoke_token", token=token_id(which))
         stay = f"; the nodes that joined with it stay: {plain(', '.join(row['nodes']))}" if row["nodes"] else ""
@@ -102,7 +102,7 @@ def new_token(
         stated["tunnel_port"] = tunnel_port
     facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope, **stated)
     if guest:
-        from node.restore.exposure import warnings_for_token
+        from node.commands.restore.exposure import warnings_for_token
 
         for line in warnings_for_token(directory, facts["guest"]):
             print(plain(line), file=sys.stderr)
@@ -110,7 +110,7 @@ def new_token(
 
 
 def _update(directory: Path, which: str, terms: dict[str, Any], as_json: bool) -> None:
-    from node.workflows.certificates import token_id
+    from node.commands.workflows.certificates import token_id
 
     others = {"ttl": TOKEN_SECONDS, "uses": 1, "ephemeral": False, "role": None, "read": (), "write": ()}
     if not terms["quota"] or any(terms[name] != default for name, default in others.items()):
@@ -140,7 +140,7 @@ def _ask(directory: Path, request: str, **arguments: Any) -> Any:
     except NoAgentError:
         if not (directory / "identity").is_dir():
             raise
-    from node.workflows.certificates import OfflineTokens
+    from node.commands.workflows.certificates import OfflineTokens
 
     answer = getattr(OfflineTokens(directory), request)(**arguments)
     if request == "revoke_token":

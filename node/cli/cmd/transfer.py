@@ -41,6 +41,6 @@ def transfer(directory: Path, as_json: bool, **options: Any) -> None:
     destination are skipped, and nothing is deleted. Running the command again resumes an interrupted transfer.
     """
     from node.cli.views.transfer import print_report
-    from node.workflows.bucket_transfer import Options, run_transfer
+    from node.commands.workflows.bucket_transfer import Options, run_transfer
 
     run_transfer(Options(directory=directory, as_json=as_json, print_report=partial(print_report, as_json), **options))

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.address import user_name
+from node.base.render.text import plain, print_json
 from node.cli.options import ask, command
-from node.ipc.address import user_name
-from node.render.text import plain, print_json
 
 BROWSER_SECONDS = 10.0  # how long the redirect file is kept for a browser that is starting
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 from node.cli.options import command
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 from protocol.errors import Code
 
 

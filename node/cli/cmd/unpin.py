@@ -6,7 +6,7 @@ import click
 
 from node.cli.cmd.pin import set_pin
 from node.cli.options import command
-from node.workflows.resolution import resolve
+from node.commands.workflows.resolution import resolve
 
 
 # JSON: PinState

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
+from node.base.render.text import plain, print_result
 from node.cli.options import ask, command
-from node.render.text import plain, print_result
 
 
 # JSON: WatchRow

@@ -5,11 +5,11 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.render.text import counted, in_bytes, moment, print_json, print_table, short
 from node.cli.options import command
 from node.cli.stores import store_option, view_of
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import counted, in_bytes, moment, print_json, print_table, short
-from node.workflows.progress import stream_result
+from node.commands.workflows.progress import stream_result
 from protocol.errors import Code
 
 
@@ -45,7 +45,7 @@ def verify(rebuild: bool, stores: tuple[Path, ...], directory: Path, as_json: bo
 
 
 def _verify_stores(stores: tuple[Path, ...], as_json: bool) -> None:
-    from node.recovery.check import check
+    from node.commands.without_agent.check import check
 
     result = check(view_of(stores))
     if as_json:
@@ -70,7 +70,7 @@ def _print_verified(result: dict[str, Any]) -> None:
 
 
 def _rebuild(directory: Path, as_json: bool) -> None:
-    from node.workflows.offline import rebuild_manifest
+    from node.commands.workflows.offline import rebuild_manifest
 
     manifest = directory / "manifest.db"
     aside = rebuild_manifest(manifest)

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.base.render.text import plain, print_json
 from node.cli.options import SECONDS, command
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.render.text import plain, print_json
-from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
-from node.workflows.resolution import takes_short_names
+from node.commands.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
+from node.commands.workflows.resolution import takes_short_names
 from protocol.errors import Code
 
 LAST_SECONDS = 0.5  # for one bucket query, if waiting for copies used up the timeout

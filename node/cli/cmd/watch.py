@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.render.text import ago, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from node.cli.options import SECONDS, UserPath, ask, command
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import ago, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from protocol.errors import Code
 
 FIRST_LOOK_SECONDS = 1.0  # most first scans end by then, so that the command can name what it excludes
@@ -42,7 +42,7 @@ def watch(
             raise CommandError("name the directory to watch, as in `spore watch outputs`", EXIT_USAGE)
         _print_watches(ask(directory, "watches"), as_json)
         return
-    from node.restore.exposure import warnings_for_watch
+    from node.commands.restore.exposure import warnings_for_watch
 
     row = ask(directory, "watch", path=os.path.realpath(path), name=called, keep_last=keep_last or 0)
     for line in warnings_for_watch(directory, row["name"], row["path"]):

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from protocol.errors import code_of
 
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from node.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_table
+from node.base.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_table
 
 
 def print_unprotected(facts: dict[str, Any]) -> None:

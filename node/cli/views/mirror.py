@@ -1,9 +1,9 @@
 """The results of `spore mirror`, `fetch` and `send`, and the table of `spore mirrors`."""
 
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.render.text import Fields, ago, counted, in_bytes, plain, print_json, print_table
-from node.workflows.errors import row_code
-from node.workflows.mirror_output import place_of, previous_versions, remarks, summed
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.base.render.text import Fields, ago, counted, in_bytes, plain, print_json, print_table
+from node.commands.workflows.errors import row_code
+from node.commands.workflows.mirror_output import place_of, previous_versions, remarks, summed
 from protocol.errors import Code
 
 

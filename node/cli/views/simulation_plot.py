@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import pairwise
 
-from node.render.svg import Curve, Panel, picture
+from node.base.render.svg import Curve, Panel, picture
 from simulations.reporting.samples import Samples, hop_ms, theory
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.render.text import Fields, amount, counted, in_bytes, plain
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.base.render.text import Fields, amount, counted, in_bytes, plain
 from protocol.errors import Code
 
 ANSWER_SECONDS = 2.0  # short, because the user may only want the help

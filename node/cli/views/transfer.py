@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
-from node.transfer.jobs import TransferJob
-from node.transfer.reports import Report
-from node.workflows.transfer_progress import note
+from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
+from node.commands.workflows.transfer_progress import note
+from node.external.bucket_jobs.jobs import TransferJob
+from node.external.bucket_jobs.reports import Report
 
 
 def print_report(as_json: bool, order: TransferJob, report: Report, seconds: float) -> None:

@@ -8,16 +8,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.commands.workflows.background import ensure_agent
+from node.commands.workflows.errors import usage_errors
 from node.run.agent import alerting
 from node.run.agent.nodes import join_if_needed
 from node.run.command.supervisor import Supervisor
 from node.run.messages import say
 from node.run.options import Options
 from node.run.writer.lease import ANSWER_SECONDS
-from node.workflows.background import ensure_agent
-from node.workflows.errors import usage_errors
 from protocol.errors import Code
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class AgentLink:
             alerting.warn_of_unused_variable(say)
             self.directory = join_if_needed(self.directory, options.node, options.wait_seconds, say)
         else:
-            from node.objectstore.configured import location_of
+            from node.external.objectstore.configured import location_of
             from node.run.agent.bucket import BucketLease, private_node
 
             with usage_errors(ValueError):
@@ -126,7 +126,7 @@ class AgentLink:
 
     def stop(self) -> None:
         """Shut the agent down. A failure is ignored, because the attempt's result is decided by now."""
-        from node.workflows.lifecycle import stop_agent
+        from node.commands.workflows.lifecycle import stop_agent
 
         with suppress(CommandError):
             stop_agent(self.directory)

@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from node.alerts.settings import FILE_NAME, TO_VARIABLE, AlertSettingsError, load_settings
-from node.host.atomic_files import replace_file
+from node.agent.alerts.settings import FILE_NAME, TO_VARIABLE, AlertSettingsError, load_settings
+from node.base.host.atomic_files import replace_file
 
 RECOVERIES = {"at_risk": "is protected again: its newest save is durable", "stopped_saving": "saves again"}
 

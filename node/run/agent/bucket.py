@@ -19,18 +19,18 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from node.base.host.atomic_files import make_node_folder, replace_file
+from node.base.ipc.errors import CommandError
+from node.base.ipc.runs import DIRECTORY, INTERRUPTED, RUNNING, STOPPED
+from node.commands.workflows import HOSTS_FILE
+from node.commands.workflows.background import has_identity, is_locked
+from node.commands.workflows.errors import usage_errors
 from node.config import ConfigError, load_fleet
 from node.config.storages import PRIVATE_CLUSTER, PRIVATE_ROLE
-from node.host.atomic_files import make_node_folder, replace_file
-from node.ipc.errors import CommandError
-from node.ipc.runs import DIRECTORY, INTERRUPTED, RUNNING, STOPPED
-from node.objectstore.locations import FILE, Location, settings_of
-from node.objectstore.opening import open_bucket
-from node.objectstore.values import RETRY_SECONDS, BucketError, Info, ObjectConflictError
-from node.pki.identity import IdentityError, init_identity
-from node.workflows import HOSTS_FILE
-from node.workflows.background import has_identity, is_locked
-from node.workflows.errors import usage_errors
+from node.external.objectstore.locations import FILE, Location, settings_of
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.values import RETRY_SECONDS, BucketError, Info, ObjectConflictError
+from node.peers.pki.identity import IdentityError, init_identity
 from protocol.collector.entries import group_prefix
 from protocol.errors import Code
 from protocol.streams.summary import stream_of

@@ -20,18 +20,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from node.enrollment.data_directory import choose_default_folder
-from node.host.atomic_files import make_node_folder
-from node.ipc import runs
-from node.ipc.address import default_folder
-from node.ipc.client import Client
-from node.ipc.errors import CommandError, require_linux
-from node.objectstore.configured import location_of
-from node.objectstore.locations import OWN_FOLDER, Location, directory_in
-from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketError, Info
-from node.restore.retired import retired_snapshots
-from node.restore.workflow import advice_on_damage
+from node.agent.enrollment.data_directory import choose_default_folder
+from node.base.host.atomic_files import make_node_folder
+from node.base.ipc import runs
+from node.base.ipc.address import default_folder
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError, require_linux
+from node.commands.restore.retired import retired_snapshots
+from node.commands.restore.workflow import advice_on_damage
+from node.commands.workflows.adopt import adopt_stream
+from node.commands.workflows.background import ensure_agent
+from node.commands.workflows.errors import row_code, usage_errors
+from node.commands.workflows.lifecycle import stop_agent
+from node.external.objectstore.configured import location_of
+from node.external.objectstore.locations import OWN_FOLDER, Location, directory_in
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.values import BucketError, Info
 from node.run.agent.bucket import (
     LEASES,
     POLL_SECONDS,
@@ -42,10 +46,6 @@ from node.run.agent.bucket import (
     run_names,
 )
 from node.run.logs import print_log, print_note
-from node.workflows.adopt import adopt_stream
-from node.workflows.background import ensure_agent
-from node.workflows.errors import row_code, usage_errors
-from node.workflows.lifecycle import stop_agent
 from protocol.errors import Code, SporeError
 from protocol.streams.output import output_stream
 from protocol.streams.summary import short_name, stream_of

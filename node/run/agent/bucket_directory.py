@@ -10,11 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.objectstore.locations import OWN_FOLDER, VOLUME, directory_in, directory_location
-from node.objectstore.volumes import Durability, WriteCache, durability_of
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.commands.workflows.errors import usage_errors
+from node.external.objectstore.locations import OWN_FOLDER, VOLUME, directory_in, directory_location
+from node.external.objectstore.volumes import Durability, WriteCache, durability_of
 from node.run.messages import say
-from node.workflows.errors import usage_errors
 from protocol.errors import Code
 from storage.mounts import breaks_renamed_directories, is_in_memory, may_be_remote, mount_at
 
@@ -37,9 +37,9 @@ def prepare_directory(options: Options) -> Durability:
         if options.requires_mount:
             raise CommandError("--require-mount checks the directory of --to; add --to DIRECTORY", EXIT_USAGE)
         return Durability.REMOTE
-    from node.objectstore.directory import sync_names
-    from node.objectstore.opening import open_bucket
-    from node.objectstore.values import ObjectConflictError
+    from node.external.objectstore.directory import sync_names
+    from node.external.objectstore.opening import open_bucket
+    from node.external.objectstore.values import ObjectConflictError
     from node.run.agent.bucket import has_used_other_volume
 
     own = root / OWN_FOLDER

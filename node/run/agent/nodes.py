@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from node.ipc.address import SOCKET_NAME
-from node.ipc.errors import NoAgentError
-from node.workflows.background import has_identity
+from node.base.ipc.address import SOCKET_NAME
+from node.base.ipc.errors import NoAgentError
+from node.commands.workflows.background import has_identity
 
 TOKEN_VARIABLE = "SPORE_TOKEN"  # noqa: S105 - the name of a variable
 
@@ -29,7 +29,7 @@ def join_if_needed(directory: Path, node: str | None, seconds: float, say: Calla
             f"there is no node at {directory}; set ${TOKEN_VARIABLE} to a token from `spore token`, create a cluster "
             "with `spore init`, or keep the run in a bucket with --to"
         )
-    from node.workflows.joining import Joining, TokenNotAppliedError
+    from node.commands.workflows.joining import Joining, TokenNotAppliedError
 
     try:
         return Joining(token, node, say, time.monotonic() + seconds).apply(directory)

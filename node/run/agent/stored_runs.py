@@ -9,17 +9,17 @@ from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.api.cleanup_rows import describe, unreadable
-from node.backup.streams.archive import StreamArchive
-from node.backup.streams.layout import PARTS, folder_of
-from node.backup.streams.targets import BucketTarget
-from node.ipc.errors import CommandError
-from node.objectstore.locations import Location
-from node.objectstore.opening import open_bucket
+from node.agent.api.cleanup_rows import describe, unreadable
+from node.base.ipc.errors import CommandError
+from node.commands.workflows.offline_views import records_view
+from node.external.backup.streams.archive import StreamArchive
+from node.external.backup.streams.targets import BucketTarget
+from node.external.objectstore.locations import Location
+from node.external.objectstore.opening import open_bucket
+from node.reader.backups.layout import PARTS, folder_of
 from node.run.agent.bucket import BucketLease, purge_trash, run_names
 from node.run.agent.bucket_access import bucket_at
 from node.run.logs import print_note
-from node.workflows.offline_views import records_view
 from protocol.chunks import Hasher
 from protocol.clock import COUNTER_BITS
 from protocol.errors import Code, Reason
@@ -33,7 +33,7 @@ from protocol.streams.view import StreamView
 from protocol.values import NO_DIGEST, Digest, Record
 
 if TYPE_CHECKING:
-    from node.api.responses import RemovedRun
+    from node.agent.api.responses import RemovedRun
 
 NOT_DELETED = Reason(Code.CONFLICT, "a hold, a damaged object or a slow bucket has kept it; run the command again")
 

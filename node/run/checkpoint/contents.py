@@ -9,7 +9,7 @@ import zlib
 from enum import Enum
 from pathlib import Path
 
-from node.ingest.checkpoints.formats import DamagedError, opened
+from node.saves.formats import DamagedError, opened
 
 PICKLE_BYTES_MAX = 16 << 20  # it has the keys but not the tensors, and takes about 100 bytes per tensor
 

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from node.alerts.settings import TO_VARIABLE
-from node.ipc.address import FOLDER_VARIABLE
+from node.agent.alerts.settings import TO_VARIABLE
+from node.base.ipc.address import FOLDER_VARIABLE
 from node.run.agent.nodes import TOKEN_VARIABLE
 from node.run.checkpoint import auto_resume
 from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE, ANYWAY_VARIABLE, REQUIRED_VARIABLE, labels

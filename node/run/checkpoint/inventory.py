@@ -16,16 +16,16 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from node.ingest.checkpoints.frameworks import Framework, is_temp_file
-from node.ingest.checkpoints.inspection import has_writer
-from node.ingest.checkpoints.names import may_be_save
+from node.base.files.exclusions import included_below
+from node.capture.watch.read_probe import state_among
 from node.run.checkpoint.contents import Contents, contents_of
-from node.watch.attempts import files_in
-from node.watch.checkpoint_globs import matches
-from node.watch.checkpoints import NEVER_FINISHED, SELECTED, framework_at, inspect, is_cut_off, mark_of, save_at
-from node.watch.exclusions import included_below
-from node.watch.read_probe import state_among
-from node.watch.unclosed import UnclosedFiles
+from node.saves.attempts import files_in
+from node.saves.checkpoint_globs import matches
+from node.saves.checkpoints import NEVER_FINISHED, SELECTED, framework_at, inspect, is_cut_off, mark_of, save_at
+from node.saves.frameworks import Framework, is_temp_file
+from node.saves.inspection import has_writer
+from node.saves.names import may_be_save
+from node.saves.unclosed import UnclosedFiles
 from protocol.errors import SporeError
 from protocol.steps import is_setting, step_of
 

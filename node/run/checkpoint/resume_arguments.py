@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Sequence
 
-from node.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.run.command import shell
 from protocol.errors import Code
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from node.ingest.checkpoints.names import may_be_save
 from node.run.checkpoint.inventory import NAMES_CHECKPOINTS, Scan
 from node.run.events import Events
+from node.saves.names import may_be_save
 from protocol.retention.regressions import is_input
 from protocol.steps import step_of
 from storage.portable.walk import ignore_error, walk

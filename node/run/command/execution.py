@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run import EXIT_CANNOT_EXECUTE
 from node.run.checkpoint.environment import command_environment, inherited
 from node.run.checkpoint.resume_arguments import with_arguments
@@ -111,7 +111,7 @@ class Execution:
         if not options.keeps_output:
             return None
         if agent.bucket is not None:
-            from node.workflows.adopt import adopt_stream
+            from node.commands.workflows.adopt import adopt_stream
 
             with suppress(CommandError):  # only the retirement of old output depends on it
                 adopt_stream(agent.directory, output_stream(options.name, 0))

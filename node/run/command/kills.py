@@ -19,16 +19,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGSEGV
 
-from node.host.process_status import LOST, exit_status, open_pidfd, shows_signals
-from node.ingest.checkpoints.names import is_log
+from node.base.host.process_status import LOST, exit_status, open_pidfd, shows_signals
 from node.run.command.lost_writers import LostWriters
 from node.run.command.processes import FileUse, ProcessTree, files_written_by
 from node.run.command.save_activity import SaveActivity
 from node.run.command.writes import Event, WriteEvents
 from node.run.command.written_files import Write, WrittenFiles
-from node.watch.checkpoints import is_cut_off, is_usable_without_close
-from node.watch.save_names import is_report
-from node.watch.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles, delete_record, record_unclosed
+from node.saves.checkpoints import is_cut_off, is_usable_without_close
+from node.saves.names import is_log
+from node.saves.save_names import is_report
+from node.saves.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles, delete_record, record_unclosed
 from storage.portable.sqlite_files import SIDECARS
 
 ABRUPT = frozenset({SIGKILL, SIGSEGV, SIGBUS, SIGABRT, SIGILL, SIGFPE})  # no handler finishes a save after these

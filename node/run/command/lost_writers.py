@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from node.run.command.written_files import Write
-from node.watch.unclosed import Mark, UnclosedFiles, record_unclosed
+from node.saves.unclosed import Mark, UnclosedFiles, record_unclosed
 
 
 class LostWriters:

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.run.checkpoint import ranking, resume_arguments
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.inventory import Checkpoint, Inventory, Scan

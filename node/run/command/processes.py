@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import pairwise
 
-from node.host.process_status import CAUGHT, PARENT, SESSION, STATE, THREADS, stat_fields
+from node.base.host.process_status import CAUGHT, PARENT, SESSION, STATE, THREADS, stat_fields
 
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
 DEPTH_MAX = 8  # launchers nest less deeply, as in sh, uv, accelerate, torchrun, python

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from node.ipc.errors import CommandError
-from node.ipc.runs import resumed_after_edits
+from node.base.ipc.errors import CommandError
+from node.base.ipc.runs import resumed_after_edits
 from node.run.checkpoint import auto_resume
 
 NAMES_MAX = 10  # in one message

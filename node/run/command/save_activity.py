@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.ingest.checkpoints.frameworks import framework_of, will_be_renamed
-from node.watch.checkpoint_globs import matches
-from node.watch.checkpoints import framework_at, inspect
-from node.watch.save_names import final_path, resembles_save
+from node.saves.checkpoint_globs import matches
+from node.saves.checkpoints import framework_at, inspect
+from node.saves.frameworks import framework_of, will_be_renamed
+from node.saves.save_names import final_path, resembles_save
 from protocol.steps import series_key
 
 GAP_SECONDS = 1.0  # between two files of one save, or before its rename

@@ -22,7 +22,7 @@ from pathlib import Path
 from signal import SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 from typing import TYPE_CHECKING
 
-from node.host.process_status import shows_signals
+from node.base.host.process_status import shows_signals
 from node.run.command.processes import ProcessTree, send_signal, shell_exit_code
 
 if TYPE_CHECKING:

@@ -1,6 +1,7 @@
 """Tells the user whether the command has resumed.
 
-The agent decides that (`node.watch.read_probe`), because only the agent can tell the command's reads from its own.
+The agent decides that (`node.capture.watch.read_probe`), because only the agent can tell the command's reads from its
+own.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from node.ipc import runs
-from node.ipc.errors import CommandError
+from node.base.ipc import runs
+from node.base.ipc.errors import CommandError
 from node.run.checkpoint import auto_resume
 from node.run.checkpoint.inventory import Checkpoint, state_files
 from node.run.command.supervisor import StopRequest

@@ -11,8 +11,8 @@ from enum import Enum, auto
 from itertools import islice
 from pathlib import Path
 
-from node.host import inotify
-from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint
+from node.base.host import inotify
+from node.saves.names import is_log, is_log_in_checkpoint
 from protocol.names import HELD_FOLDER
 from storage.mounts import may_be_remote
 from storage.portable.walk import ignore_error, walk

@@ -15,14 +15,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.ingest.checkpoints.formats import DamagedError, opened
-from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
-from node.ingest.checkpoints.names import SAVE_ENDINGS
-from node.watch.checkpoint_globs import matches
-from node.watch.pacing import OPEN_SECONDS
-from node.watch.paths import parent_of, with_parents
-from node.watch.save_names import final_path, is_report, pattern_of, resembles_save
-from node.watch.unclosed import SIZE_RATIO_MIN
+from node.base.files.paths import parent_of, with_parents
+from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.capture.watch.pacing import OPEN_SECONDS
+from node.saves.checkpoint_globs import matches
+from node.saves.formats import DamagedError, opened
+from node.saves.names import SAVE_ENDINGS
+from node.saves.save_names import final_path, is_report, pattern_of, resembles_save
+from node.saves.unclosed import SIZE_RATIO_MIN
 from protocol.steps import step_of
 
 FILES_MAX = 1_000  # open or recently closed files that are remembered

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.commands.workflows.errors import row_code
 from node.run.command.supervisor import Ending
 from node.run.writer.lease import Lease
-from node.watch.unclosed import UnclosedFiles, record_unclosed
-from node.workflows.errors import row_code
+from node.saves.unclosed import UnclosedFiles, record_unclosed
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.verdict import decide, evidence_of_run
 

@@ -11,18 +11,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from node.ipc.errors import CommandError
-from node.restore import set_aside_torn
-from node.restore.publication import Aside
-from node.restore.source import LOCAL_CODES, Source
-from node.restore.workflow import discard_staged
+from node.base.ipc.errors import CommandError
+from node.commands.restore import set_aside_torn
+from node.commands.restore.publication import Aside
+from node.commands.restore.source import LOCAL_CODES, Source
+from node.commands.restore.workflow import discard_staged
 from node.run.hosts import own_steps, plain_checkpoints
 from node.run.hosts.rendezvous import TEXT_MAX, Note, Rendezvous
 from node.run.hosts.resume_point import Chooser, ResumePoint
 from node.run.hosts.save_download import discard_save_downloads
 from node.run.hosts.saves import Recipient, Saves, shares_in
 from node.run.restoring.resume import KnownRun, Resumption
-from node.watch.checkpoints import Found, checkpoints_in
+from node.saves.checkpoints import Found, checkpoints_in
 from protocol.errors import Code, SporeError, code_of
 from protocol.shares.records import Job
 from storage.portable.shares import Row

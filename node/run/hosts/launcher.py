@@ -12,7 +12,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from node.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.run.command import shell, slurm
 from node.run.command.processes import SHELLS
 from protocol.errors import Code

@@ -12,7 +12,7 @@ from heapq import nlargest
 
 from node.run.checkpoint.ranking import CANDIDATES_MAX, is_named_best
 from node.run.hosts.plain_checkpoints import STEPS_MAX
-from node.watch.checkpoints import Found
+from node.saves.checkpoints import Found
 from protocol.steps import counts_in, is_behind, is_same_step, newest_of, series_key, stages_in
 
 

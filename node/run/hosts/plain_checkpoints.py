@@ -17,18 +17,18 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.host.atomic_files import replace_file
-from node.ingest.checkpoints.formats import DamagedError, parse_json, read_whole
-from node.restore.labels import read_label, write_label
-from node.restore.plan import is_copy_of
-from node.restore.publication import Aside, private_folder
-from node.restore.source import Source
-from node.restore.staging import Staging
+from node.base.host.atomic_files import replace_file
+from node.commands.restore.labels import read_label, write_label
+from node.commands.restore.plan import is_copy_of
+from node.commands.restore.publication import Aside, private_folder
+from node.commands.restore.source import Source
+from node.commands.restore.staging import Staging
 from node.run.checkpoint.ranking import is_named_best
 from node.run.hosts.trackers import later_than, point_trackers
 from node.run.restoring.tidying import HOST
-from node.watch.attempts import files_in
-from node.watch.checkpoints import Found, checkpoints_in
+from node.saves.attempts import files_in
+from node.saves.checkpoints import Found, checkpoints_in
+from node.saves.formats import DamagedError, parse_json, read_whole
 from protocol.steps import is_called_latest, is_same_step, newest_of, series_key, step_of
 from storage.portable.attributes import set_mtime
 from storage.snapshots.entries import RESTORING, Entry

@@ -17,9 +17,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.ipc.runs import RUNNING
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.base.ipc.runs import RUNNING
 from node.run.command.supervisor import StopRequest
 from node.run.hosts.launcher import ALONE, Launch
 from node.run.writer.lease import ANSWER_SECONDS, TAKEN_SECONDS, Lease

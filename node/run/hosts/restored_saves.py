@@ -8,16 +8,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import AgentResponseError, CommandError
-from node.restore.publication import Aside, move
-from node.restore.refresh import Refresh
-from node.restore.retired import kept_snapshots, retired_listing, retired_snapshots
-from node.restore.selection import Selection
-from node.restore.source import LOCAL_CODES, READ_ERRORS
-from node.restore.workflow import Restored, restore, salvage_save
+from node.base.ipc.errors import AgentResponseError, CommandError
+from node.commands.restore.publication import Aside, move
+from node.commands.restore.refresh import Refresh
+from node.commands.restore.retired import kept_snapshots, retired_listing, retired_snapshots
+from node.commands.restore.selection import Selection
+from node.commands.restore.source import LOCAL_CODES, READ_ERRORS
+from node.commands.restore.workflow import Restored, restore, salvage_save
+from node.commands.workflows.errors import usage_errors
 from node.run.hosts.save_steps import newest_step
 from node.run.hosts.saves import Recipient, Saves
-from node.workflows.errors import usage_errors
 from protocol.errors import Code
 from protocol.runs.restored_files import may_delete_saves
 from protocol.steps import step_of

@@ -8,14 +8,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from node.ingest.checkpoints.proofs import NAMES_A_RANK
-from node.restore.source import Source
+from node.commands.restore.source import Source
 from node.run.hosts.own_steps import common_step_id
 from node.run.hosts.plain_checkpoints import UNNUMBERED
 from node.run.hosts.rendezvous import Note
 from node.run.hosts.save_steps import is_restorable, newest_step, reason_to_wait
 from node.run.hosts.saves import Saves
 from node.run.restoring.resume import RETRY_SECONDS, Resumption
+from node.saves.proofs import NAMES_A_RANK
 from protocol.errors import SporeError
 from protocol.streams.save_order import has_advanced
 from storage.portable.shares import Row

@@ -14,15 +14,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.ipc.errors import CommandError
-from node.restore.damage import drop_collisions
-from node.restore.plan import is_same
-from node.restore.publication import Aside, private_folder
-from node.restore.shares import listing_of_shares
-from node.restore.source import Source
-from node.restore.staging import Staging
-from node.restore.workflow import SAVES
-from node.workflows.free_space import require_space
+from node.base.ipc.errors import CommandError
+from node.commands.restore.damage import drop_collisions
+from node.commands.restore.plan import is_same
+from node.commands.restore.publication import Aside, private_folder
+from node.commands.restore.shares import listing_of_shares
+from node.commands.restore.source import Source
+from node.commands.restore.staging import Staging
+from node.commands.restore.workflow import SAVES
+from node.commands.workflows.free_space import require_space
 from protocol.errors import Code
 from storage.portable.errors import FileError
 from storage.portable.shares import PARTIAL, Blocks, Download, Needs, Row

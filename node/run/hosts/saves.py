@@ -14,17 +14,17 @@ from typing import Any
 
 from blake3 import blake3
 
-from node.ingest.checkpoints.formats import DamagedError, read_trainer_state
-from node.ingest.checkpoints.names import is_log
-from node.ingest.checkpoints.proofs import NAMES_A_RANK
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.restore.publication import Aside
-from node.restore.selection import Selection
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.commands.restore.publication import Aside
+from node.commands.restore.selection import Selection
 from node.run.hosts.save_download import SaveDownload, compare_with_save, discard_save_downloads
 from node.run.hosts.save_steps import is_restorable
 from node.run.hosts.trackers import later_than, point_trackers
-from node.watch.checkpoints import checkpoints_in
+from node.saves.checkpoints import checkpoints_in
+from node.saves.formats import DamagedError, read_trainer_state
+from node.saves.names import is_log
+from node.saves.proofs import NAMES_A_RANK
 from protocol.errors import Code
 from storage.portable.shares import PARTIAL, Row, clashes, needs_of
 from storage.portable.walk import files_below, ignore_error

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from node.ipc.errors import CommandError
-from node.restore.publication import private_folder
+from node.base.ipc.errors import CommandError
+from node.commands.restore.publication import private_folder
 from node.run.hosts.rendezvous import Rendezvous
 from node.run.restoring.tidying import HOST_MARKER
 from protocol.errors import Code

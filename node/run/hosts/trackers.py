@@ -10,7 +10,7 @@ import os
 import re
 from pathlib import Path
 
-from node.host.atomic_files import replace_file
+from node.base.host.atomic_files import replace_file
 from protocol.steps import is_behind, series_key, step_of
 
 

@@ -21,7 +21,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.run.checkpoint.resume_arguments import with_arguments
 from node.run.command.output.recorder import Recorder, Target
 from node.run.command.supervisor import POLL_SECONDS, Ending, StopRequest, Supervisor

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
 
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.run.attempt import run_command
 from node.run.command.processes import send_signal, shell_exit_code
 from node.run.messages import say

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.workflows.errors import usage_errors
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.commands.workflows.errors import usage_errors
 from protocol.errors import Code
 
 SETTINGS = (".gitkeep", ".gitignore", ".sporeignore", "lost+found")  # a new machine has these too

@@ -16,15 +16,15 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from node.host.atomic_files import make_node_folder
-from node.host.cloud_detection import MACHINE_VARIABLES
-from node.host.interpreter import python_running
-from node.ipc.address import THROWAWAY_MARK
-from node.ipc.errors import AgentStartingError, CommandError
-from node.pki.identity import begin_join, init_identity, install_identity
+from node.base.host.atomic_files import make_node_folder
+from node.base.host.cloud_detection import MACHINE_VARIABLES
+from node.base.host.interpreter import python_running
+from node.base.ipc.address import THROWAWAY_MARK
+from node.base.ipc.errors import AgentStartingError, CommandError
+from node.commands.workflows import HOSTS_FILE
+from node.commands.workflows.background import LOG, NOT_INHERITED, agent_process
+from node.peers.pki.identity import begin_join, init_identity, install_identity
 from node.run.command.supervisor import bind_to
-from node.workflows import HOSTS_FILE
-from node.workflows.background import LOG, NOT_INHERITED, agent_process
 from protocol.errors import Code
 
 CLUSTER = "rehearsal"

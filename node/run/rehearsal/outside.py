@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.watch.exclusions import ENVIRONMENT_MARKS, NODE_MARKS, OWN_FOLDERS
+from node.base.files.exclusions import ENVIRONMENT_MARKS, NODE_MARKS, OWN_FOLDERS
 
 ENTRIES_MAX = 200_000  # that the search visits, nearest first; a project may contain a dataset
 FILES_MAX = 10_000  # that are remembered

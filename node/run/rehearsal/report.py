@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from node.render.text import counted, in_bytes, in_time
+from node.base.render.text import counted, in_bytes, in_time
 from node.run.rehearsal.findings import Findings, OnSignal, Result
 
 OUTSIDE_MAX = 10  # files that are named; `--events` has more

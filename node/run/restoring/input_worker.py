@@ -21,18 +21,18 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.restore import restore
-from node.restore.artifacts import save_snapshot
-from node.restore.publication import Aside, private_folder, writable
-from node.restore.refresh import Refresh
-from node.restore.selection import Selection
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.capture.watch.input_files import InputFiles
+from node.commands.restore import restore
+from node.commands.restore.artifacts import save_snapshot
+from node.commands.restore.publication import Aside, private_folder, writable
+from node.commands.restore.refresh import Refresh
+from node.commands.restore.selection import Selection
+from node.commands.workflows.get.download import fetch
 from node.run.restoring.tidying import tidy_top_level
-from node.watch.attempts import files_in
-from node.watch.checkpoints import NEVER_FINISHED
-from node.watch.input_files import InputFiles
-from node.workflows.get.download import fetch
+from node.saves.attempts import files_in
+from node.saves.checkpoints import NEVER_FINISHED
 from protocol.errors import Code, code_of
 from storage.portable.attributes import set_mode
 from storage.snapshots.entries import ASIDE, RESTORING

@@ -18,13 +18,13 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, Any
 
-from node.host.interpreter import python_running
-from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import moment
+from node.base.host.interpreter import python_running
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.render.text import moment
+from node.capture.watch.input_files import STATE
+from node.commands.workflows.errors import usage_errors
 from node.run.options import InputOption, Options
-from node.watch.input_files import STATE
-from node.workflows.errors import usage_errors
 from protocol.errors import Code
 
 POLL_SECONDS = 0.05

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.restore import restore, set_aside_torn
-from node.restore.attempt_label import AttemptLabel
-from node.restore.damage import INCOMPLETE
-from node.restore.workflow import Restored
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
+from node.commands.restore import restore, set_aside_torn
+from node.commands.restore.attempt_label import AttemptLabel
+from node.commands.restore.damage import INCOMPLETE
+from node.commands.restore.workflow import Restored
 from node.run.restoring.tidying import move_out
-from node.watch.attempts import later_checkpoint
-from node.watch.checkpoints import checkpoints_in
-from node.watch.private_directory import private_directory
+from node.saves.attempts import later_checkpoint
+from node.saves.checkpoints import checkpoints_in
+from node.saves.private_directory import private_directory
 from protocol.errors import Code
 from protocol.scope import SLOW_LISTING
 from storage.snapshots.entries import PUBLISHING

@@ -12,12 +12,12 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
-from node.restore.publication import Aside, move, writable
-from node.restore.workflow import discard_staged
-from node.watch.attempts import files_in
-from node.watch.checkpoints import NEVER_FINISHED
-from node.watch.exclusions import included_below
-from node.watch.private_directory import make_private_directory, private_directory, served_by
+from node.base.files.exclusions import included_below
+from node.commands.restore.publication import Aside, move, writable
+from node.commands.restore.workflow import discard_staged
+from node.saves.attempts import files_in
+from node.saves.checkpoints import NEVER_FINISHED
+from node.saves.private_directory import make_private_directory, private_directory, served_by
 from storage.snapshots.entries import ASIDE
 
 HOST_MARKER = "host-"  # in `.spore-aside`, while the hosts of a job meet; see `node.run.hosts.shared_disk`

@@ -7,14 +7,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from node.ipc import runs
-from node.ipc.errors import CommandError
-from node.restore.attempt_label import labelling
+from node.base.ipc import runs
+from node.base.ipc.errors import CommandError
+from node.commands.restore.attempt_label import labelling
 from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
 from node.run.writer.lease import Lease
-from node.watch.attempts import recording
-from node.watch.unclosed import use_former_location
+from node.saves.attempts import recording
+from node.saves.unclosed import use_former_location
 from protocol.streams.summary import command_of
 
 

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from node.ipc import runs
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.restore.publication import move
-from node.watch.private_directory import private_directory
-from node.workflows.errors import usage_errors
+from node.base.ipc import runs
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.commands.restore.publication import move
+from node.commands.workflows.errors import usage_errors
+from node.saves.private_directory import private_directory
 from protocol.errors import Code
 from protocol.streams.summary import shortened
 

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
 from node.run.command.supervisor import StopRequest
 
 ANSWER_SECONDS = 60.0  # an agent that is silent this long is hung

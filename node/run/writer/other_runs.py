@@ -14,16 +14,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from node.ingest.checkpoints.names import is_log_in_checkpoint, may_be_save, mentions_data, mentions_state
-from node.ipc.errors import CommandError
-from node.restore.attempt_label import LAST_WRITE_NS
-from node.restore.provenance import FINGERPRINTS_MAX, NO_END_NS, Provenance, fingerprint
+from node.base.files.exclusions import included_below
+from node.base.ipc.errors import CommandError
+from node.commands.restore.attempt_label import LAST_WRITE_NS
+from node.commands.restore.provenance import FINGERPRINTS_MAX, NO_END_NS, Provenance, fingerprint
 from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
-from node.watch.attempts import last_attempt
-from node.watch.checkpoint_globs import matches
-from node.watch.exclusions import included_below
-from node.watch.save_names import is_report
+from node.saves.attempts import last_attempt
+from node.saves.checkpoint_globs import matches
+from node.saves.names import is_log_in_checkpoint, may_be_save, mentions_data, mentions_state
+from node.saves.save_names import is_report
 from protocol.errors import Code
 from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run import EXIT_UNSAFE
 from node.run.agent.agent_link import AgentLink
 from node.run.command.supervisor import Supervisor

@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from node.host.interpreter import python_running
-from node.ipc import runs
-from node.restore.workflow import discard_staged, stage_newest
+from node.base.host.interpreter import python_running
+from node.base.ipc import runs
+from node.commands.restore.workflow import discard_staged, stage_newest
 from node.run.command.supervisor import bind_to
 from node.run.restoring.resume import KnownRun, Resumption
 from storage.mounts import may_be_remote

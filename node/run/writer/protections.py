@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from node.render.text import moment
+from node.base.render.text import moment
 from node.run.agent.alerting import AlertPrinter
 from protocol.streams.summary import command_of, shortened
 

@@ -10,8 +10,8 @@ from typing import Any, cast
 
 import pytest
 
-from node.runtime.group_commit import ROWS_UNDER_WAY_MAX, GroupCommitter
-from node.runtime.wal_index import RECENT_BYTES_MAX, PendingEntries
+from node.capture.context.group_commit import ROWS_UNDER_WAY_MAX, GroupCommitter
+from node.capture.context.wal_index import RECENT_BYTES_MAX, PendingEntries
 from protocol.effects import Commit, Entry, Inline, Log
 from protocol.events import Durable, DurableFailed, Event
 from protocol.values import Batch, Holding, Record
@@ -211,7 +211,7 @@ def test_the_oldest_entries_are_cached_and_the_rest_is_read_ahead(tmp_path: Path
 def test_a_damaged_wal_entry_affects_only_its_own_artifact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
     pending = PendingEntries(wal)
-    monkeypatch.setattr("node.runtime.wal_index.RECENT_BYTES_MAX", 0)
+    monkeypatch.setattr("node.capture.context.wal_index.RECENT_BYTES_MAX", 0)
     records = [Record(f"npz/{n}", n, "a", n.to_bytes(32, "big"), b"b" * 32, 1) for n in range(3)]
     entries = [Entry(record, Inline(record.digest * 100)) for record in records]
     try:
@@ -262,7 +262,7 @@ def test_an_unreadable_wal_raises_the_same_error_as_a_damaged_one(
 ) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
     pending = PendingEntries(wal)
-    monkeypatch.setattr("node.runtime.wal_index.RECENT_BYTES_MAX", 0)
+    monkeypatch.setattr("node.capture.context.wal_index.RECENT_BYTES_MAX", 0)
     entry = Entry(Record("npz/a", 1, "a", bytes(32), b"b" * 32, 1), Inline(b"x"))
     try:
         pending.add(entry, wal.append([encode_entry(entry)])[0])

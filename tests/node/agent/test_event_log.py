@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.runtime.event_log import KEPT_MAX, EventLog
+from node.capture.context.event_log import KEPT_MAX, EventLog
 from protocol.effects import Report
 
 

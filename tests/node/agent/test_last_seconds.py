@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from node import daemon
+from node.agent import daemon
 from protocol.effects import Exit, Report
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.cores import Bench
 
 THREADS = """
 import os, sys, threading
-from node.host.priority import raise_priority
+from node.base.host.priority import raise_priority
 over = threading.Event()
 threading.Thread(target=over.wait).start()
 raise_priority(sys.argv[1] == "supervised")

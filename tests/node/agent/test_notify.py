@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from node.host.sd_notify import STATUS_CHARACTERS_MAX, Notifier
+from node.base.host.sd_notify import STATUS_CHARACTERS_MAX, Notifier
 
 
 @pytest.fixture

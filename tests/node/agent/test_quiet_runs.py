@@ -10,15 +10,15 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from node.agent.api.handlers import runs as run_handlers
 from node.agent.run_monitor import RunMonitor, _Followed
 from node.agent.runs import RunLeases
 from node.agent.shutdown import FinalFlush
-from node.api.handlers import runs as run_handlers
-from node.host.batching import BATCH_SECONDS, until_batch
-from node.runtime.polling import poll_time
-from node.streams import retiring
-from node.streams.history import RetiredCounts
-from node.watch.schedule import Schedule
+from node.base.host.batching import BATCH_SECONDS, until_batch
+from node.capture.context.polling import poll_time
+from node.capture.streams import retiring
+from node.capture.streams.history import RetiredCounts
+from node.capture.watch.schedule import Schedule
 from protocol.composites import Position, index_name
 from protocol.streams.summary import Summary
 from protocol.values import NO_DIGEST, Batch, Record, Rows

@@ -11,11 +11,11 @@ import pytest
 
 from node.agent import shared_root
 from node.agent.effects import EffectExecutor
-from node.agent.preemption import PreemptionMonitor
+from node.agent.preemption.notice import PreemptionNotice
+from node.agent.preemption_response import PreemptionMonitor
 from node.agent.safety.group import ask_members
-from node.directories.archive import SnapshotParts, UnreadableError
-from node.preemption.notice import PreemptionNotice
-from node.streams import registry
+from node.capture.directories.archive import SnapshotParts, UnreadableError
+from node.capture.streams import registry
 from protocol import effects as f
 from protocol import events as e
 from protocol.errors import Code

@@ -12,11 +12,11 @@ from typing import NoReturn
 import pytest
 
 from node.agent.agent import Agent
-from node.demo.local_fleet import LocalFleet
-from node.host import restart
-from node.host.restart import Restarts
-from node.pki.load_node import load_node
-from node.runtime.context import INTERNAL_ERROR
+from node.base.host import restart
+from node.base.host.restart import Restarts
+from node.capture.context.context import INTERNAL_ERROR
+from node.cli.demo.local_fleet import LocalFleet
+from node.peers.pki.load_node import load_node
 from protocol import effects as f
 from protocol import events as e
 from protocol.values import Batch, Record, Rows

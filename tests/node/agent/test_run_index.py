@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from node.agent import run_index
+from node.agent.api.handlers.runs import RunsHandler
 from node.agent.run_monitor import RunMonitor
-from node.api.handlers.runs import RunsHandler
 from protocol import events as e
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.runs.health import RECENT_MS, Protection, health_of

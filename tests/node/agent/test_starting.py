@@ -9,11 +9,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from node.agent.startup import Phases
+from node.base.ipc.client import patient
+from node.base.ipc.errors import AgentStartingError, NoAgentError
+from node.base.ipc.startup import NAME, NOTE_BYTES, Starting, starting_at
+from node.capture.context.context import Stage
 from node.cli.app import spore
-from node.ipc.client import patient
-from node.ipc.errors import AgentStartingError, NoAgentError
-from node.ipc.startup import NAME, NOTE_BYTES, Starting, starting_at
-from node.runtime.context import Stage
 
 
 @pytest.fixture

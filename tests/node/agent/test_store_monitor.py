@@ -10,8 +10,8 @@ from uuid import uuid4
 
 import pytest
 
-from node.runtime import store_monitor
-from node.runtime.store_monitor import StoreMonitor
+from node.capture.context import store_monitor
+from node.capture.context.store_monitor import StoreMonitor
 from storage.blobstore.store import Health, open_store
 from storage.files import FileLayer
 from tests.support.net import GENEROUS_SECONDS, run, until

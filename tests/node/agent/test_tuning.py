@@ -6,8 +6,8 @@ import sys
 
 AGENT = """
 import os, sys
-from node.preemption.hooks import CommandHook
-from node.host.tuning import tune
+from node.agent.preemption.hooks import CommandHook
+from node.base.host.tuning import tune
 
 tune()
 import numpy
@@ -16,7 +16,7 @@ CommandHook(f"echo ${{OPENBLAS_NUM_THREADS-unset}} > {sys.argv[1]}; exit 1", 30)
 """
 FROM_A_SHELL = """
 import resource
-from node.host.tuning import tune
+from node.base.host.tuning import tune
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 512))
 tune()

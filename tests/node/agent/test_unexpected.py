@@ -18,13 +18,13 @@ import pytest
 
 from node.agent import periodic
 from node.agent.agent import Agent
-from node.api.service import Service
+from node.agent.api.service import Service
+from node.agent.daemon import _logger, unexpected
+from node.capture.context import context
+from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME, load_fleet
-from node.daemon import _logger, unexpected
-from node.demo.local_fleet import LocalFleet
-from node.pki.identity import Identity
-from node.pki.tls import JOIN_ALPN, WEB_ALPN, client_context, unverified_join_context
-from node.runtime import context
+from node.peers.pki.identity import Identity
+from node.peers.pki.tls import JOIN_ALPN, WEB_ALPN, client_context, unverified_join_context
 from protocol.effects import Report
 from protocol.values import Digest
 from storage.errors import StorageFailedError

@@ -5,7 +5,7 @@ import sqlite3
 import time
 from pathlib import Path
 
-from node.runtime.manifest_health import PATIENCE_SECONDS, ManifestHealth
+from node.capture.context.manifest_health import PATIENCE_SECONDS, ManifestHealth
 from protocol.effects import Report
 from storage.manifest.manifest import Manifest
 

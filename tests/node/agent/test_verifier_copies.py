@@ -9,7 +9,7 @@ import pytest
 
 from node.agent.verifier import backups, holding, root
 from node.agent.verifier.copies import CopyCheck
-from node.backup.buckets import UploadResult
+from node.external.backup.buckets import UploadResult
 from protocol.composites import Position, part_name
 from protocol.effects import CheckHeld
 from protocol.errors import Code, Reason

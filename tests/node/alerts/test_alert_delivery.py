@@ -12,10 +12,10 @@ from random import Random
 import psutil
 import pytest
 
-from node.alerts import delivery
-from node.alerts.payload import Payload, payload_of
-from node.alerts.settings import TO_VARIABLE, Settings
-from node.host import trust_store
+from node.agent.alerts import delivery
+from node.agent.alerts.payload import Payload, payload_of
+from node.agent.alerts.settings import TO_VARIABLE, Settings
+from node.base.host import trust_store
 from node.run.checkpoint.environment import inherited
 from protocol.alerts.sender import Failure
 from protocol.alerts.values import MESSAGE_BYTES_MAX, Event, Notice, new_alert

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from node.alerts.settings import AlertSettingsError, Settings, load_settings, parse_settings
+from node.agent.alerts.settings import AlertSettingsError, Settings, load_settings, parse_settings
 from protocol.alerts.values import Thresholds
 from tests.support.webhooks import write_settings
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from node.alerts.delivery import deliver
-from node.alerts.payload import Payload, payload_of
-from node.alerts.settings import TO_VARIABLE, AlertSettingsError, Settings, load_settings, parse_settings
-from node.alerts.templates import FIELDS, preset_for
+from node.agent.alerts.delivery import deliver
+from node.agent.alerts.payload import Payload, payload_of
+from node.agent.alerts.settings import TO_VARIABLE, AlertSettingsError, Settings, load_settings, parse_settings
+from node.agent.alerts.templates import FIELDS, preset_for
 from protocol.alerts.values import Event, Notice, new_alert, printable
 from tests.support.webhooks import Webhook, write_settings
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
-from node.api.server import ApiServer
-from node.ipc.address import INLINE_BYTES_MAX
-from node.ipc.errors import ApiError
-from node.ipc.routes import COMMANDS, ROUTES
+from node.agent.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
+from node.agent.api.server import ApiServer
+from node.base.ipc.address import INLINE_BYTES_MAX
+from node.base.ipc.errors import ApiError
+from node.base.ipc.routes import COMMANDS, ROUTES
 from tests.support.api_world import LARGE, Talk, World, put, run, until
 from tests.support.fake_api import FakeApi
 

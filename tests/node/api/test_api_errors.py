@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.ipc.address import LINE_BYTES_MAX
-from node.ipc.requests import BadRequestError, Request, read_request
-from node.ipc.routes import COMMANDS
+from node.base.ipc.address import LINE_BYTES_MAX
+from node.base.ipc.requests import BadRequestError, Request, read_request
+from node.base.ipc.routes import COMMANDS
 from tests.support.api_world import World, put, run
 
 STRANGER = 54_321  # neither the agent's user nor root

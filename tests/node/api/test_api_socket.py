@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from node.api.server import CONNECTIONS_MAX, ApiServer, SocketBindError
-from node.ipc.address import ADDRESS_BYTES_MAX, address_of
+from node.agent.api.server import CONNECTIONS_MAX, ApiServer, SocketBindError
+from node.base.ipc.address import ADDRESS_BYTES_MAX, address_of
 from tests.support.api_world import LARGE, World, put, run, until
 from tests.support.fake_api import FakeApi
 

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from blake3 import blake3
 
-from node.api.artifacts import hash_or_close, open_directory, read_span, stream_and_close
-from node.api.live_reader import SnapshotCopy
-from node.ipc.errors import ApiError
+from node.agent.api.artifacts import hash_or_close, open_directory, read_span, stream_and_close
+from node.agent.api.live_reader import SnapshotCopy
+from node.base.ipc.errors import ApiError
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code
 from storage.portable.sources import Archive
@@ -71,7 +71,7 @@ def test_a_directory_is_listed_and_read_through_the_verifying_reader(
 ) -> None:
     write(tmp_path / "a" / "weights", CONTENT)
     reader = InMemory(b"".join(Archive(tmp_path).blocks()))
-    monkeypatch.setattr("node.api.artifacts.open_copy", AsyncMock(return_value=reader))
+    monkeypatch.setattr("node.agent.api.artifacts.open_copy", AsyncMock(return_value=reader))
     archive = replace(record("file/step/", 1), size=reader.size)
     _, layout = asyncio.run(open_directory(Mock(), archive))
     assert [entry.path for entry in layout.listing.entries] == ["a/weights"]

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-import node.api.handlers.risk as answers
+import node.agent.api.handlers.risk as answers
 import storage.manifest.queries
-from node.api.handlers.risk import RiskHandler
+from node.agent.api.handlers.risk import RiskHandler
 from protocol.clock import COUNTER_BITS
 from protocol.effects import Entry, Inline, Referenced
 from protocol.gossip.members import REPAIR_GRACE_MS

@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
-from node.api.content import Content
-from node.api.handlers.shares import _Blocks
-from node.ipc.errors import ApiError
+from node.agent.api.content import Content
+from node.agent.api.handlers.shares import _Blocks
+from node.base.ipc.errors import ApiError
 
 
 def test_the_next_request_stays_in_the_socket() -> None:

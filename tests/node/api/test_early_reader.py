@@ -10,9 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.api import reader
-from node.ipc.errors import ApiError
-from node.runtime.context import AgentContext
+from node.agent.api import reader
+from node.base.ipc.errors import ApiError
+from node.capture.context.context import AgentContext
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Answer
 from protocol.errors import Code, Reason, reason_of

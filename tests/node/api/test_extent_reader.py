@@ -6,7 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack, aclosing
 from unittest.mock import Mock
 
-from node.api.extent_reader import STEPS_MAX, ExtentReader
+from node.agent.api.extent_reader import STEPS_MAX, ExtentReader
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.ranges import STEP_BYTES, Extent
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from node.api import connection
-from node.ipc.errors import CommandError
+from node.agent.api import connection
+from node.base.ipc.errors import CommandError
 from tests.support.agents import running
 from tests.support.api_world import World, run
 

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from node.api.live_reader import FALLBACKS_MAX, versions_to_try
+from node.agent.api.live_reader import FALLBACKS_MAX, versions_to_try
 from protocol.composites import Position, index_name
 from tests.support.cores import NOW, Bench, holding, record
 

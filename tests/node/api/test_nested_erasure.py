@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api.handlers import erasure
-from node.ipc.errors import ApiError
+from node.agent.api.handlers import erasure
+from node.base.ipc.errors import ApiError
 from protocol.composites import Position, index_name
 from protocol.errors import Code
 from protocol.retention import deleting

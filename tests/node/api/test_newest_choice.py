@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from node.api.handlers.get import read_chosen
-from node.ipc.errors import ApiError
+from node.agent.api.handlers.get import read_chosen
+from node.base.ipc.errors import ApiError
 from protocol.errors import Code
 
 

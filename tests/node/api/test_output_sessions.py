@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from node.api.handlers import output
+from node.agent.api.handlers import output
 
 ATTEMPT = "0" * 8
 

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.api.passed_files import PassedContent, spans_of
-from node.ipc.address import attached
-from node.ipc.errors import ApiError
+from node.agent.api.passed_files import PassedContent, spans_of
+from node.base.ipc.address import attached
+from node.base.ipc.errors import ApiError
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from storage.archive.layout import ALIGNED_BYTES
 from storage.blobstore.ingest import Accepted

@@ -6,10 +6,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.api.downloads import Downloads
-from node.api.handlers.retired import RetiredHandler
-from node.api.handlers.watch import WatchHandler
-from node.ipc.errors import ApiError
+from node.agent.api.downloads import Downloads
+from node.agent.api.handlers.retired import RetiredHandler
+from node.agent.api.handlers.watch import WatchHandler
+from node.base.ipc.errors import ApiError
 from protocol.collector.snapshots import Retired
 from protocol.errors import Code
 from storage.blobstore.blobs import InlineBlob

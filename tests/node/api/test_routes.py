@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from node.api.service import Service
-from node.ipc.errors import ApiError
-from node.ipc.interface import PutRequest
-from node.ipc.routes import ROUTES
+from node.agent.api.service import Service
+from node.base.ipc.errors import ApiError
+from node.base.ipc.interface import PutRequest
+from node.base.ipc.routes import ROUTES
 from protocol.errors import Code
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api import snapshots
-from node.api.handlers.listing import ListingHandler
-from node.api.handlers.removal import RemovalHandler
-from node.api.handlers.risk import RiskHandler
-from node.api.lookup import newest_version
-from node.dashboard.watches import without_runs
-from node.ipc.errors import ApiError
-from node.ipc.folder_names import shown
+from node.agent.api import snapshots
+from node.agent.api.handlers.listing import ListingHandler
+from node.agent.api.handlers.removal import RemovalHandler
+from node.agent.api.handlers.risk import RiskHandler
+from node.agent.api.lookup import newest_version
+from node.agent.dashboard.watches import without_runs
+from node.base.ipc.errors import ApiError
+from node.base.ipc.folder_names import shown
 from protocol.composites import Position, index_name, part_name
 from protocol.errors import Code, Reason
 from protocol.values import Batch

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.api import stream_rows
+from node.agent.api import stream_rows
 from protocol.retention import cleanup
 from protocol.streams import order
 from tests.support.core.trainers import Trainer

@@ -3,8 +3,8 @@
 import asyncio
 from dataclasses import replace
 
-from node.api.trees import archive_tree
-from node.ipc.errors import ApiError
+from node.agent.api.trees import archive_tree
+from node.base.ipc.errors import ApiError
 from protocol.errors import Code
 from storage.archive.layout import FOOTER_BYTES, Layout, Listing, find_listing
 from storage.portable.headers import Entry

@@ -12,13 +12,13 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.backup.ssh_copy import Item, Outcome, SshBackup
-from node.backup.ssh_index import FILE, IndexSummary, note, noted, remote_name, summed
-from node.bulk.client import Job
 from node.config import inspect_fleet
 from node.config.cron import last_due, next_due
-from node.transports.ssh import reach
-from node.transports.subprocesses import ProgramFailedError
+from node.external.backup.ssh_copy import Item, Outcome, SshBackup
+from node.peers.content.client import Job
+from node.peers.transports.ssh import reach
+from node.peers.transports.subprocesses import ProgramFailedError
+from node.reader.backups.ssh_index import FILE, IndexSummary, note, noted, remote_name, summed
 from protocol.chunks import digest_of
 from protocol.fleet import Host
 from protocol.placement.backup import (

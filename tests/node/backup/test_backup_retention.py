@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from node.backup.streams.archive import Inventory, needed_by
-from node.backup.streams.layout import PARTS, REMOVED, Snapshot, part_key
-from node.objectstore.values import Info
+from node.external.backup.streams.archive import Inventory, needed_by
+from node.external.objectstore.values import Info
+from node.reader.backups.layout import PARTS, REMOVED, Snapshot, part_key
 from protocol.chunks import digest_of
 from protocol.composites import Meta, Numbers, Position, Retirement, index_name, part_name, position_of
 from protocol.retention import backup_retention

@@ -6,11 +6,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.backup.bucket_copy import BucketCopy
-from node.backup.streams.targets import Target
-from node.backup.uploads import Uploads
-from node.backup.verified_cache import VerifiedCache
-from node.objectstore.values import InMemory
+from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.streams.targets import Target
+from node.external.backup.uploads import Uploads
+from node.external.backup.verified_cache import VerifiedCache
+from node.external.objectstore.values import InMemory
 from protocol.chunks import digest_of
 from protocol.fleet import LIVE, ExternalStorage
 from protocol.retention import erasure
@@ -34,7 +34,7 @@ def test_a_version_that_is_uploaded_during_an_erasure_is_uploaded_again(
     monkeypatch.setattr(erasure, "is_dropped", lambda *_: True)
     monkeypatch.setattr(erasure, "streams_of", lambda *_: [])
     monkeypatch.setattr(Uploads, "path_of", lambda *_: NAME)
-    monkeypatch.setattr("node.backup.sending.with_content", upload_new)
+    monkeypatch.setattr("node.external.backup.sending.with_content", upload_new)
 
     async def body() -> None:
         uploads = Uploads(context, ExternalStorage("s3://bucket", "", LIVE), VerifiedCache(tmp_path))
@@ -46,7 +46,7 @@ def test_a_version_that_is_uploaded_during_an_erasure_is_uploaded_again(
             uploads.cache.add(uploads.key, NEW.key)
             target.delete(keys)
 
-        monkeypatch.setattr("node.backup.removal.delete_objects", upload_and_delete)
+        monkeypatch.setattr("node.external.backup.removal.delete_objects", upload_and_delete)
         with closing(uploads.sending), closing(uploads.cache):
             await uploads.erase(ERASURE)
             for item in uploads.backlog.items.values():
@@ -54,7 +54,9 @@ def test_a_version_that_is_uploaded_during_an_erasure_is_uploaded_again(
             assert copy.find(NEW, NAME, True)
 
     with STORES["s3"]() as store:
-        monkeypatch.setattr("node.backup.sending.BucketIo._open", lambda _: BucketCopy(store.open(store.new_bucket())))
+        monkeypatch.setattr(
+            "node.external.backup.sending.BucketIo._open", lambda _: BucketCopy(store.open(store.new_bucket()))
+        )
         run(body)
 
 

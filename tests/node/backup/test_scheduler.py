@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from node.backup import scheduler
-from node.backup.ssh_copy import Outcome
-from node.backup.ssh_index import IndexSummary
+from node.external.backup import scheduler
+from node.external.backup.ssh_copy import Outcome
+from node.reader.backups.ssh_index import IndexSummary
 from protocol import events as e
 from protocol.fleet import ExternalStorage
 from protocol.placement.backup import DONE, FAILED
@@ -27,7 +27,7 @@ def back_up(monkeypatch):
     host = Mock(notes=lambda _: IndexSummary(), send=lambda *_: Outcome())
     monkeypatch.setattr(scheduler, "SshBackup", lambda *_: host)
     monkeypatch.setattr(scheduler, "reach", Mock())
-    monkeypatch.setattr("node.backup.streams.targets.SshTarget", lambda *_: Memory())
+    monkeypatch.setattr("node.external.backup.streams.targets.SshTarget", lambda *_: Memory())
 
     def run(bench, *listed):
         reports = []

@@ -12,13 +12,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.backup.streams import planning
-from node.backup.streams.archive import StreamArchive
-from node.backup.streams.copier import StreamCopier
-from node.backup.streams.layout import DELETING, REMOVED, decode, part_key
-from node.objectstore.values import BucketError
-from node.workflows.adopt.streams import StreamAdoption
-from node.workflows.adopt.submit import Delivery
+from node.commands.workflows.adopt.streams import StreamAdoption
+from node.commands.workflows.adopt.submit import Delivery
+from node.external.backup.streams import planning
+from node.external.backup.streams.archive import StreamArchive
+from node.external.backup.streams.copier import StreamCopier
+from node.external.objectstore.values import BucketError
+from node.reader.backups.layout import DELETING, REMOVED, decode, part_key
 from protocol.composites import Retirement, position_of, retirement_name
 from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from tests.support.components.stream_backups import (

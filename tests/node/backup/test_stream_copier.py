@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.backup.streams import copier
-from node.objectstore.values import InMemory
+from node.external.backup.streams import copier
+from node.external.objectstore.values import InMemory
 from protocol import events as e
 from protocol.composites import Numbers, Retirement, position_of, retirement_name
 from tests.support.components.stream_backups import EPOCH, STREAM, Memory, records_of

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from node.backup.streams.archive import StreamArchive
-from node.backup.streams.layout import CONTROL, CONTROLS, Snapshot, decode_control, encode_control, short_hash
+from node.external.backup.streams.archive import StreamArchive
+from node.reader.backups.layout import CONTROL, CONTROLS, Snapshot, decode_control, encode_control, short_hash
 from protocol.errors import Code
 from protocol.holds import Cause, Hold
 from protocol.retention.backup_controls import result_documents

@@ -7,10 +7,10 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from node.backup.shutdown import MARKER_SECONDS_MAX, FinalUploads
-from node.backup.streams.archive import StreamArchive
-from node.backup.streams.copier import StreamCopier
-from node.backup.streams.live import BucketStreams, Tracked
+from node.external.backup.shutdown import MARKER_SECONDS_MAX, FinalUploads
+from node.external.backup.streams.archive import StreamArchive
+from node.external.backup.streams.copier import StreamCopier
+from node.external.backup.streams.live import BucketStreams, Tracked
 from protocol.composites import Retirement, retirement_name
 from protocol.placement.backup import Step
 from tests.support.components.stream_backups import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored

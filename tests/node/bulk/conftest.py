@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.bulk.round_trips import RoundTrips
+from node.peers.content.round_trips import RoundTrips
 from tests.support.bulk_world import a_fixture, b_fixture, world_fixture  # noqa: F401 - fixtures
 
 

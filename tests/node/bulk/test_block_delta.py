@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.bulk import block_delta as server_side
-from node.bulk.stream import Stream
+from node.peers.content import block_delta as server_side
+from node.peers.content.stream import Stream
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.block_delta import (
     BLOCK_BYTES,
@@ -104,7 +104,7 @@ def test_comparing_stops_if_the_base_has_little_in_common(pair: tuple[Node, Node
         whole(stream, blob, first, count, buffer)
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.bulk.server.send_hints", send_hints)
+        patched.setattr("node.peers.content.server.send_hints", send_hints)
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == len(new)
@@ -117,7 +117,7 @@ def test_a_completely_changed_chunk_does_not_stop_the_comparison(pair: tuple[Nod
     holds_older(pair[0], old)
     new = content_of(MIB, seed=9) + changed(old, [CHUNK_BLOCKS * 3 + 7])[MIB:] + content_of(2 * MIB, seed=8)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.bulk.fetcher.RUN_CHUNKS", 1)
+        patched.setattr("node.peers.content.fetcher.RUN_CHUNKS", 1)
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == 3 * MIB + BLOCK_BYTES
@@ -175,7 +175,7 @@ def test_false_block_checksums_do_not_corrupt_the_download(pair: tuple[Node, Nod
             stream.send(block_hints(old[index * MIB : (index + 1) * MIB]))
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.bulk.server.send_hints", lies)
+        patched.setattr("node.peers.content.server.send_hints", lies)
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == 2 * MIB
@@ -271,10 +271,10 @@ def test_an_unknown_link_counts_as_slow() -> None:
 
 def test_a_holder_with_many_connections_still_serves(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes each connection after a request for payload."""
-    monkeypatch.setattr("node.bulk.server.KEPT_MAX", 0)
-    monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 1)
-    monkeypatch.setattr("node.bulk.fetcher.STREAMS_MAX", 1)
-    monkeypatch.setattr("node.bulk.range_reader.LIST_PAGE_CHUNKS", 2)
+    monkeypatch.setattr("node.peers.content.server.KEPT_MAX", 0)
+    monkeypatch.setattr("node.peers.content.fetcher.RUN_CHUNKS", 1)
+    monkeypatch.setattr("node.peers.content.fetcher.STREAMS_MAX", 1)
+    monkeypatch.setattr("node.peers.content.range_reader.LIST_PAGE_CHUNKS", 2)
     old = content_of(4 * MIB)
     holds_older(pair[0], old)
     new = changed(old, [chunk * CHUNK_BLOCKS for chunk in range(4)])

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.bulk.breakers import P2P_HTTP, CircuitBreakers
-from node.bulk.client import Job, UnreachableError
-from node.bulk.progress import CPU, DISK, LIMIT, NETWORK, STALLED_SECONDS, Meter, allowed_seconds
-from node.bulk.tls_socket import is_held_up
+from node.peers.content.breakers import P2P_HTTP, CircuitBreakers
+from node.peers.content.client import Job, UnreachableError
+from node.peers.content.progress import CPU, DISK, LIMIT, NETWORK, STALLED_SECONDS, Meter, allowed_seconds
+from node.peers.content.tls_socket import is_held_up
 from protocol.effects import Fetch, Upload
 from protocol.links.breakers import BREAKERS_MAX, TRY_MS_MAX, WAIT_MS_MAX, WAIT_MS_MIN, Breakers, Phase, wait_ms
 from protocol.values import OfferItem

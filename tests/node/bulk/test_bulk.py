@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 import pytest
 
-from node.bulk.inbox import payload_bytes
-from node.bulk.stream import Timeouts
+from node.peers.content.inbox import payload_bytes
+from node.peers.content.stream import Timeouts
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch, Upload
 from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN
@@ -254,7 +254,7 @@ def test_a_fetch_downloads_large_and_small_artifacts(world: World, a: Node, b: N
 def test_a_source_with_wrong_bytes_is_reported_and_the_other_source_is_used(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
+    monkeypatch.setattr("node.peers.content.fetcher.RUN_CHUNKS", 4)
     c = world.node("c")
     content = content_of(24 * MIB)
     record = a.blobs.hold(content)
@@ -299,7 +299,7 @@ def test_a_source_with_an_unexpected_identity_is_not_used(world: World, a: Node,
 def test_an_interrupted_fetch_resumes_from_the_next_source(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
+    monkeypatch.setattr("node.peers.content.fetcher.RUN_CHUNKS", 4)
     c = world.node("c")
     content = content_of(40 * MIB)
     record = a.blobs.hold(content)

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from node.bulk.stream import StreamBrokenError, Timeouts
-from node.bulk.uploader import end_push
+from node.peers.content.stream import StreamBrokenError, Timeouts
+from node.peers.content.uploader import end_push
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
 from protocol.values import ChunkRange, Record

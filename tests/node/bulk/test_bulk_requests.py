@@ -13,14 +13,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.bulk.client import Job
-from node.bulk.fetcher import split_runs
-from node.bulk.http1 import UnsatisfiableRangeError, byte_range
-from node.bulk.inbox import asked_bytes
-from node.bulk.throttle import Throttle
-from node.bulk.uploader import wanted_chunks
-from node.pki.identity import init_identity
-from node.pki.tls import CheckedContext, IdentityContexts
+from node.peers.content.client import Job
+from node.peers.content.fetcher import split_runs
+from node.peers.content.http1 import UnsatisfiableRangeError, byte_range
+from node.peers.content.inbox import asked_bytes
+from node.peers.content.throttle import Throttle
+from node.peers.content.uploader import wanted_chunks
+from node.peers.pki.identity import init_identity
+from node.peers.pki.tls import CheckedContext, IdentityContexts
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
 from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN

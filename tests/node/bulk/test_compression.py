@@ -14,12 +14,12 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.bulk import compression
-from node.bulk.byte_planes import BLOCK_BYTES_MAX, BadBlockError, pack, sample_of, shares_of, unpack
-from node.bulk.compression import BodyWriter, Compressor
-from node.bulk.http1 import ChunkedBody
-from node.bulk.stream import Stream, StreamBrokenError, Timeouts
-from node.bulk.throttle import Throttle
+from node.peers.content import compression
+from node.peers.content.byte_planes import BLOCK_BYTES_MAX, BadBlockError, pack, sample_of, shares_of, unpack
+from node.peers.content.compression import BodyWriter, Compressor
+from node.peers.content.http1 import ChunkedBody
+from node.peers.content.stream import Stream, StreamBrokenError, Timeouts
+from node.peers.content.throttle import Throttle
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.compression import PACKING_SECONDS, LinkSpeeds, planes_worth
 from tests.support.bulk_world import MIB, Node, content_of, parcels, push

@@ -20,15 +20,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from node.bulk.block_delta import _RUN, hints_length, runs_length
-from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import CircuitOpenError, Connections, Job
-from node.bulk.fetcher import Fetcher
-from node.bulk.http1 import Head
-from node.bulk.progress import Meter
-from node.bulk.speeds import Speeds
-from node.bulk.stream import StreamBrokenError, Timeouts
-from node.bulk.xor_delta import XorDeltaWriter
+from node.peers.content.block_delta import _RUN, hints_length, runs_length
+from node.peers.content.breakers import CircuitBreakers
+from node.peers.content.client import CircuitOpenError, Connections, Job
+from node.peers.content.fetcher import Fetcher
+from node.peers.content.http1 import Head
+from node.peers.content.progress import Meter
+from node.peers.content.speeds import Speeds
+from node.peers.content.stream import StreamBrokenError, Timeouts
+from node.peers.content.xor_delta import XorDeltaWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
 from protocol.links.block_delta import BLOCK_BYTES, block_hints
 from protocol.values import ChunkRange, Digest, OfferItem

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from node.agent.rate_limits import Limits
+from node.base.ipc.errors import ApiError
 from node.cli.cmd.limit import _node_and_rate
-from node.ipc.errors import ApiError
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from protocol.links.egress import Flow
 

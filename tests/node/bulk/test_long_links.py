@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from node.bulk import server, tls_socket, uploader
-from node.bulk.client import Job
-from node.bulk.round_trips import RoundTrips
-from node.bulk.store import read_checked
-from node.bulk.stream import StreamBrokenError
-from node.bulk.uploader import UploadRejectedError, begin_push
+from node.peers.content import server, tls_socket, uploader
+from node.peers.content.client import Job
+from node.peers.content.round_trips import RoundTrips
+from node.peers.content.store import read_checked
+from node.peers.content.stream import StreamBrokenError
+from node.peers.content.uploader import UploadRejectedError, begin_push
 from protocol.effects import Pull
 from protocol.links.parallelism import CONNECTIONS_MAX, FAR_CONNECTIONS, NEAR_CONNECTIONS, connections_for
 from protocol.values import ChunkRange, Record

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.client import Job
-from node.bulk.stream import Timeouts
+from node.peers.content.client import Job
+from node.peers.content.stream import Timeouts
 from protocol.effects import Pull
 from protocol.events import Pulled
 from protocol.values import ChunkRange, OfferItem, Record

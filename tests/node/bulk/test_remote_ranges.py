@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.holder_reads import ChunkLists
-from node.bulk.range_reader import SourceFailedError
+from node.peers.content.holder_reads import ChunkLists
+from node.peers.content.range_reader import SourceFailedError
 from tests.support.bulk_world import MIB, Node, World, content_of
 
 CONTENT = content_of(6 * MIB - 100, 1)

@@ -16,15 +16,15 @@ from typing import Any
 import pytest
 
 from node.agent.speculative_upload import SpeculativeUploader, is_switched_on
-from node.bulk.client import Job
-from node.bulk.speculative_receiver import FORWARD, FORWARDED_PATH, GUESS, KEEP, NAME, SpeculativeReceiver
-from node.bulk.speculative_receiver import ORIGIN as ORIGIN_HEADER
-from node.bulk.speculative_sender import SpeculativeSender, _Sent
-from node.bulk.throttle import Throttle
-from node.bulk.upload_frames import FrameWriter
+from node.capture.root.incoming_puts import PUT_BYTES_MIN, IncomingPut
+from node.capture.root.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from node.config.errors import ConfigError
-from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPut
-from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
+from node.peers.content.client import Job
+from node.peers.content.speculative_receiver import FORWARD, FORWARDED_PATH, GUESS, KEEP, NAME, SpeculativeReceiver
+from node.peers.content.speculative_receiver import ORIGIN as ORIGIN_HEADER
+from node.peers.content.speculative_sender import SpeculativeSender, _Sent
+from node.peers.content.throttle import Throttle
+from node.peers.content.upload_frames import FrameWriter
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import MIB, Kind
 from protocol.links.chain import Chain
@@ -545,8 +545,8 @@ class Relay:
 def test_the_origin_sends_once_unless_its_receivers_cannot_reach_each_other(
     world: World, a: Node, tmp_path: Path, reachable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.bulk.speculative_sender.RENEW_SECONDS", 0.1)
-    monkeypatch.setattr("node.bulk.speculative_sender.BUSY_SECONDS", 0.01)
+    monkeypatch.setattr("node.peers.content.speculative_sender.RENEW_SECONDS", 0.1)
+    monkeypatch.setattr("node.peers.content.speculative_sender.BUSY_SECONDS", 0.01)
     (tmp_path / "x.pth").write_bytes(CONTENT * 3)
     file, relays = followed(tmp_path, "x.pth"), [Relay(world.node(name)) for name in "bc"]
     for relay in () if reachable else relays:

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.bulk import throttle as module
-from node.bulk.throttle import Throttle
+from node.peers.content import throttle as module
+from node.peers.content.throttle import Throttle
 from protocol.links.egress import Flow
 from tests.support.agents import GENEROUS_SECONDS
 

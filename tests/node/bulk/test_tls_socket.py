@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk import tls_socket
-from node.bulk.stream import Stream, Timeouts
-from node.bulk.tls_socket import RECORD_BYTES, TlsSocket
-from node.pki.tls import CheckedContext, IdentityContexts
+from node.peers.content import tls_socket
+from node.peers.content.stream import Stream, Timeouts
+from node.peers.content.tls_socket import RECORD_BYTES, TlsSocket
+from node.peers.pki.tls import CheckedContext, IdentityContexts
 from tests.support.net import GENEROUS_SECONDS, issuer_identity, joined
 
 ANSWER = b"HTTP/1.1 403 it is not for you\r\n\r\n"

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from node.bulk.workers import Workers
+from node.peers.content.workers import Workers
 
 GENEROUS_SECONDS = 60.0
 

@@ -13,10 +13,10 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.bulk import xor_delta
-from node.bulk.byte_planes import unzstd_into
-from node.bulk.stream import StreamBrokenError
-from node.bulk.xor_delta import XorDeltaReader, XorDeltaWriter
+from node.peers.content import xor_delta
+from node.peers.content.byte_planes import unzstd_into
+from node.peers.content.stream import StreamBrokenError
+from node.peers.content.xor_delta import XorDeltaReader, XorDeltaWriter
 from protocol.links.compression import sample_spans
 from protocol.links.xor_delta import PERCENT_MAX, percent_worth
 from protocol.values import ChunkRange, Record

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from node.base.ipc.errors import ApiError
+from node.base.render.text import print_json, print_json_rows
 from node.cli.app import spore as command
 from node.cli.cmd.simulate import WHAT_IF
-from node.ipc.errors import ApiError
-from node.render.text import print_json, print_json_rows
 from protocol.errors import Code, Reason
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
 

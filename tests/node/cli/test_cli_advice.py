@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from node.agent.admission_status import rejection_reason
-from node.api.handlers.watch import WatchHandler
-from node.ipc.errors import ApiError
+from node.agent.api.handlers.watch import WatchHandler
+from node.base.ipc.errors import ApiError
 from protocol.errors import Code
 from protocol.runs.reports import WHY_BYTES_MAX
 from tests.support.command_line import spore

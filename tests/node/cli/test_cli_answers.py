@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from node.ipc.interface import JsonObject
-from node.render.text import in_bytes, in_time, plain
-from node.workflows.progress import POLL_SECONDS
+from node.base.ipc.interface import JsonObject
+from node.base.render.text import in_bytes, in_time, plain
+from node.commands.workflows.progress import POLL_SECONDS
 from protocol.chunks import digest_of
 from tests.support.command_line import (
     FIELDS,

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from click.testing import Result
 
-from node.enrollment.installer import BUNDLES
-from node.workflows import bundle_build
+from node.agent.enrollment.installer import BUNDLES
+from node.commands.workflows import bundle_build
 from protocol.errors import Code
 from tests.support.command_line import directory_fixture, spore  # noqa: F401 - a fixture
 from tests.support.error_codes import printed_code

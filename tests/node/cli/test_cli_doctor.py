@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from node.pki.certificates import DAY_SECONDS
-from node.workflows.doctor.checks import diagnose
-from node.workflows.doctor.examination import Examination, Probe, clock_offset, examine
+from node.commands.workflows.doctor.checks import diagnose
+from node.commands.workflows.doctor.examination import Examination, Probe, clock_offset, examine
+from node.peers.pki.certificates import DAY_SECONDS
 from protocol.scope import GUEST_ROLE
 from tests.support.command_line import printed, spore
 

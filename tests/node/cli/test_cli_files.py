@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from node.cli.cmd.put import _Display
-from node.workflows.progress import Position, ProgressLine
-from node.workflows.put.pipeline import Terms
-from node.workflows.put.sources import Source
+from node.commands.workflows.progress import Position, ProgressLine
+from node.commands.workflows.put.pipeline import Terms
+from node.commands.workflows.put.sources import Source
 from protocol.chunks import digest_of
 from storage.portable.destination import new_folder
 from tests.support.command_line import (
@@ -299,7 +299,8 @@ import signal, sys
 
 def trace(frame, event, argument):
     code = frame.f_code
-    if (code.co_filename, code.co_name) == ("<string>", "<module>") and "node.workflows.get.download" in sys.modules:
+    is_generated = (code.co_filename, code.co_name) == ("<string>", "<module>")
+    if is_generated and "node.commands.workflows.get.download" in sys.modules:
         signal.raise_signal(signal.SIGINT)
 
 sys.settrace(trace)

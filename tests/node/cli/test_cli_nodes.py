@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from node.config import load_fleet
-from node.pki.identity import Identity, init_identity
-from node.pki.tokens import parse_token
+from node.peers.pki.identity import Identity, init_identity
+from node.peers.pki.tokens import parse_token
 from tests.support.command_line import HOSTS, Agent, directory_fixture, on_a_terminal, printed, spore  # noqa: F401
 
 

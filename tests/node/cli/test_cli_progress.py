@@ -3,11 +3,11 @@
 from types import SimpleNamespace
 from typing import Any
 
+from node.base.ipc.errors import AgentResponseError
 from node.cli.cmd.put import _Display
-from node.ipc.errors import AgentResponseError
-from node.workflows.progress import Position, ProgressLine, ReplicationProgress, uploading
-from node.workflows.put.pipeline import Terms
-from node.workflows.put.sources import Source
+from node.commands.workflows.progress import Position, ProgressLine, ReplicationProgress, uploading
+from node.commands.workflows.put.pipeline import Terms
+from node.commands.workflows.put.sources import Source
 from protocol.errors import Code
 
 LIMITED = "limited to 1.0 MB/s by the hosts file"

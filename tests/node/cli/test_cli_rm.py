@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from node.base.ipc.errors import AgentResponseError, CommandError
 from node.cli.cmd import rm
-from node.ipc.errors import AgentResponseError, CommandError
 
 BROAD = ("model/", "model", "*", "*/", "*/*", "model/*", "model/**", "model/?*", "m*")
 

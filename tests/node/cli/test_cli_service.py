@@ -14,8 +14,8 @@ import jinja2
 import pytest
 import yaml
 
-from node.demo.local_fleet import ROUTING, free_ports
-from node.workflows import lifecycle, systemctl, systemd, systemd_unit
+from node.cli.demo.local_fleet import ROUTING, free_ports
+from node.commands.workflows import lifecycle, systemctl, systemd, systemd_unit
 from tests.support import agents
 from tests.support.command_line import spore, until
 from tests.support.paths import ROOT
@@ -206,7 +206,7 @@ def test_an_agent_that_cannot_start_says_why(folders: dict[str, Path]) -> None:
 def test_the_token_of_start_has_the_address_towards_the_other_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.workflows.create_cluster._own_address", lambda: "203.0.113.7")
+    monkeypatch.setattr("node.commands.workflows.create_cluster._own_address", lambda: "203.0.113.7")
     monkeypatch.setattr("node.cli.cmd.init.start_agent", lambda place, peers_seconds: 1)
     monkeypatch.setattr("node.cli.cmd.init._print_joins", lambda *_: None)
     for name, options, address in (("old", [], "203.0.113.7:7946"), ("new", ["--start"], "127.0.0.1:7946")):

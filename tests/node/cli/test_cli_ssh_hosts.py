@@ -4,10 +4,10 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+from node.base.ipc.errors import CommandError
+from node.commands.workflows.ssh_invitation import parse_destination
 from node.config import load_fleet
 from node.config.tunnel_routes import TunnelEnd, tunnel_routes
-from node.ipc.errors import CommandError
-from node.workflows.ssh_invitation import parse_destination
 
 
 def test_every_spelling_of_a_login_has_the_same_name_and_arguments() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError
 from protocol.errors import Code
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
 from tests.support.error_codes import printed_code

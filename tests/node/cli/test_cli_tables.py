@@ -10,8 +10,8 @@ import click
 import pytest
 from rich.cells import cell_len
 
-from node.render.tables import shortened
-from node.render.text import print_table
+from node.base.render.tables import shortened
+from node.base.render.text import print_table
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, on_a_terminal, put, spore  # noqa: F401 - fixtures
 
 LONG = "checkpoint/checkpoints/" + "a-long-name-of-a-run/" * 5 + "step-1000.pt"

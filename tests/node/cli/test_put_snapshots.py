@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ipc.errors import AgentResponseError
-from node.workflows.put import directories
-from node.workflows.put.pipeline import Terms
-from node.workflows.put.sources import Source
+from node.base.ipc.errors import AgentResponseError
+from node.commands.workflows.put import directories
+from node.commands.workflows.put.pipeline import Terms
+from node.commands.workflows.put.sources import Source
 from protocol.errors import Code
 
 

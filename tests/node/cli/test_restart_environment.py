@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from node.host.cloud_detection import Machine, detect
-from node.workflows.lifecycle import _variables_of
+from node.base.host.cloud_detection import Machine, detect
+from node.commands.workflows.lifecycle import _variables_of
 
 
 def kept(env):

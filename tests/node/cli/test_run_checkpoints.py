@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run.checkpoint import ranking
 from node.run.checkpoint.inventory import Inventory
 from node.run.checkpoint.resume_arguments import filled, with_arguments

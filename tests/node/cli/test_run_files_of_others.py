@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run.writer.other_runs import RunFiles
-from node.watch.private_directory import make_private_directory
+from node.saves.private_directory import make_private_directory
 from tests.support.trees import write
 
 

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.ipc.runs import NOTE_BYTES_MAX
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.runs import NOTE_BYTES_MAX
 from node.run.hosts.launcher import Launch, detect
 from node.run.hosts.own_steps import step_id_of
 from node.run.hosts.plain_checkpoints import STEPS_MAX

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run.writer import lease as leases
 
 BACK = "the agent is back, and new saves are protected again"

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ipc.runs import FINISHED
+from node.base.ipc.runs import FINISHED
 from node.run import logs
 
 UNREADABLE = {"session": "s", "attempt": "a", "node": "b", "began": 0, "skipped": 0, "end": 0, "unfinished": ""}

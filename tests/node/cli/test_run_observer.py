@@ -13,8 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from node.ipc import runs
-from node.ipc.errors import CommandError
+from node.base.ipc import runs
+from node.base.ipc.errors import CommandError
+from node.capture.watch import read_probe
+from node.capture.watch.update import Update
 from node.run.checkpoint import ranking
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.injected.spore_auto_resume import DECLINED
@@ -25,8 +27,6 @@ from node.run.command.observer import Observer
 from node.run.command.writes import WriteEvents
 from node.run.events import Events
 from node.run.options import Options, ResumeOptions
-from node.watch import read_probe
-from node.watch.update import Update
 from protocol.errors import Code
 from protocol.runs.resuming import is_same_training
 from protocol.steps import newest_of
@@ -93,7 +93,7 @@ def test_a_command_need_not_read_a_cache_that_is_its_only_restored_file() -> Non
 
 
 def test_a_read_during_a_long_scan_of_the_agent_is_not_denied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.watch.reads.HIDING_SECONDS", -1.0)
+    monkeypatch.setattr("node.capture.watch.reads.HIDING_SECONDS", -1.0)
     (tmp_path / "last.pt").write_text("5")
     probe = read_probe.ReadProbe(str(tmp_path))
     probe.expect(read_probe.Expectation("last.pt", {"last.pt": "last.pt"}))

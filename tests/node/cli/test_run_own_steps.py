@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from blake3 import blake3
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run.hosts.agreement import _later_paths
 from node.run.hosts.own_steps import step_ids_of
 from node.run.hosts.plain_checkpoints import steps_of
@@ -16,7 +16,7 @@ from node.run.hosts.rendezvous import Note
 from node.run.hosts.resume_point import BEFORE_FIRST_STEP, Chooser, ResumePoint
 from node.run.hosts.saves import Saves
 from node.run.restoring.resume import Resumption
-from node.watch.checkpoints import Found
+from node.saves.checkpoints import Found
 from protocol.errors import Code
 from protocol.steps import newest_of, step_of
 from storage.snapshots.listing import Listing

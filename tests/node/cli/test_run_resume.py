@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run.restoring import resume
 from protocol.errors import Code
 

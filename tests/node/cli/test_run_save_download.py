@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
 from node.run.hosts.agreement import Agreement
 from node.run.hosts.save_download import LocalFiles, SaveDownload
 from node.run.restoring.resume import KnownRun, Resumption

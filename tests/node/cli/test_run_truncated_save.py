@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from node.capture.watch.reads import Reads
 from node.run.checkpoint.inventory import Inventory
-from node.watch.reads import Reads
 
 
 def test_a_scan_during_the_truncation_of_the_restored_checkpoint_is_no_read(tmp_path: Path) -> None:

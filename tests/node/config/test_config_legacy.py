@@ -12,8 +12,8 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from node.cli.app import spore
+from node.commands.workflows import CLUSTER_DEFAULT
 from node.config import converted, inspect_fleet, load_fleet, parse_fleet
-from node.workflows import CLUSTER_DEFAULT
 from protocol.fleet import DEFAULT_KINDS, Bandwidth, ExternalStorage, Fleet, Ssh
 from tests.support.paths import ROOT
 

@@ -8,13 +8,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from node.agent.preemption.monitor import sources_for
 from node.cli.cmd.completion import PATH_TEXT
 from node.cli.options import folder_option
 from node.config import parse_fleet
 from node.config.errors import StartupError
 from node.config.local_host import root_of, unexpanded_root
-from node.objectstore.credentials.sources import text_of
-from node.preemption.monitor import sources_for
+from node.external.objectstore.credentials.sources import text_of
 from protocol.fleet import Host
 from tests.support.folders import write_folder
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from node.base.host.cloud_detection import Machine
 from node.config import ConfigError, parse_fleet
 from node.config.local_host import on_this_machine
-from node.host.cloud_detection import Machine
 from protocol.fleet import Bandwidth, Fleet, Host
 
 NOTHING = Machine()

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from node.demo import trainer
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.cli.demo import trainer
+from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, plain, running, started, stopped, written
 from tests.support.browser import Browser, Tab, browser, chromium
 from tests.support.buckets import s3_store

@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from node.config import HOSTS_FILE_NAME
-from node.pki.tokens import parse_token
+from node.peers.pki.tokens import parse_token
 from tests.support.agents import running, signalled
 from tests.support.browser import browser, chromium
 

@@ -13,14 +13,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.dashboard import actions, fleet_map, poll_rate, runs
-from node.dashboard.events import RecentEvents
-from node.dashboard.feed import Feed
-from node.dashboard.safety import YES_SECONDS, Check, Evidence, check_inputs
-from node.dashboard.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
-from node.ipc.errors import ApiError
-from node.ipc.interface import JsonObject
-from node.render import charts
+from node.agent.dashboard import actions, fleet_map, poll_rate, runs
+from node.agent.dashboard.events import RecentEvents
+from node.agent.dashboard.feed import Feed
+from node.agent.dashboard.safety import YES_SECONDS, Check, Evidence, check_inputs
+from node.agent.dashboard.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
+from node.base.ipc.errors import ApiError
+from node.base.ipc.interface import JsonObject
+from node.base.render import charts
 from tests.support.api_world import until
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401
 
@@ -158,7 +158,7 @@ def test_tabs_share_queries_and_polling_stops_after_the_last_tab(monkeypatch: py
             await tab.aclose()
         await until(lambda: asyncio.all_tasks() == before)
 
-    monkeypatch.setattr("node.dashboard.feed.LINGER_SECONDS", 0.01)
+    monkeypatch.setattr("node.agent.dashboard.feed.LINGER_SECONDS", 0.01)
     asyncio.run(story())
 
 
@@ -178,7 +178,7 @@ def test_a_burst_of_updates_is_drawn_once(monkeypatch: pytest.MonkeyPatch) -> No
         later.cancel()
         await feed.stop()
 
-    monkeypatch.setattr("node.dashboard.feed.TICK_SECONDS", 3600)
+    monkeypatch.setattr("node.agent.dashboard.feed.TICK_SECONDS", 3600)
     asyncio.run(asyncio.wait_for(story(), 60))
 
 

@@ -21,10 +21,10 @@ from typing import Any
 import psutil
 import pytest
 
+from node.agent.dashboard.launcher import DashboardLauncher
+from node.agent.dashboard.server import CONNECTIONS_MAX
 from node.cli.cmd import ui
-from node.dashboard.launcher import DashboardLauncher
-from node.dashboard.server import CONNECTIONS_MAX
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.effects import Report
 from tests.support import api_world
 from tests.support.agents import GENEROUS_SECONDS, durable, process_id, running, written
@@ -33,7 +33,7 @@ from tests.support.dashboards import Visitor
 from tests.support.fake_api import FakeApi
 from tests.support.paths import ROOT
 
-FILES = sorted(path.name for path in (ROOT / "node/dashboard/files").iterdir())
+FILES = sorted(path.name for path in (ROOT / "node/agent/dashboard/files").iterdir())
 API = (("GET", "/api/stream"), ("GET", "/api/nodes"), ("POST", "/api/check"), ("POST", "/api/ask"))
 DRAIN = b'{"do": "drain", "deadline_seconds": 0.1}'
 
@@ -73,10 +73,11 @@ def test_the_dashboard_listens_only_on_request_on_loopback_and_until_closed(flee
 
 
 def test_an_agent_imports_only_the_dashboard_launcher() -> None:
-    script = (
-        "import sys, node.daemon; print(*sorted(name for name in sys.modules if name.startswith('node.dashboard.')))"
+    script = "import sys, node.agent.daemon; print(*sorted(name for name in sys.modules if '.dashboard.' in name))"
+    assert (
+        subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT)
+        == "node.agent.dashboard.launcher\n"
     )
-    assert subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT) == "node.dashboard.launcher\n"
 
 
 def test_another_local_user_gets_no_data_and_cannot_read_the_tokens(fleet: LocalFleet, visitor: Visitor) -> None:
@@ -141,7 +142,7 @@ def test_the_document_is_one_small_response_and_loads_nothing_external(visitor: 
     assert re.match(r"default-src 'none'; script-src 'sha256-[^ ]+'; style-src 'sha256-[^ ]+'; img-src data:;", policy)
     html = gzip.decompress(packed).decode()
     assert re.findall(r' (?:src|href)="(.*?)"', html) == ["data:,"]
-    assert [name for name in FILES if (ROOT / "node/dashboard/files" / name).read_text()[-40:] not in html] == []
+    assert [name for name in FILES if (ROOT / "node/agent/dashboard/files" / name).read_text()[-40:] not in html] == []
     assert len(packed) < 30_000  # the other half of 60 KB is for headers and the first data
 
 
@@ -149,11 +150,11 @@ def test_the_files_are_in_the_wheel(tmp_path: Path) -> None:
     for name in ("pyproject.toml", "README.md", "LICENSE", "node/__init__.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
-    shutil.copytree(ROOT / "node/dashboard", tmp_path / "node/dashboard")
+    shutil.copytree(ROOT / "node/agent/dashboard", tmp_path / "node/agent/dashboard")
     script = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, capture_output=True)
     with zipfile.ZipFile(next((tmp_path / "dist").glob("*.whl"))) as wheel:
-        assert {f"node/dashboard/files/{name}" for name in FILES} <= set(wheel.namelist())
+        assert {f"node/agent/dashboard/files/{name}" for name in FILES} <= set(wheel.namelist())
 
 
 def test_artifact_pages_list_files_and_directories_once_in_order(fleet: LocalFleet, tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ from typing import Any, cast
 
 import pytest
 
-from node.dbsearch.copies import TIME_IS_UP, Copies, QueryResult, RowQuery
-from node.dbsearch.queries import QueryFailedError, _read, answer
+from node.agent.dbsearch.queries import QueryFailedError, _read, answer
+from node.sqlite.copies import TIME_IS_UP, Copies, QueryResult, RowQuery
 from protocol.errors import Code
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob
 from storage.blobstore.safe_paths import place_of, signature_of

@@ -14,14 +14,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.directories import source
-from node.directories.archive import SnapshotArchive
-from node.directories.replica_notes import assembled_paths
-from node.directories.replica_trees import ReplicaTrees
-from node.directories.source import NeedsArchive, Update, require_unchanged, scan
-from node.ipc import address
-from node.watch.access import Access
-from node.watch.parts import Parts
+from node.base.ipc import address
+from node.capture.directories import source
+from node.capture.directories.archive import SnapshotArchive
+from node.capture.directories.replica_notes import assembled_paths
+from node.capture.directories.replica_trees import ReplicaTrees
+from node.capture.directories.source import NeedsArchive, Update, require_unchanged, scan
+from node.capture.watch.access import Access
+from node.capture.watch.parts import Parts
 from protocol.composites import Position, index_name
 from protocol.effects import INLINE_BYTES_MAX, Inline
 from protocol.errors import SporeError

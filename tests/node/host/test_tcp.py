@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from node.host import tcp
+from node.base.host import tcp
 
 HOME = ("home.test", 7946)
 

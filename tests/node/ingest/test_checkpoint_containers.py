@@ -13,8 +13,8 @@ from random import Random
 import numpy as np
 import pytest
 
-from node.ingest.checkpoints.containers import State, state_of
-from node.ingest.checkpoints.names import may_be_save
+from node.saves.containers import State, state_of
+from node.saves.names import may_be_save
 from tests.support.checkpoints import STATE, safetensors
 
 Check = Callable[..., State | None]

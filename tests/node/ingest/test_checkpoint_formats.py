@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.ingest.checkpoints import pickles
-from node.ingest.checkpoints.formats import (
+from node.saves import pickles
+from node.saves.formats import (
     DamagedError,
     damage_of,
     has_exit_record,
@@ -19,7 +19,7 @@ from node.ingest.checkpoints.formats import (
     read_ranks,
     read_shards,
 )
-from node.ingest.checkpoints.pickles import answer
+from node.saves.pickles import answer
 from tests.support.checkpoints import EXIT, REAL_METADATA, lacks, safetensors, saved, wandb_log, write_checkpoint
 
 

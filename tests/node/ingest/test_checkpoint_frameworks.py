@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints.frameworks import FRAMEWORKS, Checkpoint, framework_of, is_temp_file, will_be_renamed
+from node.saves.frameworks import FRAMEWORKS, Checkpoint, framework_of, is_temp_file, will_be_renamed
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import (
     COMPLETE,

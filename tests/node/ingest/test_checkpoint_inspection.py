@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints.frameworks import Checkpoint, framework_of
-from node.ingest.checkpoints.inspection import examine
-from node.watch.checkpoints import framework_at, inspect
+from node.saves.checkpoints import framework_at, inspect
+from node.saves.frameworks import Checkpoint, framework_of
+from node.saves.inspection import examine
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import COMPLETE, SHARDS, STATE, WEIGHTS
 from tests.support.trees import write

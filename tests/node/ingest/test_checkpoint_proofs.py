@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints import formats, pickles
-from node.ingest.checkpoints.frameworks import Checkpoint, IncompleteError, framework_of
-from node.ingest.checkpoints.proofs import is_share, proof_of
+from node.saves import formats, pickles
+from node.saves.frameworks import Checkpoint, IncompleteError, framework_of
+from node.saves.proofs import is_share, proof_of
 from protocol.shares.records import SUM_MODULUS, Job
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import STATE, WEIGHTS, below, lacks

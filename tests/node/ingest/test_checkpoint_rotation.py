@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from node.ingest.checkpoints import rotation
+from node.saves import rotation
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import lacks, write_checkpoint
 

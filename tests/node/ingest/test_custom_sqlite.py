@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.dbsearch.copies import _answer
-from node.dbsearch.queries import QueryResult, RowQuery
-from node.ingest.sqlite.checks import load_schema
-from node.ingest.sqlite.row_sample import continues, sample
-from node.ingest.sqlite.snapshot import SourceDamagedError, connect_at_rest, quick_check, snapshot_database
+from node.agent.dbsearch.queries import QueryResult, RowQuery
+from node.sqlite.checks import load_schema
+from node.sqlite.copies import _answer
+from node.sqlite.row_sample import continues, sample
+from node.sqlite.snapshot import SourceDamagedError, connect_at_rest, quick_check, snapshot_database
 
 PAGE_BYTES = 4096
 EDIT = "PRAGMA writable_schema=ON;"

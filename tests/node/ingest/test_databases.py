@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 
-from node.ingest.live import LiveStreams
-from node.ingest.sqlite import offline_copy, scheduler, shared_root
-from node.ingest.sqlite.database_state import Database, Failures
-from node.ingest.sqlite.scheduler import Ingested
+from node.capture.root.databases import scheduler, shared_root
+from node.capture.root.databases.database_state import Database, Failures
+from node.capture.root.databases.scheduler import Ingested
+from node.capture.root.live import LiveStreams
+from node.sqlite import offline_copy
 from protocol.effects import Inline
 from protocol.fleet import Host, Kind
 from protocol.values import SNAPSHOT_MARK, Record

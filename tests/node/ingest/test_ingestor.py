@@ -13,9 +13,9 @@ from typing import Any, cast
 
 import pytest
 
-from node.ingest import ingestor, unprotected
-from node.ingest.found import Found
-from node.ingest.ingestor import TOGETHER_MAX, Ingestor
+from node.capture.root import ingestor, unprotected
+from node.capture.root.found import Found
+from node.capture.root.ingestor import TOGETHER_MAX, Ingestor
 from protocol.effects import Answer, Inline, PrivateCopy, Publication, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing

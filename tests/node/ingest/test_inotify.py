@@ -2,8 +2,8 @@
 
 import errno
 
-from node.ingest.inotify import SAVED_MAX, Change, FileEvent, Watches
-from node.ingest.open_files import SIZE_BYTES_MIN
+from node.capture.root.inotify import SAVED_MAX, Change, FileEvent, Watches
+from node.capture.root.open_files import SIZE_BYTES_MIN
 from tests.support.blobstores import Bench
 from tests.support.net import run
 

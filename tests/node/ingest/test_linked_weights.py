@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.ingest.checkpoints.contents import save_time_ns
-from node.workflows.put.sources import Source, SourceError, opened
+from node.commands.workflows.put.sources import Source, SourceError, opened
+from node.saves.contents import save_time_ns
 from protocol.effects import PrivateCopy
 from protocol.names import folder_name
 from protocol.values import LINK_MARK, OPEN_MARK

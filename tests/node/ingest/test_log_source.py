@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.log_source import LogSource
+from node.capture.root.log_source import LogSource
 
 
 @pytest.mark.parametrize("appended", [b"", b"two\n"])

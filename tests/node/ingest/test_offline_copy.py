@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.sqlite.offline_copy import InUseElsewhereError, copy_in_use, copy_quiet
-from node.ingest.sqlite.openers import opened_here
+from node.sqlite.offline_copy import InUseElsewhereError, copy_in_use, copy_quiet
+from node.sqlite.openers import opened_here
 from storage.portable.sqlite_files import DatabaseFiles
 from tests.support.databases import Writer, folder_state, games_in, writing
 

@@ -5,7 +5,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from node.ingest.overwrites import Overwrites, is_users_copy
+from node.capture.root.overwrites import Overwrites, is_users_copy
 from protocol.names import held_path
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.safe_paths import place_of, signature_of

@@ -16,9 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.ingest import ingestor, provenance, scan, watcher
-from node.ingest.preexisting import PreexistingFiles
-from node.ingest.stability import FileIdentity
+from node.base.files.stability import FileIdentity
+from node.capture.root import ingestor, provenance, scan, watcher
+from node.capture.root.preexisting import PreexistingFiles
 from protocol.fleet import DEFAULT_KINDS, Kind
 from protocol.values import Place
 from storage.errors import StorageFailedError

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.ingest.sqlite.reset_detection import RESETS_MAX, RESETS_SECONDS, ResetCheck, ResetDetector
-from node.ingest.sqlite.row_sample import SAMPLED, Sample, continues, sample
+from node.sqlite.reset_detection import RESETS_MAX, RESETS_SECONDS, ResetCheck, ResetDetector
+from node.sqlite.row_sample import SAMPLED, Sample, continues, sample
 from protocol.names import NAME_BYTES_MAX
 from protocol.values import Record
 from protocol.wire.fields import META_BYTES_MAX, as_meta
@@ -379,7 +379,7 @@ def test_a_shorter_table_continues_only_with_enough_rows(tmp_path: Path, old, ne
 def test_a_failed_sample_does_not_hide_the_next_reset(story: Story, tmp_path: Path) -> None:
     old = made(tmp_path / "old", rows=50)
     story.snapshot(old, kept_here=False)
-    with patch("node.ingest.sqlite.reset_detection.sample", side_effect=sqlite3.OperationalError):
+    with patch("node.sqlite.reset_detection.sample", side_effect=sqlite3.OperationalError):
         story.snapshot(old, kept_here=False)
     story.snapshot(made(tmp_path / "new", rows=5, seed=2))
     assert list(story.kept.values()) == ["2"]
@@ -394,7 +394,7 @@ def test_a_reset_of_a_live_file_during_a_check_is_found_by_the_next(story: Story
         made(live, rows=50, seed=2)
         return is_continued
 
-    with patch("node.ingest.sqlite.reset_detection.continues", compare_and_reset):
+    with patch("node.sqlite.reset_detection.continues", compare_and_reset):
         story.snapshot(live, kept_here=False)
     story.snapshot(live)
     assert list(story.kept.values()) == ["2"]

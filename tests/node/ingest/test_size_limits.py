@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints import formats, frameworks, pickles
+from node.commands.workflows.get import resuming
 from node.run.checkpoint import contents
-from node.watch.checkpoints import framework_at, inspect
-from node.workflows.get import resuming
+from node.saves import formats, frameworks, pickles
+from node.saves.checkpoints import framework_at, inspect
 from storage.blobstore import staged_bytes
 from storage.portable import sources
 from storage.portable.tar_format import ALIGNED_BYTES

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.sqlite.snapshot import (
+from node.sqlite.snapshot import (
     RESTARTS_MAX,
     NotADatabaseError,
     SnapshotError,
@@ -340,7 +340,7 @@ def test_an_existing_destination_is_never_overwritten(source: Path, destination:
 TOO_SMALL = """
 import resource, sys
 from pathlib import Path
-from node.ingest.sqlite.snapshot import SnapshotFailedError, snapshot_database
+from node.sqlite.snapshot import SnapshotFailedError, snapshot_database
 resource.setrlimit(resource.RLIMIT_FSIZE, (65536, 65536))
 try:
     snapshot_database(Path(sys.argv[1]), Path(sys.argv[2]), pages_per_step=4)

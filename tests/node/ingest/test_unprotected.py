@@ -14,15 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from node.api.handlers.unprotected import kind_lines
+from node.agent.api.handlers.unprotected import kind_lines
+from node.base.files.stability import FileIdentity
+from node.capture.root import scan, unmatched, unprotected
+from node.capture.root.checkpoints.matcher import CheckpointMatcher
+from node.capture.root.patterns import KindPatterns
+from node.capture.root.unmatched import Count
+from node.capture.root.unprotected import Group
+from node.capture.root.watcher import Watcher
 from node.config import parse_fleet
-from node.ingest import scan, unmatched, unprotected
-from node.ingest.checkpoints.matcher import CheckpointMatcher
-from node.ingest.patterns import KindPatterns
-from node.ingest.stability import FileIdentity
-from node.ingest.unmatched import Count
-from node.ingest.unprotected import Group
-from node.ingest.watcher import Watcher
 from protocol.errors import Code
 from tests.support.watched_folders import Agent, agent_fixture, root_fixture, until, watching  # noqa: F401 - fixtures
 
@@ -57,7 +57,7 @@ def summed(groups: Sequence[Group]) -> list[tuple[str, str, int, int]]:
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lift the time limit of a refresh, which a busy machine could exceed."""
-    monkeypatch.setattr("node.ingest.unprotected.REFRESH_SECONDS_MAX", 60.0)
+    monkeypatch.setattr("node.capture.root.unprotected.REFRESH_SECONDS_MAX", 60.0)
 
 
 def test_only_unmatched_files_are_listed_grouped_by_directory(root: Path, agent: Agent) -> None:
@@ -212,7 +212,7 @@ def test_a_query_during_shutdown_returns_the_last_result(
             await watcher.unprotected.now(watcher.rescan)
             asking = asyncio.create_task(watcher.unprotected.now(watcher.rescan))
             await asyncio.sleep(0)
-        monkeypatch.setattr("node.ingest.unprotected.REFRESH_SECONDS_MAX", 0.01)
+        monkeypatch.setattr("node.capture.root.unprotected.REFRESH_SECONDS_MAX", 0.01)
         for found in (await asking, await watcher.unprotected.now(watcher.rescan), await watcher.unprotected.now()):
             assert summed(found.groups) == [("notes", "no kind", 1, 10)]
 
@@ -290,7 +290,7 @@ def test_scans_still_recheck_matching_files_in_an_unchanged_directory(
     tmp_path: Path,
 ) -> None:
     monkeypatch.setattr(unmatched, "TICK_NS", TICK_SECONDS * 1e9)
-    monkeypatch.setattr("node.ingest.inotify._open_inotify", lambda: None)
+    monkeypatch.setattr("node.capture.root.inotify._open_inotify", lambda: None)
     written(root, "training/a.npz", "training/a.log", "training/deep/b.npz", "training/deep/b.log")
     (root / "training/later.npz").symlink_to(root / "data.bin")
 

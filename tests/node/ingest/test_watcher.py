@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from node.ingest.found import Found
-from node.ingest.scan import BATCH_ENTRIES, read_folder
-from node.ingest.stability import FileIdentity
-from node.ingest.watcher import Watcher
+from node.base.files.stability import FileIdentity
+from node.capture.root.found import Found
+from node.capture.root.scan import BATCH_ENTRIES, read_folder
+from node.capture.root.watcher import Watcher
 from tests.support.watched_folders import (  # noqa: F401 - fixtures
     PATIENCE_SECONDS,
     PATTERNS,
@@ -228,7 +228,7 @@ def test_a_scan_notices_a_write_ahead_log_that_grew_unseen(
     def no_instance(*_: object, **__: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("node.host.inotify.Inotify.__init__", no_instance)
+    monkeypatch.setattr("node.base.host.inotify.Inotify.__init__", no_instance)
 
     async def scenario() -> None:
         database = sqlite3.connect(root / "games" / "live.db", isolation_level=None)
@@ -342,7 +342,7 @@ def listings_fixture(root: Path, monkeypatch: pytest.MonkeyPatch) -> list[object
         listings.append(read_folder(*arguments))
         return listings[-1]
 
-    monkeypatch.setattr("node.ingest.watcher.read_folder", read_and_keep)
+    monkeypatch.setattr("node.capture.root.watcher.read_folder", read_and_keep)
     return listings
 
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-import node.ingest.scan
-from node.ingest.patterns import InvalidPatternError, KindPatterns
-from node.ingest.watcher import Watcher
+import node.capture.root.scan
+from node.capture.root.patterns import InvalidPatternError, KindPatterns
+from node.capture.root.watcher import Watcher
 from tests.support.watched_folders import (  # noqa: F401 - fixtures
     PATTERNS,
     SETTLE_SECONDS,
@@ -131,7 +131,7 @@ def test_an_unreadable_file_is_refused_with_advice(
 
     async def scenario() -> None:
         (root / "models" / "private.pth").write_bytes(b"x")
-        monkeypatch.setattr(node.ingest.scan, "probe_file", denied)
+        monkeypatch.setattr(node.capture.root.scan, "probe_file", denied)
         async with watching(root, agent) as watcher:
             await watcher.rescan()
             await until(lambda: watcher.facts.candidates == 0)

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-import node.ingest.scan
-import node.ingest.stability
+import node.base.files.stability
+import node.capture.root.scan
 import storage.blobstore.leases
 from storage.blobstore.leases import OpenState
 from tests.support.paths import ROOT
@@ -38,7 +38,7 @@ def test_without_leases_a_file_is_ready_when_its_stat_has_settled(
         return bool(agent.found)
 
     async def scenario() -> None:
-        monkeypatch.setattr(node.ingest.stability, "writer_of", no_answer)
+        monkeypatch.setattr(node.base.files.stability, "writer_of", no_answer)
         async with watching(root, agent, clock=lambda: now_seconds[0], settle_seconds=1.0) as watcher:
             path = root / "models" / "growing.pth"
             for size in range(1, 6):
@@ -66,13 +66,13 @@ def test_a_refused_lease_is_interpreted_by_its_errno(
 ) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"x")
-    assert node.ingest.stability.probe_file(str(path))[1] is OpenState.NONE
+    assert node.base.files.stability.probe_file(str(path))[1] is OpenState.NONE
 
     def refuse(*_: object) -> int:
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(storage.blobstore.leases.fcntl, "fcntl", refuse)
-    assert node.ingest.stability.probe_file(str(path))[1] is expected
+    assert node.base.files.stability.probe_file(str(path))[1] is expected
 
 
 @pytest.mark.parametrize("writes_first", [True, False], ids=["closes before the lease", "opens after the lease"])
@@ -90,8 +90,8 @@ def test_a_file_that_changes_during_the_probe_has_a_writer(
             path.write_bytes(b"ne")
         return writer
 
-    monkeypatch.setattr(node.ingest.stability, "writer_of", probe_beside_a_writer)
-    assert node.ingest.stability.probe_file(str(path))[1] is OpenState.PRESENT
+    monkeypatch.setattr(node.base.files.stability, "writer_of", probe_beside_a_writer)
+    assert node.base.files.stability.probe_file(str(path))[1] is OpenState.PRESENT
 
 
 NFS = 0x6969
@@ -128,8 +128,8 @@ def test_a_stalled_writer_of_this_host_is_found_on_a_share_without_leases(
     a_share_without_delegations(monkeypatch)
     path = str(tmp_path / "state.msgpack")
     with open(path, "wb"):
-        asyncio.run(until(lambda: node.ingest.stability.probe_file(path)[1] is OpenState.PRESENT))
-    assert node.ingest.stability.probe_file(path)[1] is OpenState.UNKNOWN
+        asyncio.run(until(lambda: node.base.files.stability.probe_file(path)[1] is OpenState.PRESENT))
+    assert node.base.files.stability.probe_file(path)[1] is OpenState.UNKNOWN
 
 
 def test_a_growing_log_on_a_share_without_leases_is_copied(
@@ -153,7 +153,7 @@ def test_a_growing_log_on_a_share_without_leases_is_copied(
 
 LEASE_UNDER_FIRE = """
 import sys
-from node.ingest.stability import OpenState, probe_file
+from node.base.files.stability import OpenState, probe_file
 seen = {OpenState.NONE: 0, OpenState.PRESENT: 0}
 while min(seen.values()) < 3000:
     seen[probe_file(sys.argv[1])[1]] += 1
@@ -190,7 +190,7 @@ def test_without_inotify_scans_find_everything(
     def no_instance(*_: object, **__: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr("node.host.inotify.Inotify.__init__", no_instance)
+    monkeypatch.setattr("node.base.host.inotify.Inotify.__init__", no_instance)
 
     async def scenario() -> None:
         (root / "models" / "old.pth").write_bytes(b"old")
@@ -214,8 +214,8 @@ def test_the_watch_limit_is_logged_once_and_scans_become_more_frequent(
     def no_watch(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("node.host.inotify.Inotify.add_watch", no_watch)
-    monkeypatch.setattr("node.ingest.watcher.LIMITED_RESCAN_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("node.base.host.inotify.Inotify.add_watch", no_watch)
+    monkeypatch.setattr("node.capture.root.watcher.LIMITED_RESCAN_SECONDS_MAX", 0.05)
 
     async def scenario() -> None:
         async with watching(root, agent) as watcher:
@@ -301,11 +301,11 @@ def test_files_in_a_previously_unreadable_directory_are_preexisting(
     async def scenario() -> None:
         (root / "models" / "hidden.pth").write_bytes(b"old")
         (root / "training" / "seen.npz").write_bytes(b"old")
-        monkeypatch.setattr(node.ingest.scan.os, "scandir", guarded)
+        monkeypatch.setattr(node.capture.root.scan.os, "scandir", guarded)
         async with watching(root, agent) as watcher:
             await watcher.rescan()
             assert agent.paths() == ["training/seen.npz"]
-            monkeypatch.setattr(node.ingest.scan.os, "scandir", real)
+            monkeypatch.setattr(node.capture.root.scan.os, "scandir", real)
             await watcher.rescan()
             await until(lambda: len(agent.found) == 2)
             assert [(found.path, found.live) for found in agent.found][1] == ("models/hidden.pth", False)

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest import barrier
-from node.ingest.barrier import ingest_barrier
-from node.ingest.checkpoints import frameworks, ingest
+from node.capture.root import barrier
+from node.capture.root.barrier import ingest_barrier
+from node.capture.root.checkpoints import ingest
+from node.saves import frameworks
 from protocol.events import Put
 from protocol.fleet import Host, Kind
 from protocol.names import called, folder_name

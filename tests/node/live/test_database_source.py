@@ -20,15 +20,15 @@ import pytest
 from hypothesis import Phase, given, seed, settings
 from hypothesis import strategies as st
 
-from node.ingest.pages import Outcome
-from node.ingest.sqlite import activity, locks
-from node.ingest.sqlite.activity import Activity
-from node.ingest.sqlite.offline_copy import copy_quiet
-from node.ingest.sqlite.snapshot import SourceBusyError, snapshot_database
-from node.ingest.sqlite.source import DatabaseSource
-from node.ingest.sqlite.unlocked_copy import copy_unlocked
-from node.ingest.sqlite.wal import Continuity
-from node.ingest.sqlite.wal_format import FRAME_SALTS, HEADER_BYTES, Header, valid_frames
+from node.sqlite import activity, locks
+from node.sqlite.activity import Activity
+from node.sqlite.offline_copy import copy_quiet
+from node.sqlite.pages import Outcome
+from node.sqlite.snapshot import SourceBusyError, snapshot_database
+from node.sqlite.source import DatabaseSource
+from node.sqlite.unlocked_copy import copy_unlocked
+from node.sqlite.wal import Continuity
+from node.sqlite.wal_format import FRAME_SALTS, HEADER_BYTES, Header, valid_frames
 from tests.support.components.database_sources import CREATE, PLAY, TOUCH, Bench, bench, fill, writer
 from tests.support.lengths import scaled
 from tests.support.live_files import Program, Replicator, program

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 from blake3 import blake3
 
-from node.ipc.errors import CommandError
-from node.restore.databases import save_database
-from node.restore.source import Source
+from node.base.ipc.errors import CommandError
+from node.commands.restore.databases import save_database
+from node.commands.restore.source import Source
 from storage.portable.errors import DamagedError
 from storage.segments.format import CHECKSUM_MASK, LOG, Description, checksum_term, page_hash, trailer
 from storage.snapshots.index import Part

@@ -13,9 +13,9 @@ from typing import Any, cast
 
 import pytest
 
-from node.ingest.sqlite.source import DatabaseSource
-from node.live import capture, marks, plain_file, replicas
-from node.live.replicas import Replicas
+from node.capture.live import capture, marks, plain_file, replicas
+from node.capture.live.replicas import Replicas
+from node.sqlite.source import DatabaseSource
 from protocol.composites import NEEDS, Numbers, Position, index_name, part_name
 from protocol.fleet import Fleet, Host
 from protocol.values import Batch, Digest, Place, Record, State

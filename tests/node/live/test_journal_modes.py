@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.sqlite import journal
-from node.ingest.sqlite.offline_copy import copy_quiet
-from node.ingest.sqlite.snapshot import TICK_NS, SourceBusyError
+from node.sqlite import journal
+from node.sqlite.offline_copy import copy_quiet
+from node.sqlite.snapshot import TICK_NS, SourceBusyError
 from tests.support.components.database_sources import PLAY, TOUCH, Bench, bench, fill, writer
 from tests.support.live_files import dump_of
 

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.api.handlers.removal import RemovalHandler
-from node.ipc.errors import ApiError
-from node.live import marks
+from node.agent.api.handlers.removal import RemovalHandler
+from node.base.ipc.errors import ApiError
+from node.capture.live import marks
 from protocol.composites import Position, index_name
 from protocol.errors import Code
 from protocol.streams.view import Epoch

@@ -14,9 +14,9 @@ from typing import Any, cast
 
 import pytest
 
-from node.ingest.pages import Outcome
-from node.ingest.sqlite.snapshot import TICK_NS, try_exclusive_use
-from node.live.follower import Follower
+from node.capture.live.follower import Follower
+from node.sqlite.pages import Outcome
+from node.sqlite.snapshot import TICK_NS, try_exclusive_use
 from tests.support.components.database_sources import PLAY, TOUCH, Bench, bench, writer
 
 __all__ = ["bench", "writer"]

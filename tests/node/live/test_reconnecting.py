@@ -12,11 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ingest.sqlite import activity, locks, row_sample, scan_lock
-from node.ingest.sqlite.reset_detection import ResetDetector
-from node.ingest.sqlite.snapshot import SourceBusyError
-from node.live import capture, tracker
-from node.live.pacing import Pacing
+from node.capture.live import capture, tracker
+from node.capture.live.pacing import Pacing
+from node.sqlite import activity, locks, row_sample, scan_lock
+from node.sqlite.reset_detection import ResetDetector
+from node.sqlite.snapshot import SourceBusyError
 from protocol.values import Record
 from tests.support.command_line import until
 from tests.support.components.database_sources import PLAY, TOUCH, Bench, bench, writer

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from node.ingest.sqlite.snapshot import SnapshotStoppedError, connect_at_rest
-from node.ingest.sqlite.source import DatabaseSource
-from node.live import marks, occupied_paths, plain_file, replica_files, transactions, wal_writer
-from node.live.noted_files import NoUpdate
-from node.live.queries import open_snapshot
-from node.live.replica_files import ReplicaFiles
+from node.capture.live import marks, occupied_paths, plain_file, replica_files, transactions, wal_writer
+from node.capture.live.noted_files import NoUpdate
+from node.capture.live.queries import open_snapshot
+from node.capture.live.replica_files import ReplicaFiles
+from node.sqlite.snapshot import SnapshotStoppedError, connect_at_rest
+from node.sqlite.source import DatabaseSource
 from protocol.composites import Position, index_name
 from protocol.fleet import Fleet, Kind
 from protocol.values import MODIFIED, SNAPSHOT_MARK, Record

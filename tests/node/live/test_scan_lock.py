@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.pages import Outcome
-from node.ingest.sqlite import locks, scan_lock
-from node.ingest.sqlite.scan_lock import ScanLock
-from node.ingest.sqlite.source import DatabaseSource
+from node.sqlite import locks, scan_lock
+from node.sqlite.pages import Outcome
+from node.sqlite.scan_lock import ScanLock
+from node.sqlite.source import DatabaseSource
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.components.database_races import COUNT, LENGTHS, disturbances, rows_in_main_file
 from tests.support.components.database_sources import CREATE, PLAY, fill

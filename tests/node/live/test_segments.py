@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from node.ingest.log_source import LogSource
-from node.live.lag import Lag
-from node.live.page_table import Layer
+from node.capture.live.lag import Lag
+from node.capture.live.page_table import Layer
+from node.capture.root.log_source import LogSource
 from protocol.composites import Position, index_name
 from protocol.retention.live_retention import LivePolicy
 from protocol.streams.compaction import to_rewrite

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ingest.log_source import LogSource
-from node.ingest.sqlite import write_monitor
-from node.ingest.sqlite.snapshot import state_of
+from node.capture.root.log_source import LogSource
+from node.sqlite import write_monitor
+from node.sqlite.snapshot import state_of
 from tests.support.trees import write
 
 WRITTEN_NS = 1_700_000_000 * 10**9  # a whole second

@@ -1,6 +1,6 @@
 """The records that mark an artifact as delivered to a `send_to` target."""
 
-from node.mirror.deliveries import receipt_name
+from node.external.mirror.deliveries import receipt_name
 from protocol.fleet import Ssh, Target
 from tests.support.bulk_world import record_of
 

@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from node.mirror.gitignore import Patterns
-from node.mirror.ignore_text import lines_of
+from node.base.files.gitignore import Patterns
+from node.base.files.ignore_text import lines_of
 from tests.support.snapshots import Watched
 from tests.support.trees import write
 

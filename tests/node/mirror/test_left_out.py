@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from node.mirror.wandb_artifacts import artifact_warnings
+from node.external.mirror.wandb_artifacts import artifact_warnings
 from tests.support.checkpoints import wandb_log
 from tests.support.command_line import spore
 from tests.support.desks import LOCAL_SSH

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from node.mirror import endpoint
-from node.mirror.endpoint import index, sender, staging, tree
-from node.mirror.endpoint.access import STATE, login_access
-from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError
-from node.mirror.endpoint.receiver import CHANGED_THERE
-from node.mirror.endpoint.source_file import BEING_WRITTEN
-from node.workflows.mirror_output import remarks
+from node.commands.workflows.mirror_output import remarks
+from node.external.mirror import endpoint
+from node.external.mirror.endpoint import index, sender, staging, tree
+from node.external.mirror.endpoint.access import STATE, login_access
+from node.external.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError
+from node.external.mirror.endpoint.receiver import CHANGED_THERE
+from node.external.mirror.endpoint.source_file import BEING_WRITTEN
 from tests.support.components.mirror_directories import here, there
 from tests.support.mirrors import far_end, mirrored, read, state_of, write
 

@@ -3,12 +3,12 @@
 import json
 from pathlib import Path
 
-from node.mirror.destination import listed
-from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError
-from node.mirror.endpoint.sender import Outcome
-from node.mirror.endpoint.source_file import BEING_WRITTEN
-from node.mirror.errors import MirrorError, mirror_reason
-from node.mirror.registry import Registered
+from node.external.mirror.destination import listed
+from node.external.mirror.endpoint.channel import ChannelBrokenError, EndpointError
+from node.external.mirror.endpoint.sender import Outcome
+from node.external.mirror.endpoint.source_file import BEING_WRITTEN
+from node.external.mirror.errors import MirrorError, mirror_reason
+from node.external.mirror.registry import Registered
 from protocol.errors import Code
 
 

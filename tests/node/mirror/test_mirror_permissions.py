@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from node.mirror.endpoint.access import NONE, READ, WRITE, Access, login_access
-from node.mirror.endpoint.channel import EndpointError
-from node.mirror.endpoint.destination import Destination
-from node.mirror.endpoint.receiver import Receiver
-from node.mirror.permissions import access_of
+from node.external.mirror.endpoint.access import NONE, READ, WRITE, Access, login_access
+from node.external.mirror.endpoint.channel import EndpointError
+from node.external.mirror.endpoint.destination import Destination
+from node.external.mirror.endpoint.receiver import Receiver
+from node.external.mirror.permissions import access_of
 from protocol.fleet import Routing
 from tests.support.mirrors import far_end, mirrored, read, write
 

@@ -11,11 +11,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from node.config import inspect_fleet, parse_fleet
-from node.mirror.addresses import Address, read_address
-from node.mirror.endpoint.channel import EndpointError
-from node.mirror.mirror import Debounce
-from node.mirror.plans import Plan, source_path
-from node.mirror.task_files import BucketMount, UnsupportedMountError, read_envs, sky_pairs, with_osmo
+from node.external.mirror.addresses import Address, read_address
+from node.external.mirror.endpoint.channel import EndpointError
+from node.external.mirror.mirror import Debounce
+from node.external.mirror.plans import Plan, source_path
+from node.external.mirror.task_files import BucketMount, UnsupportedMountError, read_envs, sky_pairs, with_osmo
 from tests.support.mirrors import write
 
 TASK = """name: pipeline

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from node.mirror.gitignore import Patterns
-from node.mirror.mirror import Source
-from node.mirror.plans import Plan
+from node.base.files.gitignore import Patterns
+from node.external.mirror.mirror import Source
+from node.external.mirror.plans import Plan
 from tests.support.lengths import sampled
 from tests.support.mirrors import git, mirrored, read, write
 

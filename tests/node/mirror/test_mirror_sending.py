@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.mirror.runs import SERIES, VERSIONS, belongs, fields, superseded
+from node.external.mirror.runs import SERIES, VERSIONS, belongs, fields, superseded
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.support.checkpoints import EXIT, wandb_log
 from tests.support.command_line import spore

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from node.mirror.endpoint import generations
-from node.mirror.endpoint.access import READ, STATE, WRITE, Access
-from node.mirror.endpoint.channel import EndpointError
-from node.mirror.outputs import outputs
-from node.mirror.runs import SERIES, Selection, SendGroup, send_groups
+from node.external.mirror.endpoint import generations
+from node.external.mirror.endpoint.access import READ, STATE, WRITE, Access
+from node.external.mirror.endpoint.channel import EndpointError
+from node.external.mirror.outputs import outputs
+from node.external.mirror.runs import SERIES, Selection, SendGroup, send_groups
 from tests.support.components import mirror_directories
 from tests.support.loop_disks import MIB, loop_disk
 from tests.support.mirrors import git, mirrored, read, state_of, write

@@ -12,16 +12,16 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from node.mirror import destination
-from node.mirror.endpoint.access import STATE, WRITE, Access, login_access
-from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError
-from node.mirror.endpoint.commit import OPEN_THERE
-from node.mirror.endpoint.destination import Destination
-from node.mirror.endpoint.fetched import FETCHED
-from node.mirror.endpoint.receiver import APPENDED_THERE, Receiver
-from node.mirror.endpoint.state import beside
-from node.mirror.outputs import outputs
-from node.workflows.mirror_output import remarks
+from node.commands.workflows.mirror_output import remarks
+from node.external.mirror import destination
+from node.external.mirror.endpoint.access import STATE, WRITE, Access, login_access
+from node.external.mirror.endpoint.channel import ChannelBrokenError, EndpointError
+from node.external.mirror.endpoint.commit import OPEN_THERE
+from node.external.mirror.endpoint.destination import Destination
+from node.external.mirror.endpoint.fetched import FETCHED
+from node.external.mirror.endpoint.receiver import APPENDED_THERE, Receiver
+from node.external.mirror.endpoint.state import beside
+from node.external.mirror.outputs import outputs
 from tests.support.loop_disks import MIB, small_disk
 from tests.support.mirrors import everything, far_end, mirrored, read, state_of, write
 

@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from node.mirror import destination
-from node.mirror.addresses import Address
-from node.mirror.endpoint import folder
-from node.mirror.endpoint.access import READ, WRITE, Access, login_access
-from node.mirror.endpoint.channel import Channel
-from node.mirror.endpoint.commit import DATABASE_IN_USE
-from node.mirror.endpoint.receiver import KEPT_THERE
-from node.mirror.endpoint.tree import LINK_LEAVES, LINK_TO_IGNORED, Tree
-from node.workflows import mirroring
+from node.commands.workflows import mirroring
+from node.external.mirror import destination
+from node.external.mirror.addresses import Address
+from node.external.mirror.endpoint import folder
+from node.external.mirror.endpoint.access import READ, WRITE, Access, login_access
+from node.external.mirror.endpoint.channel import Channel
+from node.external.mirror.endpoint.commit import DATABASE_IN_USE
+from node.external.mirror.endpoint.receiver import KEPT_THERE
+from node.external.mirror.endpoint.tree import LINK_LEAVES, LINK_TO_IGNORED, Tree
 from simulations.compat.history import sources
 from tests.support.command_line import spore
 from tests.support.mirrors import far_end, git, mirrored, read, write
@@ -83,7 +83,7 @@ def test_a_path_replaced_only_at_the_destination_stays(places: Places, ours: str
 
 def test_a_mode_changed_only_at_the_destination_stays(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = places
-    monkeypatch.setattr("node.mirror.endpoint.source_file.is_settled", lambda _: True)
+    monkeypatch.setattr("node.external.mirror.endpoint.source_file.is_settled", lambda _: True)
     mirrored(here, there)
     (there / "a").chmod(0o751)
     assert mirrored(here, there).facts()["state"] == "equal"

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRejectedError, parse
+from node.peers.sessions.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRejectedError, parse
 
 
 def real_hello(*alpn: str, server_name: str | None = None) -> bytes:

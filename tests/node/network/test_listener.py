@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from node.network.connections import ConnectionLimits
-from node.network.listener import BULK_ALPN, Listener, ListenError
-from node.pki.certificates import DAY_SECONDS
-from node.pki.identity import Identity
-from node.pki.rejection_log import RefusalLog
-from node.pki.renewal import RenewalFailedError, renew_certificate
-from node.pki.tls import JOIN_ALPN, unverified_join_context
+from node.peers.pki.certificates import DAY_SECONDS
+from node.peers.pki.identity import Identity
+from node.peers.pki.rejection_log import RefusalLog
+from node.peers.pki.renewal import RenewalFailedError, renew_certificate
+from node.peers.pki.tls import JOIN_ALPN, unverified_join_context
+from node.peers.sessions.connections import ConnectionLimits
+from node.peers.sessions.listener import BULK_ALPN, Listener, ListenError
 from protocol.effects import Report
 from tests.support.net import (  # noqa: F401 - fixtures
     NOW,

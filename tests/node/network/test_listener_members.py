@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.pki.identity import Identity
+from node.peers.pki.identity import Identity
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS
 from tests.support.net import (  # noqa: F401 - fixtures
     NOW,

@@ -7,8 +7,8 @@ import urllib.request
 
 import pytest
 
-from node.demo.local_fleet import free_ports
-from node.network.metrics_port import MetricsPort
+from node.cli.demo.local_fleet import free_ports
+from node.peers.sessions.metrics_port import MetricsPort
 from protocol.effects import Report
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.network.session import CODE_DUPLICATE, CODE_TWIN, SessionLimits
-from node.pki.identity import Identity
+from node.peers.pki.identity import Identity
+from node.peers.sessions.session import CODE_DUPLICATE, CODE_TWIN, SessionLimits
 from protocol.events import Challenged, DialFailed, Event, Received, SessionDown, SessionUp
 from protocol.messages import Hello
 from protocol.wire import codec as wire

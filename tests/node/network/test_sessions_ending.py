@@ -13,8 +13,8 @@ import aiohttp
 import msgpack
 import pytest
 
-from node.network.session import SessionLimits
-from node.pki.identity import Identity
+from node.peers.pki.identity import Identity
+from node.peers.sessions.session import SessionLimits
 from protocol.events import DialFailed, Event, Received, SessionDown
 from protocol.messages import Hello, RowsMessage, UploadRequest
 from protocol.values import Member, Record, Rows

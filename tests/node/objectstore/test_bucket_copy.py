@@ -9,12 +9,12 @@ from random import Random
 
 import pytest
 
-from node.backup.bucket_copy import BucketCopy
-from node.backup.contents import CheckedBytes
-from node.backup.objects import Keys, metadata_of, record_in, version_in, version_of
-from node.backup.verified_cache import FILE, LAST, VerifiedCache
-from node.objectstore.uploads import WHOLE_BYTES_MAX
-from node.objectstore.values import InMemory
+from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.contents import CheckedBytes
+from node.external.backup.objects import Keys, metadata_of, record_in, version_in, version_of
+from node.external.backup.verified_cache import FILE, LAST, VerifiedCache
+from node.external.objectstore.uploads import WHOLE_BYTES_MAX
+from node.external.objectstore.values import InMemory
 from protocol.chunks import CHUNK_BYTES, Hasher, digest_of
 from protocol.values import NO_DIGEST, Record, RecordKey, State
 from storage.blobstore.blobs import InlineBlob

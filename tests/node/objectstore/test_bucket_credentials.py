@@ -20,12 +20,12 @@ import pytest
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from node.objectstore.credentials import aws, google, microsoft, renewal, sources
-from node.objectstore.credentials.renewal import Credential
-from node.objectstore.locations import read_location
-from node.objectstore.opening import open_bucket
-from node.objectstore.session import Request
-from node.objectstore.values import BucketUnavailableError, BucketUnusableError
+from node.external.objectstore.credentials import aws, google, microsoft, renewal, sources
+from node.external.objectstore.credentials.renewal import Credential
+from node.external.objectstore.locations import read_location
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.session import Request
+from node.external.objectstore.values import BucketUnavailableError, BucketUnusableError
 from tests.support.buckets import CLOSED
 from tests.support.gates import KEY, SECRET, Asked, Gate, Reply, error, is_signed
 from tests.support.paths import ROOT
@@ -221,8 +221,8 @@ def test_a_profiles_role_precedes_the_web_identity_and_survives_throttling(issue
 def test_plain_keys_load_no_library(issuer: Issuer, home: Path) -> None:
     program = """if True:
         import os, sys
-        import node.objectstore.opening
-        from node.objectstore.credentials import aws, google, microsoft
+        import node.external.objectstore.opening
+        from node.external.objectstore.credentials import aws, google, microsoft
         aws.credential(aws.Settings(os.environ, "keys")), aws.credential(aws.Settings(os.environ))
         google.credential(os.environ), microsoft.Settings(os.environ, "firm").credential()
         print(*(name for name in ("botocore", "google.auth", "azure.identity", "requests") if name in sys.modules))"""

@@ -14,19 +14,19 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from node.mirror.endpoint.access import login_access
-from node.objectstore.connections import Connections
-from node.objectstore.locations import Location, read_location
-from node.objectstore.opening import open_bucket
-from node.objectstore.responses import Response
-from node.objectstore.session import Request
-from node.objectstore.values import BucketDeniedError, BucketError, Info
-from node.transfer import listing, upload_dir
-from node.transfer.jobs import Chunk, State, TransferJob
-from node.transfer.markers import without_markers
-from node.transfer.partition import Entry, Partition
-from node.transfer.reports import report_of
-from node.workflows.transfer_progress import progress_lines
+from node.commands.workflows.transfer_progress import progress_lines
+from node.external.bucket_jobs import listing, upload_dir
+from node.external.bucket_jobs.jobs import Chunk, State, TransferJob
+from node.external.bucket_jobs.markers import without_markers
+from node.external.bucket_jobs.partition import Entry, Partition
+from node.external.bucket_jobs.reports import report_of
+from node.external.mirror.endpoint.access import login_access
+from node.external.objectstore.connections import Connections
+from node.external.objectstore.locations import Location, read_location
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.responses import Response
+from node.external.objectstore.session import Request
+from node.external.objectstore.values import BucketDeniedError, BucketError, Info
 from tests.support.gates import Asked, Gate, Reply
 from tests.support.transfers import MIB, fill
 

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from node.objectstore import s3, uploads
-from node.objectstore.bucket import Bucket
-from node.objectstore.comparison import is_same
-from node.objectstore.copies import copy
-from node.objectstore.uploads import PART_BYTES, MultipartUpload, upload
-from node.objectstore.values import (
+from node.external.objectstore import s3, uploads
+from node.external.objectstore.bucket import Bucket
+from node.external.objectstore.comparison import is_same
+from node.external.objectstore.copies import copy
+from node.external.objectstore.uploads import PART_BYTES, MultipartUpload, upload
+from node.external.objectstore.values import (
     ANYTHING,
     BucketError,
     BucketUnavailableError,

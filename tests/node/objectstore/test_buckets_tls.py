@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from node.objectstore.locations import read_location
-from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketDeniedError, RequestControl
+from node.external.objectstore.locations import read_location
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.values import BucketDeniedError, RequestControl
 from tests.support.buckets import CLOSED, s3_store
 from tests.support.tls import new_certificate, relay, serving
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from node.objectstore import directory
-from node.objectstore.locations import VOLUME, directory_in, directory_location
-from node.objectstore.opening import open_bucket
-from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
-from node.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, InMemory
+from node.external.objectstore import directory
+from node.external.objectstore.locations import VOLUME, directory_in, directory_location
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.uploads import WHOLE_BYTES_MAX, upload
+from node.external.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, InMemory
 from node.run.agent.bucket import LEASES, BucketLease
 from storage.portable.walk import files_below
 from tests.support.clusters.shared_roots import mounted, sshd  # noqa: F401 - a fixture

@@ -17,21 +17,27 @@ from unittest.mock import patch
 
 import pytest
 
-from node.backup.bucket_copy import BucketCopy
-from node.backup.streams.archive import StreamArchive, StreamReader
-from node.backup.streams.layout import part_key
-from node.backup.streams.targets import BucketTarget
-from node.mirror.endpoint.access import login_access
-from node.objectstore import s3, uploads
-from node.objectstore.bucket import LABEL_BYTES
-from node.objectstore.features import Features, probe
-from node.objectstore.locations import read_location
-from node.objectstore.opening import open_bucket
-from node.objectstore.uploads import PART_BYTES, VERSION, MultipartUpload, upload
-from node.objectstore.values import BucketError, BucketUnusableError, InMemory, ObjectConflictError, RequestControl
-from node.transfer import local
-from node.transfer.jobs import State, TransferJob
-from node.transfer.upload_dir import opened
+from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.streams.archive import StreamArchive, StreamReader
+from node.external.backup.streams.targets import BucketTarget
+from node.external.bucket_jobs import local
+from node.external.bucket_jobs.jobs import State, TransferJob
+from node.external.bucket_jobs.upload_dir import opened
+from node.external.mirror.endpoint.access import login_access
+from node.external.objectstore import s3, uploads
+from node.external.objectstore.bucket import LABEL_BYTES
+from node.external.objectstore.features import Features, probe
+from node.external.objectstore.locations import read_location
+from node.external.objectstore.opening import open_bucket
+from node.external.objectstore.uploads import PART_BYTES, VERSION, MultipartUpload, upload
+from node.external.objectstore.values import (
+    BucketError,
+    BucketUnusableError,
+    InMemory,
+    ObjectConflictError,
+    RequestControl,
+)
+from node.reader.backups.layout import part_key
 from protocol.chunks import digest_of
 from protocol.composites import position_of
 from protocol.retention.backup_retention import surplus_documents, surplus_parts

@@ -4,7 +4,7 @@ import ssl
 
 import pytest
 
-from node.host import trust_store
+from node.base.host import trust_store
 
 pytestmark = pytest.mark.system
 

@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.enrollment import data_directory, join
-from node.enrollment.data_directory import choose_default_folder
-from node.ipc import address
-from node.ipc.address import default_folder, substitute_folders
-from node.ipc.errors import CommandError
-from node.workflows.create_cluster import create_cluster
+from node.agent.enrollment import data_directory, join
+from node.agent.enrollment.data_directory import choose_default_folder
+from node.base.ipc import address
+from node.base.ipc.address import default_folder, substitute_folders
+from node.base.ipc.errors import CommandError
+from node.commands.workflows.create_cluster import create_cluster
 from spore import local_socket
 from spore.connection import node_folder
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from node.host import atomic_files
-from node.pki import identity as identity_module
-from node.pki.certificates import (
+from node.base.host import atomic_files
+from node.peers.pki import identity as identity_module
+from node.peers.pki.certificates import (
     BACKDATED_SECONDS,
     DAY_SECONDS,
     CertificateError,
@@ -28,7 +28,14 @@ from node.pki.certificates import (
     key_matches,
     renewal_due,
 )
-from node.pki.identity import Identity, IdentityError, begin_join, init_identity, install_identity, replace_certificate
+from node.peers.pki.identity import (
+    Identity,
+    IdentityError,
+    begin_join,
+    init_identity,
+    install_identity,
+    replace_certificate,
+)
 from protocol.names import InvalidNameError
 
 NOW = 1_800_000_000

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from node.pki.admission import PeerRejectedError, check_peer, explain_handshake_error
-from node.pki.certificates import BACKDATED_SECONDS, DAY_SECONDS, create_csr, describe
-from node.pki.identity import Identity, IdentityError, init_identity, replace_certificate
-from node.pki.tls import (
+from node.peers.pki.admission import PeerRejectedError, check_peer, explain_handshake_error
+from node.peers.pki.certificates import BACKDATED_SECONDS, DAY_SECONDS, create_csr, describe
+from node.peers.pki.identity import Identity, IdentityError, init_identity, replace_certificate
+from node.peers.pki.tls import (
     JOIN_ALPN,
     CheckedContext,
     client_context,

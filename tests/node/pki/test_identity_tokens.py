@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from node.pki.certificates import csr_key_sha256
-from node.pki.identity import begin_join, init_identity, install_identity
-from node.pki.token_entries import TokenRejectedError
-from node.pki.tokens import (
+from node.peers.pki.certificates import csr_key_sha256
+from node.peers.pki.identity import begin_join, init_identity, install_identity
+from node.peers.pki.token_entries import TokenRejectedError
+from node.peers.pki.tokens import (
     TOKENS_FILE,
     Token,
     TokenError,
@@ -259,7 +259,7 @@ def test_joins_at_the_same_moment_never_take_more_uses_than_there_are(tmp_path: 
 def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
     tmp_path: Path, book: TokenStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.pki.tokens.TOKENS_MAX", 2)
+    monkeypatch.setattr("node.peers.pki.tokens.TOKENS_MAX", 2)
     old = create(book, ttl_seconds=60)
     create(book, now=NOW + 8 * 24 * 3600)
     assert refusal(book, old, now=NOW + 8 * 24 * 3600) == "unknown"

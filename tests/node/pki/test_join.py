@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from node.enrollment.installed_config import HOSTS_FILE
-from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, NodeStatus
-from node.enrollment.join import Joined, JoinError, join_cluster
-from node.pki.certificates import DAY_SECONDS, create_csr
-from node.pki.identity import Identity, IdentityError, begin_join
-from node.pki.tls import join_server_context, unverified_join_context
-from node.pki.tokens import TOKENS_FILE, TokenStore, parse_token
+from node.agent.enrollment.installed_config import HOSTS_FILE
+from node.agent.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, NodeStatus
+from node.agent.enrollment.join import Joined, JoinError, join_cluster
+from node.peers.pki.certificates import DAY_SECONDS, create_csr
+from node.peers.pki.identity import Identity, IdentityError, begin_join
+from node.peers.pki.tls import join_server_context, unverified_join_context
+from node.peers.pki.tokens import TOKENS_FILE, TokenStore, parse_token
 from tests.support.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
 
 
@@ -168,7 +168,7 @@ def test_a_join_cut_short_can_be_repeated_without_another_use(
             issuer.listed.add("b")
             token = issuer.token(uses=1)
             with monkeypatch.context() as patch:
-                patch.setattr("node.enrollment.join.install_identity", die)
+                patch.setattr("node.agent.enrollment.join.install_identity", die)
                 await refused(token, tmp_path / "b")
             brought = await join(token, tmp_path / "b")
             assert brought.identity.node == "b"
@@ -394,7 +394,7 @@ def test_a_silent_joiner_is_disconnected(
     a: Identity, monkeypatch: pytest.MonkeyPatch, bound: str, said: bytes, answer: bytes
 ) -> None:
     monkeypatch.setattr(
-        f"node.enrollment.issuer.{bound}", 0.2
+        f"node.agent.enrollment.issuer.{bound}", 0.2
     )  # one at a time, because late headers are not a partial body
 
     def wait_for_the_end(port: int) -> bytes:

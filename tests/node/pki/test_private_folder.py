@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from node.host.atomic_files import open_lock
-from node.pki.identity import begin_join, init_identity
+from node.base.host.atomic_files import open_lock
+from node.peers.pki.identity import begin_join, init_identity
 from storage.manifest.file import rebuild
 from storage.manifest.manifest import Manifest
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from node.enrollment.rejoin import FormerCertificate, Rights, verify_former
-from node.pki.certificates import CertificateError
-from node.pki.identity import init_identity
+from node.agent.enrollment.rejoin import FormerCertificate, Rights, verify_former
+from node.peers.pki.certificates import CertificateError
+from node.peers.pki.identity import init_identity
 from protocol.scope import GuestScope, parse_scope, widened
 
 OLD = Rights(True, 1, GuestScope(write=("*/a",), token_id="a"))

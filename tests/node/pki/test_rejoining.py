@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from node.enrollment.join import JoinError, join_cluster
-from node.pki.identity import Identity
+from node.agent.enrollment.join import JoinError, join_cluster
+from node.peers.pki.identity import Identity
 from protocol.effects import Inline
 from protocol.events import Put, Remove
 from protocol.values import Batch, Holding, Member, NodeId, Place, Record, Rows, State

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from node.pki import rotation
-from node.pki.certificates import ca_pin, describe
-from node.pki.identity import Identity, IdentityError, replace_certificate
-from node.pki.tls import IdentityContexts, pinned_join_context
+from node.peers.pki import rotation
+from node.peers.pki.certificates import ca_pin, describe
+from node.peers.pki.identity import Identity, IdentityError, replace_certificate
+from node.peers.pki.tls import IdentityContexts, pinned_join_context
 from tests.support.components.handshakes import ALPN, NOW, Node, joined, meet
 
 
@@ -19,7 +19,7 @@ class Fleet:
     """An issuer and two members. `renew` performs a renewal without the network."""
 
     def __init__(self, folder: Path) -> None:
-        from node.pki.identity import init_identity
+        from node.peers.pki.identity import init_identity
 
         self.nodes = {"a": Node(init_identity(folder / "a", "fleet", "a", now=NOW))}
         for name in ("b", "c"):
@@ -162,7 +162,7 @@ def test_a_crash_between_the_files_of_a_renewal_leaves_a_whole_identity(
 
     The node is a former issuer, so its old CA key must be deleted with the old CA.
     """
-    from node.pki import identity as module
+    from node.peers.pki import identity as module
 
     key = shutil.copy(fleet.identity("a").folder / "ca.key", fleet.identity("b").folder)
     fleet.step("begin")

@@ -6,11 +6,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.enrollment.enrollment import Enrollment
-from node.enrollment.issuer import JoinRejectedError, JoinRequest
-from node.pki.certificates import DAY_SECONDS, create_csr
-from node.pki.identity import init_identity
-from node.pki.tokens import TOKENS_FILE, TokenStore, parse_token
+from node.agent.enrollment.enrollment import Enrollment
+from node.agent.enrollment.issuer import JoinRejectedError, JoinRequest
+from node.peers.pki.certificates import DAY_SECONDS, create_csr
+from node.peers.pki.identity import init_identity
+from node.peers.pki.tokens import TOKENS_FILE, TokenStore, parse_token
 
 
 @pytest.mark.parametrize("past", ["expired", "revoked"])

@@ -9,17 +9,17 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.agent import preemption
-from node.host.cloud_detection import AZURE_CHASSIS_TAG, Machine, detect
-from node.preemption import monitor
-from node.preemption.aws import Aws
-from node.preemption.azure import Azure
-from node.preemption.gcp import Gcp
-from node.preemption.hooks import CommandHook, FileHook
-from node.preemption.metadata import Metadata
-from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.notice import PollResult, PreemptionNotice, SourceError, read_time
-from node.preemption.schedule import ShutdownSchedule
+from node.agent import preemption_response as preemption
+from node.agent.preemption import monitor
+from node.agent.preemption.aws import Aws
+from node.agent.preemption.azure import Azure
+from node.agent.preemption.gcp import Gcp
+from node.agent.preemption.hooks import CommandHook, FileHook
+from node.agent.preemption.metadata import Metadata
+from node.agent.preemption.monitor import NoticePoller, notice_seconds, sources_for
+from node.agent.preemption.notice import PollResult, PreemptionNotice, SourceError, read_time
+from node.agent.preemption.schedule import ShutdownSchedule
+from node.base.host.cloud_detection import AZURE_CHASSIS_TAG, Machine, detect
 from protocol.effects import Report
 from tests.support.metadata_servers import AwsService, AzureService, GcpService, serving
 
@@ -105,7 +105,7 @@ def test_a_failing_or_absent_service_is_an_error() -> None:
 
 
 def test_a_slow_service_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("node.agent.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
     with serving(service) as url, pytest.raises(SourceError, match="timed out"):
@@ -114,7 +114,7 @@ def test_a_slow_service_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_token_that_never_arrives_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a hop limit of 1 the answer does not reach a container."""
-    monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("node.agent.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
     with serving(service) as url, pytest.raises(SourceError, match="--http-put-response-hop-limit 2"):
@@ -263,7 +263,7 @@ def test_an_azure_event_without_a_time_gets_thirty_seconds(azure: tuple[AzureSer
 
 def test_the_first_azure_request_has_a_long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """It switches the service on, and may take two minutes."""
-    monkeypatch.setattr("node.preemption.azure.ASK_SECONDS_MAX", 0.3)
+    monkeypatch.setattr("node.agent.preemption.azure.ASK_SECONDS_MAX", 0.3)
     service = AzureService()
     service.first_seconds = 1.0
     with serving(service) as url:

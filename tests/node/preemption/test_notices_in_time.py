@@ -1,7 +1,7 @@
 """A provider is asked often enough for its shortest notice."""
 
-from node.preemption.gcp import PREEMPTED_PATH, Gcp
-from node.preemption.metadata import Metadata
+from node.agent.preemption.gcp import PREEMPTED_PATH, Gcp
+from node.agent.preemption.metadata import Metadata
 from tests.support.metadata_servers import GcpService, serving
 
 

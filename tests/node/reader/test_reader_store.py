@@ -6,15 +6,15 @@ from dataclasses import replace
 import pytest
 from blake3 import blake3
 
-from node.backup.streams import layout
-from node.ipc.errors import CommandError
+from node.base.ipc.errors import CommandError
+from node.commands.without_agent.check import check
+from node.commands.without_agent.salvage import salvage_folder
+from node.commands.without_agent.view import StoreView
 from node.reader import catalog
+from node.reader.backups import layout
 from node.reader.content import Copy
 from node.reader.store import Reader
 from node.reader.unnamed import unnamed_snapshots
-from node.recovery.check import check
-from node.recovery.salvage import salvage_folder
-from node.recovery.view import StoreView
 from protocol.chunks import chunk_digest
 from protocol.composites import Position, index_name
 from protocol.values import NO_DIGEST, State

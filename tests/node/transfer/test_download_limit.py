@@ -2,11 +2,11 @@
 
 import pytest
 
-from node.bulk.throttle import Throttle
-from node.mirror.endpoint.access import login_access
-from node.objectstore.locations import read_location
-from node.transfer.jobs import State, TransferJob
-from node.transfer.local import prepared, run
+from node.external.bucket_jobs.jobs import State, TransferJob
+from node.external.bucket_jobs.local import prepared, run
+from node.external.mirror.endpoint.access import login_access
+from node.external.objectstore.locations import read_location
+from node.peers.content.throttle import Throttle
 from tests.support.buckets import s3_store
 from tests.support.transfers import Command, contents_of, fill
 

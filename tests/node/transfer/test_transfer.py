@@ -15,15 +15,15 @@ from unittest.mock import patch
 
 import pytest
 
-from node.mirror.endpoint.access import login_access
-from node.objectstore.locations import read_location
-from node.objectstore.values import Info
-from node.transfer import upload_dir
-from node.transfer.directions import FromFolder
-from node.transfer.download_dir import DownloadPath, DownloadState
-from node.transfer.jobs import TransferJob
-from node.transfer.local import download
-from node.transfer.partition import Entry
+from node.external.bucket_jobs import upload_dir
+from node.external.bucket_jobs.directions import FromFolder
+from node.external.bucket_jobs.download_dir import DownloadPath, DownloadState
+from node.external.bucket_jobs.jobs import TransferJob
+from node.external.bucket_jobs.local import download
+from node.external.bucket_jobs.partition import Entry
+from node.external.mirror.endpoint.access import login_access
+from node.external.objectstore.locations import read_location
+from node.external.objectstore.values import Info
 from tests.support.agents import GENEROUS_SECONDS, one_sentence
 from tests.support.buckets import Store, azure_store, s3_store
 from tests.support.gates import Asked, Reply, error

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.client import Job
-from node.transports import aria2, rsync, selection
-from node.transports.relay_server import RelayServer
+from node.peers.content.client import Job
+from node.peers.transports import aria2, rsync, selection
+from node.peers.transports.relay_server import RelayServer
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Record
 from tests.support.bulk_world import MIB, Node, World, leaves_of, record_of
@@ -176,7 +176,7 @@ def test_relay_jobs_are_bounded_and_dropped_when_nobody_polls(world: World, monk
     digests = [bytes([number]) * 32 for number in range(3)]
     assert [relay_server.ask("b", digest)[0] for digest in digests] == [200, 200, 503]
     assert "already relays 2 artifacts; the limit is 2" in str(relay_server.ask("b", digests[2])[1]["error"])
-    monkeypatch.setattr("node.transports.relay_server.FORGOTTEN_SECONDS", -1.0)
+    monkeypatch.setattr("node.peers.transports.relay_server.FORGOTTEN_SECONDS", -1.0)
     relay_server.tidy()
     assert relay_server.facts() == []
     assert relay_server.ask("b", digests[2])[0] == 200
@@ -233,7 +233,7 @@ def test_a_failed_transport_is_reported_with_its_reason(only_ssh: tuple[Fetcher,
 
 
 def test_scratch_files_of_the_previous_run_are_deleted(tmp_path: Path) -> None:
-    from node.transports.scratch import sweep
+    from node.peers.transports.scratch import sweep
 
     (tmp_path / "t" / "x").mkdir(parents=True)
     sweep(tmp_path / "t")
@@ -242,7 +242,7 @@ def test_scratch_files_of_the_previous_run_are_deleted(tmp_path: Path) -> None:
 
 
 def test_a_program_does_not_inherit_the_agents_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from node.transports.subprocesses import Program
+    from node.peers.transports.subprocesses import Program
 
     monkeypatch.setenv("http_proxy", "http://elsewhere")
     monkeypatch.setenv("SSH_AUTH_SOCK", "/tmp/agent")
@@ -253,7 +253,7 @@ def test_a_program_does_not_inherit_the_agents_environment(tmp_path: Path, monke
 
 
 def test_a_stalled_program_is_killed_with_its_children(tmp_path: Path) -> None:
-    from node.transports.subprocesses import Program, ProgramFailedError
+    from node.peers.transports.subprocesses import Program, ProgramFailedError
 
     script = "sleep 600 & echo $! > started; mv started child; wait"
     with Program(["sh", "-c", script], Job(), tmp_path) as program:

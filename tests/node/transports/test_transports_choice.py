@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.transports.selection import ARIA2_BYTES_MIN, Route, Situation, Source, routes
+from node.peers.transports.selection import ARIA2_BYTES_MIN, Route, Situation, Source, routes
 
 pytestmark = pytest.mark.system
 

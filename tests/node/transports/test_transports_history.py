@@ -2,9 +2,9 @@
 
 import pytest
 
-from node.bulk import fetcher as bulk
-from node.bulk.client import Job
-from node.bulk.stream import StreamBrokenError
+from node.peers.content import fetcher as bulk
+from node.peers.content.client import Job
+from node.peers.content.stream import StreamBrokenError
 from protocol.chunks import CHUNK_BYTES
 from storage.blobstore.partials import ChunkedPartial
 from tests.support.bulk_world import World

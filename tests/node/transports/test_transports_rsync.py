@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import Job
-from node.bulk.progress import Meter
-from node.transports.base import FetchRequest
-from node.transports.rsync import RSYNC, Rsync
-from node.transports.ssh import ALIAS, CONFIG, configure, reach
+from node.peers.content.breakers import CircuitBreakers
+from node.peers.content.client import Job
+from node.peers.content.progress import Meter
+from node.peers.transports.base import FetchRequest
+from node.peers.transports.rsync import RSYNC, Rsync
+from node.peers.transports.ssh import ALIAS, CONFIG, configure, reach
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
 from protocol.fleet import Fleet, Host

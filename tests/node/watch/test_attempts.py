@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.watch.attempts import files_in
+from node.saves.attempts import files_in
 from tests.support.trees import write
 
 

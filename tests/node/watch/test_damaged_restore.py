@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.ipc.errors import CommandError
-from node.restore.selection import Selection
+from node.base.ipc.errors import CommandError
+from node.commands.restore.selection import Selection
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.snapshots import Watched
 from tests.support.trees import files_of, save_checkpoint, write

@@ -13,11 +13,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.ingest.sqlite import activity, locks
-from node.ingest.sqlite.unlocked_copy import FileSink
-from node.watch import database_copy, databases, deltas, pacing
-from node.watch.schedule import Schedule
-from node.watch.settings import Settings
+from node.capture.watch import database_copy, databases, deltas, pacing
+from node.capture.watch.schedule import Schedule
+from node.capture.watch.settings import Settings
+from node.sqlite import activity, locks
+from node.sqlite.unlocked_copy import FileSink
 from protocol.errors import Code
 from tests.support.components.database_sources import CREATE, PLAY, TOUCH, fill
 from tests.support.live_files import Program, dump_of, program

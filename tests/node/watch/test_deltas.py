@@ -9,8 +9,8 @@ from typing import cast
 
 import pytest
 
-from node.watch import deltas
-from node.watch.parts import Parts
+from node.capture.watch import deltas
+from node.capture.watch.parts import Parts
 from storage.snapshots.entries import Extent
 
 PAGE = 4096

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from node.host.process_status import keeps_exit_status
+from node.base.host.process_status import keeps_exit_status
 from node.run.command.written_files import WrittenFiles
-from node.watch.unclosed import Mark, UnclosedFiles
+from node.saves.unclosed import Mark, UnclosedFiles
 from tests.support.paths import ROOT
 
 SUPERVISE = """
@@ -156,7 +156,7 @@ def test_a_file_that_stays_open_becomes_continuous(tmp_path: Path, name: str, op
 RECORDED = """
 import pathlib, sys
 from node.run.command.supervisor import Supervisor
-from node.watch import attempts
+from node.saves import attempts
 attempts.TOUCH_SECONDS = 3600
 folder = pathlib.Path.cwd()
 supervisor = Supervisor(None, print, [folder])

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.host import inotify, process_status
+from node.base.host import inotify, process_status
 from node.run.command import kills
-from node.watch.unclosed import Mark, UnclosedFiles
+from node.saves.unclosed import Mark, UnclosedFiles
 
 SAVE = "state.chk"
 

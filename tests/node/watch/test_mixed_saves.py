@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from node.restore.interrupted import interrupted_save
-from node.watch import save_gate
-from node.watch.unclosed import Mark
+from node.capture.watch import save_gate
+from node.commands.restore.interrupted import interrupted_save
+from node.saves.unclosed import Mark
 from protocol.runs.local_files import Attempt
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.trees import write

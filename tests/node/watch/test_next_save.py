@@ -2,7 +2,7 @@
 
 import time
 
-from node.watch.next_save import IDLE_SECONDS, NextSave
+from node.capture.watch.next_save import IDLE_SECONDS, NextSave
 
 
 def test_a_finished_run_reserves_only_the_margin() -> None:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from node.watch import content
-from node.watch.settings import Settings
-from node.watch.snapshotter import Snapshotter
+from node.capture.watch import content
+from node.capture.watch.settings import Settings
+from node.capture.watch.snapshotter import Snapshotter
 from protocol.errors import Code
 from storage.snapshots.index import parse_index
 from tests.support.mapped_files import Mapping, folder_in_memory, write_through_mapping
@@ -39,7 +39,7 @@ def in_memory() -> Iterator[Watched]:
 
 @pytest.fixture
 def copied_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.watch.pacing.OPEN_SECONDS", 0)
+    monkeypatch.setattr("node.capture.watch.pacing.OPEN_SECONDS", 0)
 
 
 def restored(watched: Watched) -> dict[str, bytes]:
@@ -132,9 +132,9 @@ def test_an_open_file_is_not_pending_while_it_stays_empty(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     with open(watched.top / name, "wb", 0) as file:
-        monkeypatch.setattr("node.ingest.growth.EMPTY_SECONDS", 3600)
+        monkeypatch.setattr("node.saves.growth.EMPTY_SECONDS", 3600)
         assert name in watched.snapshot().pending
-        monkeypatch.setattr("node.ingest.growth.EMPTY_SECONDS", 0)
+        monkeypatch.setattr("node.saves.growth.EMPTY_SECONDS", 0)
         assert not watched.snapshot().pending
         assert not watched.snapshot(urgent=True).pending
         assert restored(watched) == {name: b""}
@@ -145,7 +145,7 @@ def test_an_open_file_is_not_pending_while_it_stays_empty(
 def test_an_empty_open_file_replaces_no_content_and_is_no_save(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.ingest.growth.EMPTY_SECONDS", 0)
+    monkeypatch.setattr("node.saves.growth.EMPTY_SECONDS", 0)
     table = write(watched.top / "table", b"closed")
     watched.snapshot()
     with table.open("wb"), open(watched.top / "model.pkl", "wb"):
@@ -156,7 +156,7 @@ def test_an_empty_open_file_replaces_no_content_and_is_no_save(
 def test_the_wait_of_an_open_file_outlasts_updates_that_read_nothing(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.watch.pacing.OPEN_SECONDS", 0.01)
+    monkeypatch.setattr("node.capture.watch.pacing.OPEN_SECONDS", 0.01)
     with open(watched.top / "results.h5", "wb", 0) as file:
         file.write(b"\0")
         watched.snapshot()

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from node.watch import rechecks
-from node.watch.progress import Progress
-from node.watch.read_probe import ReadProbe
-from node.watch.registry import Registration
-from node.watch.terms import Choice
-from node.watch.update import Update
+from node.capture.watch import rechecks
+from node.capture.watch.progress import Progress
+from node.capture.watch.read_probe import ReadProbe
+from node.capture.watch.registry import Registration
+from node.capture.watch.terms import Choice
+from node.capture.watch.update import Update
 from protocol.streams.summary import Summary
 from tests.support.snapshots import Watched
 from tests.support.trees import save_checkpoint, write

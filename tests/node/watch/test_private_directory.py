@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.restore.labels import read_label, write_label
+from node.commands.restore.labels import read_label, write_label
 from node.run.restoring.tidying import tidy_run_directory
-from node.watch.private_directory import make_private_directory, private_directory
+from node.saves.private_directory import make_private_directory, private_directory
 from tests.support.disks.memory_disks import MIB, tmpfs
 from tests.support.trees import write
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.watch.reads import Reads
-from node.watch.update import Update
+from node.capture.watch.reads import Reads
+from node.capture.watch.update import Update
 from storage.snapshots.listing import Listing
 from tests.support.trees import write
 

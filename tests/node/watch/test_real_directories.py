@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from node.ipc.errors import CommandError
-from node.restore import set_aside_torn
+from node.base.ipc.errors import CommandError
+from node.capture.watch import content
+from node.capture.watch.settings import Settings
+from node.commands.restore import set_aside_torn
 from node.run.restoring.resume import Resumption, _reason_to_wait
-from node.watch import content
-from node.watch.checkpoints import checkpoints_in
-from node.watch.settings import Settings
+from node.saves.checkpoints import checkpoints_in
 from protocol.errors import Code
 from storage.blobstore.own_links import removing_link
 from storage.snapshots.packs import PACKED_BYTES_MAX

@@ -12,10 +12,10 @@ from unittest.mock import patch
 
 import pytest
 
-from node.restore.attempt_label import ALIVE, LABEL, AttemptLabel
-from node.restore.labels import write_label
-from node.watch.private_directory import make_private_directory
-from node.watch.unclosed import record_unclosed
+from node.commands.restore.attempt_label import ALIVE, LABEL, AttemptLabel
+from node.commands.restore.labels import write_label
+from node.saves.private_directory import make_private_directory
+from node.saves.unclosed import record_unclosed
 from protocol.composites import Position
 from tests.support.snapshots import Watched
 from tests.support.trees import safetensors, write

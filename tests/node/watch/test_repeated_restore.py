@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from node.ipc.errors import CommandError
-from node.restore import Restored, workflow
-from node.restore.publication import Aside
-from node.restore.refresh import Refresh
-from node.restore.selection import Selection
+from node.base.ipc.errors import CommandError
+from node.commands.restore import Restored, workflow
+from node.commands.restore.publication import Aside
+from node.commands.restore.refresh import Refresh
+from node.commands.restore.selection import Selection
 from node.run.hosts.save_download import compare_with_save
 from storage.portable.shares import needs_of
 from storage.snapshots.entries import Entry
@@ -178,7 +178,7 @@ def test_a_follower_deletes_rotated_matches_and_waits_for_new_ones(run: Copied) 
 
 def test_unchanged_files_are_not_read_again(run: Copied, monkeypatch: pytest.MonkeyPatch) -> None:
     run.refresh()
-    monkeypatch.delattr("node.restore.plan.has_content")
+    monkeypatch.delattr("node.commands.restore.plan.has_content")
     assert run.refresh().fetched_bytes == 0
 
 

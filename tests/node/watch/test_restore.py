@@ -12,9 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ipc.errors import CommandError
-from node.restore import set_aside_torn
-from node.restore.selection import Selection
+from node.base.ipc.errors import CommandError
+from node.commands.restore import set_aside_torn
+from node.commands.restore.selection import Selection
 from protocol.errors import Code
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.error_codes import raises_code
@@ -103,7 +103,7 @@ def test_an_interrupted_restore_shows_nothing_and_resumes(watched: Watched, tmp_
     large, back = watched.added[0].digest, tmp_path / "back"
     held = {digest: watched.parts.pop(digest) for digest in list(watched.parts) if digest != large}
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.restore.staging.PARTS_AT_ONCE", 1)
+        patched.setattr("node.commands.restore.staging.PARTS_AT_ONCE", 1)
         with pytest.raises(KeyError):
             watched.restore(back)
     assert os.listdir(back) == [".spore-restore"]
@@ -149,7 +149,7 @@ def test_a_large_file_continues_at_its_end_unless_its_start_is_damaged(
 def test_a_large_file_of_several_extents_continues_unless_it_is_damaged(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
 ) -> None:
-    monkeypatch.setattr("node.restore.staging.WRITE_BACK_BYTES", 100_000)
+    monkeypatch.setattr("node.commands.restore.staging.WRITE_BACK_BYTES", 100_000)
     back, large = tmp_path / "back", write(watched.top / "large", os.urandom(PACKED_BYTES_MAX + 1))
     watched.snapshot()
     digest = watched.added[0].digest

@@ -7,12 +7,12 @@ import time
 
 import pytest
 
-from node.restore.interrupted import interrupted_save
-from node.watch import continuous, deltas, pacing, snapshotter
-from node.watch.checkpoints import checkpoints_in
-from node.watch.content import store_tail
-from node.watch.settings import Settings
-from node.watch.unclosed import PAUSE_SECONDS, Mark
+from node.capture.watch import continuous, deltas, pacing, snapshotter
+from node.capture.watch.content import store_tail
+from node.capture.watch.settings import Settings
+from node.commands.restore.interrupted import interrupted_save
+from node.saves.checkpoints import checkpoints_in
+from node.saves.unclosed import PAUSE_SECONDS, Mark
 from protocol.runs.local_files import Attempt
 from tests.support.checkpoints import saved
 from tests.support.components.run_snapshots import NEW, OLD, Run
@@ -196,7 +196,7 @@ def test_files_that_grow_during_an_update_are_stored_as_they_were_at_one_moment(
         for log in logs:
             append(log)
 
-    monkeypatch.setattr("node.watch.content.store_tail", lambda *arguments: do_item() or store_tail(*arguments))
+    monkeypatch.setattr("node.capture.watch.content.store_tail", lambda *arguments: do_item() or store_tail(*arguments))
     do_item()
     run.update()
     files = run.files()

@@ -18,14 +18,14 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from node.capture.watch import content, lost_parts
+from node.capture.watch.change_reader import ChangeReader, OutOfTime
+from node.capture.watch.registry import Registration
+from node.capture.watch.scan import OUTDATED
+from node.capture.watch.watch import Watch
 from node.run.restoring.tidying import tidy_run_directory
-from node.watch import content, lost_parts
-from node.watch.change_reader import ChangeReader, OutOfTime
-from node.watch.checkpoints import checkpoints_in
-from node.watch.private_directory import make_private_directory
-from node.watch.registry import Registration
-from node.watch.scan import OUTDATED
-from node.watch.watch import Watch
+from node.saves.checkpoints import checkpoints_in
+from node.saves.private_directory import make_private_directory
 from protocol.effects import PrivateCopy, Referenced
 from protocol.errors import Code
 from storage.snapshots.packs import FAN_IN, PACKED_BYTES_MAX
@@ -39,7 +39,7 @@ LARGE = PACKED_BYTES_MAX + 1
 
 @pytest.fixture
 def watched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Watched:
-    monkeypatch.setattr("node.watch.file_store.TICK_NS", 5_000_000)
+    monkeypatch.setattr("node.capture.watch.file_store.TICK_NS", 5_000_000)
     return Watched(tmp_path)
 
 
@@ -381,7 +381,7 @@ def test_a_watch_that_a_bug_has_ended_says_so_to_every_safety_check(
     updater.events.fileno.return_value = -1
     updater.scan.side_effect = KeyError("a bug")
     monkeypatch.setattr(Watch, "_load", AsyncMock(return_value=updater))
-    monkeypatch.setattr("node.watch.watch.snapshots_of", lambda *_: [])
+    monkeypatch.setattr("node.capture.watch.watch.snapshots_of", lambda *_: [])
 
     async def story() -> None:
         loop = asyncio.get_running_loop()

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.watch import successors
-from node.watch.registry import Registration
+from node.capture.watch import successors
+from node.capture.watch.registry import Registration
 from protocol.composites import Position, index_name
 from protocol.streams.summary import Summary
 from protocol.streams.trash import Deletion, line_deletion_name

@@ -12,10 +12,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from node.restore import set_aside_torn
-from node.watch import staging
-from node.watch.settings import Settings
-from node.watch.unclosed import RECORD, UnclosedFiles, record_unclosed
+from node.capture.watch import staging
+from node.capture.watch.settings import Settings
+from node.commands.restore import set_aside_torn
+from node.saves.unclosed import RECORD, UnclosedFiles, record_unclosed
 from protocol.errors import Code
 from storage.snapshots.entries import ASIDE
 from tests.support.checkpoints import saved
@@ -81,7 +81,7 @@ def test_data_files_are_no_saves_but_keep_their_whole_version(watched: Watched) 
 def test_the_copy_of_an_open_file_goes_beside_the_closed_version(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.watch.pacing.OPEN_SECONDS", 0)
+    monkeypatch.setattr("node.capture.watch.pacing.OPEN_SECONDS", 0)
     table, grown = write(watched.top / "table", "first"), write(watched.top / "grown", "first")
     watched.snapshot()
     with open(table, "wb", 0) as one, open(grown, "ab", 0) as other, open(watched.top / "new", "wb", 0) as third:

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from node.watch import save_gate
-from node.watch.unclosed import Mark
+from node.capture.watch import save_gate
+from node.saves.unclosed import Mark
 from storage.blobstore import mappings
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.network_volume import network_volume

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.streams.writer import StreamError, wait_for_copies
+from node.capture.streams.writer import StreamError, wait_for_copies
 from protocol import effects as f
 from protocol.errors import Code
 from protocol.streams import pruning

@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 from random import Random
 from types import SimpleNamespace
 
-from node.directories.protected_copies import delete_ended
+from node.capture.directories.protected_copies import delete_ended
 from protocol import effects as f
 from protocol.fleet import Kind
 from protocol.names import folder_name

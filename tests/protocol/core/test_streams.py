@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.agent.agent import Agent
-from node.api.waiting import wait_for_version
+from node.agent.api.waiting import wait_for_version
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m

@@ -13,7 +13,7 @@ from tests.support.rented import Machine
 # Overwrites one file, like nanoGPT, and waits until each save is durable. It resumes only if the file `resume` exists.
 TRAINER = """
 import os, sys, time, zipfile
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from pathlib import Path
 folder, name = Path(sys.argv[1]), sys.argv[2]
 saves, size = map(int, (folder.parent / "plan").read_text().split())

@@ -6,7 +6,7 @@ import json
 from contextlib import AbstractContextManager
 from typing import Any
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from protocol.chunks import digest_of
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, running
 from tests.support.buckets import Store

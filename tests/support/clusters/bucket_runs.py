@@ -7,7 +7,7 @@ import subprocess
 import sys
 from typing import Any
 
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from tests.support.paths import ROOT
 from tests.support.rented import SECONDS_MAX, SPORE, Machine
 

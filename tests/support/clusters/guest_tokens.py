@@ -5,10 +5,10 @@ from __future__ import annotations
 import shutil
 import time
 
+from node.cli.demo.local_fleet import LocalFleet, Node
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet, Node
-from node.pki.certificates import issue
-from node.pki.identity import CA_KEY, Identity, begin_join, install_identity
+from node.peers.pki.certificates import issue
+from node.peers.pki.identity import CA_KEY, Identity, begin_join, install_identity
 from tests.support.agents import HOSTS, spore
 from tests.support.guests import scope_of
 

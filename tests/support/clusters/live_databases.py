@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import suppress
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, lines
 from tests.support.live_files import dump_of
 

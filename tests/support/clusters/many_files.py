@@ -8,7 +8,7 @@ from pathlib import Path
 from blake3 import blake3
 
 import spore
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.scan import MANY_FILES
 from storage.portable.sources import Archive
 from tests.support.agents import GENEROUS_SECONDS

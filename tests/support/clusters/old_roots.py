@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import ROUTING
 from tests.support.rented import Machine
 
 TRAINER = """
 import os, sys, zipfile
-from node.ipc.client import Client
+from node.base.ipc.client import Client
 from pathlib import Path
 file = Path(sys.argv[1], "ckpt.pt")
 step = int(zipfile.ZipFile(file).read("step")) if file.exists() else 0

@@ -8,7 +8,7 @@ import re
 import ssl
 from pathlib import Path
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.trees import corrupt
 
 MIB = 1 << 20

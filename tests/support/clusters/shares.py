@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from node.demo.local_fleet import LocalFleet
+from node.cli.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS
 
 HOSTS, HOLDERS = ("a", "b"), ("c", "d")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from node.demo.local_fleet import LocalFleet
-from node.restore import Restored, restore
+from node.cli.demo.local_fleet import LocalFleet
+from node.commands.restore import Restored, restore
 from tests.support.agents import GENEROUS_SECONDS
 
 

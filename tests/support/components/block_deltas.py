@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from node.bulk.client import Job
+from node.peers.content.client import Job
 from protocol.effects import Fetch
 from protocol.values import OfferItem, Record
 from tests.support.bulk_world import Node

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.pages import Outcome
-from node.ingest.sqlite.source import DatabaseSource
+from node.sqlite.pages import Outcome
+from node.sqlite.source import DatabaseSource
 from tests.support.live_files import Program, Replicator, program
 
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, tag, moves); CREATE INDEX tags ON games(tag)"

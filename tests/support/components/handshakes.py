@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.pki.admission import explain_handshake_error
-from node.pki.identity import Identity, begin_join, install_identity
-from node.pki.tls import IdentityContexts
+from node.peers.pki.admission import explain_handshake_error
+from node.peers.pki.identity import Identity, begin_join, install_identity
+from node.peers.pki.tls import IdentityContexts
 
 NOW = int(time.time())
 ALPN = ["spore-bulk"]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from node.mirror import destination
+from node.external.mirror import destination
 from tests.support.mirrors import mirrored, write
 
 

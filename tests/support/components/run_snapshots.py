@@ -3,8 +3,8 @@
 import os
 import time
 
-from node.watch.settings import Settings
-from node.watch.unclosed import record_unclosed
+from node.capture.watch.settings import Settings
+from node.saves.unclosed import record_unclosed
 from tests.support.snapshots import Watched
 from tests.support.trees import write
 

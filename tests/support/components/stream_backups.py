@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from node.backup.streams.archive import StreamArchive
-from node.backup.streams.layout import Snapshot, folder_of, part_key
-from node.backup.streams.targets import Write
-from node.objectstore.values import Info, InMemory, Source
+from node.external.backup.streams.archive import StreamArchive
+from node.external.backup.streams.targets import Write
+from node.external.objectstore.values import Info, InMemory, Source
+from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.chunks import digest_of
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of
 from protocol.retention.backup_retention import surplus_documents, surplus_parts

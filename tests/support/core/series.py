@@ -4,8 +4,8 @@ import json
 from dataclasses import replace
 from typing import Any
 
-from node.api.put_source import stated_meta
-from node.ipc.interface import PutRequest
+from node.agent.api.put_source import stated_meta
+from node.base.ipc.interface import PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m

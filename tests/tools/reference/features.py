@@ -1,6 +1,6 @@
-"""Generates optional-features.md from `node.host.features.FEATURES`."""
+"""Generates optional-features.md from `node.base.host.features.FEATURES`."""
 
-from node.host.features import FEATURES
+from node.base.host.features import FEATURES
 from tests.tools.reference.markdown import page, table
 
 INTRODUCTION = """\
@@ -28,4 +28,4 @@ A save that is renamed into place is never in doubt."""
 def generate() -> str:
     rows = [(feature.name, feature.missing_on, feature.fallback, feature.cost) for feature in FEATURES]
     features = table(("feature", "usually missing on", "fallback", "cost"), rows)
-    return page("Optional features", "`node/host/features.py`", [INTRODUCTION, features, LOST_STATUSES])
+    return page("Optional features", "`node/base/host/features.py`", [INTRODUCTION, features, LOST_STATUSES])

@@ -4,8 +4,8 @@ import ast
 import re
 from collections.abc import Iterator
 
+from node.base.ipc.routes import ROUTES
 from node.cli.app import spore
-from node.ipc.routes import ROUTES
 from tests.tools.reference.json_types import described, object_type, objects_in
 from tests.tools.reference.markdown import page, table
 from tests.tools.reference.socket_commands import response_type
@@ -44,11 +44,13 @@ def generate() -> str:
     parts.append("## Objects")
     for name in sorted({name for annotation in annotations for name in objects_in(annotation)}):
         parts += _object(name)
-    return page("JSON output and exit codes", "the types in `node/api/responses.py` and `node/ipc/json_types`", parts)
+    return page(
+        "JSON output and exit codes", "the types in `node/agent/api/responses.py` and `node/base/ipc/json_types`", parts
+    )
 
 
 def _exit_codes() -> str:
-    file = source("node/ipc/errors.py")
+    file = source("node/base/ipc/errors.py")
     codes = [statement for statement in file.tree.body if name_of(statement).startswith("EXIT_")]
     return table(("code", "meaning"), [(ast.unparse(code.value), file.comment(code)) for code in codes])
 

@@ -98,7 +98,10 @@ def _field(name: str, annotation: ast.expr, is_total: bool, meaning: str) -> Fie
 def _definitions() -> dict[str, tuple[Source, ast.stmt]]:
     """Return the definition of each `TypedDict` of the API by its name, which must be unique."""
     found: dict[str, tuple[Source, ast.stmt]] = {}
-    for path in [*reversed(paths("node/ipc/json_types/*.py")), *paths("node/api/**/*.py")]:  # bases come first
+    for path in [
+        *reversed(paths("node/base/ipc/json_types/*.py")),
+        *paths("node/agent/api/**/*.py"),
+    ]:  # bases come first
         if "TypedDict" not in (ROOT / path).read_text():
             continue
         for statement in source(path).tree.body:

@@ -3,21 +3,21 @@
 import ast
 from collections.abc import Iterator
 
-from node.ipc.routes import ROUTES, Argument
+from node.base.ipc.routes import ROUTES, Argument
 from tests.tools.reference.json_types import SCALARS, described, short_name
 from tests.tools.reference.markdown import page, table
 from tests.tools.reference.source import name_of, source
 
 INTRODUCTION = "Each heading is a value of `do` in the [socket API](socket-api.md#requests)."
-ROUTING_TABLE = "node/ipc/routes.py"
+ROUTING_TABLE = "node/base/ipc/routes.py"
 
 
 def response_type(command: str) -> ast.expr:
     """Return the return annotation of a command's handler."""
     if command == "page":  # the daemon owns the dashboard
-        path, method = "node/daemon.py", "_page"
+        path, method = "node/agent/daemon.py", "_page"
     else:
-        path, method = f"node/api/handlers/{ROUTES[command].handler}.py", command
+        path, method = f"node/agent/api/handlers/{ROUTES[command].handler}.py", command
     classes = [statement for statement in source(path).tree.body if isinstance(statement, ast.ClassDef)]
     (handler,) = [member for each in classes for member in each.body if name_of(member) == method]
     return handler.returns

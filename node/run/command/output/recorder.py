@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.host.batching import BATCH_SECONDS, until_batch
-from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.base.host.batching import BATCH_SECONDS, until_batch
+from node.base.ipc.client import Client
+from node.base.ipc.errors import CommandError
 from node.run.command.output.capture import Capture, Report
 from node.run.command.output.transcript import Transcript
 from protocol.errors import Code

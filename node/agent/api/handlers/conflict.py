@@ -1,0 +1,191 @@
+"""Reports conflict copies and outdated user files, and replaces such a file by the newest version (`get --here`)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from node.agent.agent import Agent
+from node.agent.api import responses as r
+from node.agent.api.handlers.directories import DirectoryHandler
+from node.agent.api.live_reader import Segments
+from node.agent.api.lookup import ask_core, newest_file
+from node.agent.api.put_source import Meta
+from node.agent.api.responses import version_of
+from node.agent.api.snapshots import described, stream_names
+from node.base.files.stability import has_log, probe_file
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.interface import JsonObject
+from node.capture.directories.marks import original_of
+from node.capture.live import marks
+from protocol import effects as f
+from protocol import events as e
+from protocol.effects import INLINE_BYTES_MAX
+from protocol.errors import Code, reason_of
+from protocol.names import PEERS_FOLDER, beside_path, is_folder_path, is_hidden, kind_in, name_apart
+from protocol.replication.control_records import pin_name
+from protocol.values import CONFLICT_OF, Place, Record
+from storage.blobstore.leases import OpenState
+from storage.blobstore.safe_paths import same_file, signature_of
+from storage.errors import StoreError
+
+LISTED_MAX = 20  # paths that `status` lists; the others are only counted
+CHECKED_MAX = 1_000  # files checked below `peers/` for each kind; each costs a lookup and a stat
+
+
+@dataclass(frozen=True)
+class ConflictHandler:
+    """Handles `spore get --here`, which replaces a user's outdated file with the newest version."""
+
+    agent: Agent
+    directories: DirectoryHandler
+
+    async def conflict_status(self) -> JsonObject:
+        """Return the totals of conflict copies in the cluster and this node's outdated paths, for `status`."""
+        count, size_bytes = await self.agent.manifest.queries.siblings()
+        names = await stream_names(self.agent, "*~*")
+        newest = (index for name in names for index in self.agent.directories.snapshots(name)[:1])
+        sizes = [described(self.agent, index)["size"] for index in newest if original_of(index)]
+        count, size_bytes = count + len(sizes), size_bytes + sum(sizes)
+        behind = await self._behind()
+        return {
+            "set_apart": {"artifacts": count, "bytes": size_bytes},
+            "behind": {"count": len(behind), "paths": behind[:LISTED_MAX]},
+        }
+
+    async def _behind(self) -> list[str]:
+        """List the paths where a user's file differs from the newest version, which is then stored under `peers/`."""
+        kinds = [kind.name for kind in self.agent.fleet.kinds if kind.namespace == "cluster"]
+        notes = list(self.agent.live.replicas.files.notes.values())
+        displaced = (note for note in notes if note.path == beside_path(note.stream) and kind_in(note.stream) in kinds)
+        behind = await asyncio.to_thread(self._occupied, [note.stream.partition("/")[2] for note in displaced])
+        for kind in kinds:
+            folder = f"{PEERS_FOLDER}/{kind}/"
+            if not any(place.path.startswith(folder) for place in await self.agent.manifest.queries.places(folder, 1)):
+                continue
+            places = await self.agent.manifest.queries.places(folder, CHECKED_MAX)
+            beside = [place for place in places if place.path.startswith(folder)]
+            behind += await asyncio.to_thread(self._taken, folder, beside)
+        return behind
+
+    def _taken(self, folder: str, places: list[Place]) -> list[str]:
+        """For files stored under `peers/`, return their normal paths that another file occupies. Runs in a thread."""
+        paths = [place.path.removeprefix(folder) for place in places if self._is_newest(place)]
+        return self._occupied(paths)
+
+    def _occupied(self, paths: list[str]) -> list[str]:
+        return [path for path in paths if not is_hidden(path) and os.path.lexists(self.agent.store.root / path)]
+
+    def _is_newest(self, place: Place) -> bool:
+        """Whether a file below `peers/` is the newest version of its name, and its normal path has other content."""
+        name = place.path.removeprefix(f"{PEERS_FOLDER}/")
+        known = self.agent.manifest.thread_catalog
+        newest = next(iter(known.versions(name)), None)
+        root = os.path.realpath(self.agent.store.root)
+        target = os.path.realpath(os.path.join(root, name.partition("/")[2]))  # the path may be the user's symlink
+        shown = known.place(os.path.relpath(target, root))
+        return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
+
+    async def here(self, name: str) -> r.Here:
+        """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
+        name = name if self.agent.core.ctx.excluded else await self.directories.as_archive(name)
+        record = newest_file(self.agent, name)
+        policy = self.agent.core.policy
+        path = policy.restored_path(record)
+        if marks.is_paged(record) or (path is None and policy.is_assembled(record)):
+            return await self._follow_stream(name, record)
+        if path is None or self.agent.core.ctx.excluded:
+            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
+        aside = await self._set_aside(record, path)
+        if not self.agent.core.ctx.holds(record.digest):
+            await ask_core(self.agent, lambda number: e.Want(number, record))
+        await self.agent.in_thread(self.agent.blobstore.revalidator.links.allow, path, record.digest)
+        await ask_core(self.agent, lambda number: e.Follow(number, name))
+        return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
+
+    async def _follow_stream(self, name: str, index: Record) -> r.Here:
+        """Pin a database or a large log here, and wait until its plain file is at its normal path."""
+        agent, replicas = self.agent, self.agent.live.replicas
+        path, aside = replicas.normal_path(index), ""
+        if path is None or agent.core.ctx.excluded:
+            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
+        await ask_core(agent, lambda number: e.Declare(number, pin_name(agent.node, name), (("pinned", 1),)))
+        # Both ways fail, before the user's file is touched, if the content cannot be fetched.
+        if marks.is_paged(index):
+            segments = Segments(agent, index)
+            await segments.open()
+            segments.close()
+        elif not agent.core.ctx.holds(index.digest):
+            await ask_core(agent, lambda number: e.Want(number, index))
+        await asyncio.to_thread(replicas.files.recognizes, path)
+        status = await asyncio.to_thread(_status, agent.store.root / path)
+        if status is not None and replicas.state_of(name).path != path:
+            aside = await self._set_aside(replace(index, name=name), path)
+            await self._remove_saved(path, aside or name, status)
+        try:
+            await replicas.place_at(name, path)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return {**described(agent, index), "path": str(agent.store.root / path), "set_aside": aside}
+
+    async def _remove_saved(self, path: str, aside: str, status: os.stat_result) -> None:
+        """Delete a user's file whose content the agent has stored as the artifact `aside`."""
+        agent, file = self.agent, self.agent.store.root / path
+        digest = agent.manifest.versions(aside)[0].digest
+        is_kept = any(place.private for place in agent.core.ctx.places(digest)) or status.st_size <= INLINE_BYTES_MAX
+        now = await asyncio.to_thread(_status, file)
+        if not is_kept or now is None or signature_of(now) != signature_of(status):
+            raise ApiError(f"your file {path} was not replaced; move it away and try again", code=Code.CONFLICT)
+        await asyncio.to_thread(file.unlink)
+
+    async def _set_aside(self, record: Record, path: str) -> str:
+        """Save the user's file at `path` as a separate artifact. Returns its name, or "" if no copy is needed."""
+        if await asyncio.to_thread(self.agent.directories.replicas.trees.recognised, path):
+            return ""  # assembled from a snapshot; checked first, because it may be removed at any moment
+        place = self.agent.manifest.place(path)
+        status = await asyncio.to_thread(_status, self.agent.store.root / path)
+        if status is None or (place is not None and place.digest == record.digest):
+            return ""
+        folder = is_folder_path(path)
+        if not folder and await asyncio.to_thread(_is_in_use, self.agent.store.root / path):
+            raise ApiError(
+                f"a program has {path} open, or left a journal next to it; stop it or close the database first",
+                code=Code.FILE_IN_USE,
+            )
+        apart = name_apart(record.name, self.agent.core.ctx.writer(self.agent.node))
+        kept = next(iter(self.agent.manifest.versions(apart)), None)  # may be a tombstone
+        known = place if place is not None and not folder and same_file(place, signature_of(status)) else None
+        if known is not None and kept is not None and kept.digest == known.digest:
+            return apart
+        try:
+            accept = self.agent.blobstore.accept_folder if folder else self.agent.blobstore.accept_file
+            accepted = await self.agent.in_thread(accept, path)
+        except StoreError as error:
+            raise ApiError(
+                f"your file was not replaced, because it cannot be saved as a conflict copy: {error}", code=error.code
+            ) from error
+        same = accepted.digest == record.digest
+        put = (accepted.digest, accepted.blake3, accepted.size, accepted.mode, accepted.source, accepted.place)
+        meta: Meta = () if same else ((CONFLICT_OF, record.name),)
+        try:
+            await ask_core(self.agent, lambda number: e.Put(number, record.name if same else apart, *put, meta=meta))
+        finally:
+            if isinstance(accepted.source, f.PrivateCopy):
+                self.agent.blobstore.unpin(accepted.source.place)
+        return "" if same else apart
+
+
+def _is_in_use(path: Path) -> bool:
+    try:
+        return probe_file(str(path))[1] is OpenState.PRESENT or has_log(str(path))
+    except OSError:
+        return False  # a symlink, or unreadable; ingesting it reports the error
+
+
+def _status(path: Path) -> os.stat_result | None:
+    try:
+        return path.lstat()
+    except FileNotFoundError:
+        return None

@@ -1,0 +1,296 @@
+"""The requests of `spore run` and `spore runs`."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from node.agent.agent import Agent
+from node.agent.api.handlers.watch import WatchHandler
+from node.agent.api.run_fit import Fit, fit_of
+from node.agent.api.run_history import ProtectionRow, protections_of
+from node.agent.api.stream_rows import StreamRows
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
+from node.capture.context.polling import poll_time
+from node.capture.streams import retiring
+from node.capture.streams.writer import StreamError
+from node.capture.watch.terms import AttemptTerms, Choice
+from protocol.errors import Code, reason_of, with_codes
+from protocol.holds import Cause
+from protocol.retention.watch_retention import Suspect, WatchPolicy
+from protocol.runs.health import RunHealth, last_deletion_ms
+from protocol.streams import order
+from protocol.streams.lease_record import LEASES, lease_of
+from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
+from protocol.values import Record, text_in
+from storage.snapshots.entries import path_problem
+
+if TYPE_CHECKING:
+    from node.base.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow
+
+HOLD_SECONDS = 0.5  # that `run_hold` waits for news
+QUIET_HOLD_SECONDS = 2.0  # while a protected run only prints and logs; anything else ends the wait
+SCAN_SECONDS = 10.0  # that a command's start waits for the first scan
+
+
+class RunState(TypedDict):
+    """The response to `run_state`. `state` and `node` are empty for a run that this node does not know."""
+
+    caught_up: bool
+    listing: bool  # this guest has not caught up, because its scope takes too long to list
+    absent: list[str]
+    state: str
+    node: str
+    here: bool
+    deleted_ms: int  # when `spore rm` last deleted a run of this name, or 0
+
+
+class RunNews(TypedDict):
+    """The response to `run_hold`: the node that took the run over, a preemption notice, and warnings."""
+
+    taken_by: str
+    deadline: float | None
+    notice: str
+    protections: list[ProtectionRow]
+    alert: str
+    alerts: dict[str, str] | None
+    advice: str
+
+
+class RunEnd(TypedDict):
+    state: str
+    protections: list[ProtectionRow]
+    alert: str  # why an alert was not delivered, or empty
+
+
+class SeatRow(TypedDict):
+    """One host of a multi-host run, in the response to `run_meet`."""
+
+    seat: str
+    node: str
+    token: str
+    state: str
+    note: str
+
+
+@dataclass(frozen=True)
+class RunsHandler:
+    """Lists runs, and grants their leases. `notices` returns the preemption status."""
+
+    agent: Agent
+    notices: Callable[[], Mapping[str, Any]]
+
+    async def runs(self, name: str = "", user: int = 0) -> list[RunRow | RunDetails]:
+        """List all runs, or the run `name` with its attempts. A deleted run is left out."""
+        monitor = self.agent.run_monitor
+        if name:
+            if (health := monitor.health(require_run_name(name))) is None:
+                raise ApiError(f"there is no run {name}; `spore runs` lists the runs", code=Code.NOT_FOUND)
+            return [self._row(health, user)]
+        rows: list[RunRow | RunDetails] = []
+        async for run in monitor.index.in_turns(monitor.index.names()):
+            described = monitor.index.describe(run)
+            if described.health is None:
+                continue
+            if described.row is None:
+                described.row = with_codes(self._row(described.health, None))  # or each response is encoded twice
+            rows.append(described.row)
+        return rows
+
+    def _row(self, health: RunHealth, user: int | None) -> RunRow | RunDetails:
+        describer = StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
+        return describer.run(health, {**WatchHandler(self.agent).row(health.name, 0)}, user)
+
+    async def run_state(self, run: str, timeout_seconds: float) -> RunState:
+        """Catch up with the other nodes' records, and then report what is known of a run."""
+        leases = self.agent.runs
+        caught_up = await leases.caught_up(require_run_name(run), timeout_seconds)
+        lease = leases.lease(run)
+        node, state = (lease.origin, leases.state(lease)) if lease is not None else ("", "")
+        ranked = order.snapshots_of(self.agent.core.streams, run)
+        is_rolled_back = ranked[:1] != order.newest_first(ranked)[:1]
+        known = lease_of(lease)
+        here = known is not None and known.is_held_by(self.agent.node) and not is_rolled_back
+        return {
+            "caught_up": caught_up,
+            "listing": leases.was_listing,
+            "absent": leases.absent(),
+            "state": state,
+            "node": node,
+            "here": here,
+            "deleted_ms": last_deletion_ms(self.agent.core.streams, run),
+        }
+
+    async def run_begin(self, run: str, token: str, force: bool) -> RunNews:
+        await self.agent.runs.acquire(require_lease_name(run), _token(token), force)
+        return self._news(run, "")
+
+    async def run_attempt(
+        self,
+        run: str,
+        token: str,
+        name: str,
+        path: str,
+        program: str,
+        again: bool,
+        force: bool,
+        checkpoints: list[Any] | None = None,
+    ) -> RunNews:
+        """Announce the watch `name` that the holder of a lease starts next, and protect what it may displace."""
+        tenure = self.agent.runs.tenures.get(require_lease_name(run))
+        if name.partition("/")[0] != run.partition(SEAT)[0] or len(program.encode()) > COMMAND_BYTES_MAX:
+            raise ApiError("run_attempt needs a watch of this run, and a short program", EXIT_USAGE)
+        globs = tuple(checkpoints or ())
+        if any(type(glob) is not str for glob in globs):
+            raise ApiError("run_attempt: 'checkpoints' must be a list of strings", EXIT_USAGE)
+        lease = self.agent.runs.lease(run)
+        if lease is None or text_in(lease.meta, "token") != _token(token):
+            raise ApiError(f"another attempt has taken over {name}", code=Code.CONFLICT)
+        terms = AttemptTerms(name, program, tenure.term if tenure else 0, globs)
+        self.agent.watches.announce(path, terms)
+        if tenure is not None:
+            tenure.forced = force
+        view = self.agent.core.streams
+        base = next(filter(view.is_available, order.snapshots_of(view, name)), None)
+        if base is not None and again:
+            await self._protect(name, order.history_of(view, base), Cause.STARTED_AGAIN)
+        return self._news(run, "")
+
+    async def _protect(self, name: str, history: list[Record], cause: Cause) -> None:
+        stream, keep_last = stream_of(name), Summary.of(history[0]).keep_last
+        policy = WatchPolicy(self.agent.core.streams, stream, history, keep_last, [Suspect(history, cause)])
+        try:
+            await retiring.decide(self.agent, stream, policy.decisions())
+        except StreamError as error:
+            raise ApiError(reason_of(error)) from error
+
+    async def run_started(self, name: str, user: int) -> Empty:
+        """Note that a command starts next, so that the snapshot which it starts from is protected."""
+        await self.agent.watches.find(name, user).begin_command(SCAN_SECONDS)
+        return {}
+
+    async def run_report(self, run: str, token: str, command_line: str, checkpoint: str, user: int) -> Empty:
+        """Record that the holder of a run's lease starts its command now."""
+        lease = self.agent.runs.lease(require_run_name(run))
+        if lease is not None and text_in(lease.meta, "token") == _token(token):
+            await self.agent.run_monitor.begin(run, token, command_line, checkpoint, user)
+        return {}
+
+    async def run_resumption(self, run: str, token: str, edited: str, started_over: bool) -> Empty:
+        """Record that the command has resumed with edited source files, or has started over."""
+        self.agent.run_monitor.note_resumption(require_run_name(run), _token(token), edited, started_over)
+        return {}
+
+    async def run_fit(self, run: str, save_bytes: int, interval_seconds: float) -> Fit:
+        """Compare a run's saves with what they can use. With `save_bytes`, assume that this node writes such saves."""
+        health = None if save_bytes else self.agent.run_monitor.health(require_run_name(run))
+        if health is None or health.current is None:
+            return fit_of(
+                self.agent, require_run_name(run), self.agent.node, save_bytes, int(interval_seconds * 1000), 1
+            )
+        return fit_of(self.agent, run, health.node, health.current.size_bytes, health.interval_ms, health.hosts)
+
+    async def run_checkpoints(self, name: str, user: int) -> list[RunCheckpoint]:
+        """List the checkpoints of a watched directory with their depths, by which `spore run` ranks them."""
+        known = await self.agent.watches.find(name, user).checkpoints(SCAN_SECONDS)
+        return [{"path": path, "saved_ns": each.saved_ns, "depth": each.depth} for path, each in known.items()]
+
+    async def run_expect(
+        self, name: str, files: list[Any], user: int, checkpoint: str | None = None, depths: bool = False
+    ) -> Empty:
+        """Begin to observe whether another program reads one of some files in a watched directory."""
+        if len(files) > READ_FILES_MAX or any(type(path) is not str or path_problem(path) for path in files):
+            raise ApiError(f"run_expect needs at most {READ_FILES_MAX} relative paths", EXIT_USAGE)
+        await self.agent.watches.find(name, user).expect_command(Choice(files, checkpoint, depths), SCAN_SECONDS)
+        return {}
+
+    async def run_read(
+        self, name: str, user: int, saved: str | None = None, automatic: bool = False, declined: bool = False
+    ) -> RunRead:
+        """Say whether the command has resumed. `saved` is its first save, which the agent may not have listed yet."""
+        watch = self.agent.watches.find(name, user)
+        verdict = await watch.judge_command([] if saved is None else [saved], automatic, declined)
+        return {
+            "state": verdict.state,
+            "checkpoint": verdict.checkpoint,
+            "started_over_with": verdict.started_over_with,
+            "continued_series": watch.registration.descent.get("series", []),
+        }
+
+    async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
+        """Renew a lease. Responds early if the run is claimed or taken, or the notice's deadline is not `deadline`.
+
+        Only a new request answers a claim, because the writer may have died while this one waits.
+        """
+        leases = self.agent.runs
+        began = time.monotonic()
+        taken_by = await leases.renew(require_lease_name(run), _token(token), stopping)
+        lease = leases.lease(run)
+        while not taken_by and (self._notice()["at"] or 0.0) == deadline:
+            is_quiet = self.agent.run_monitor.is_quiet(run) and leases.lease(run) == lease and not leases.is_leaving
+            until = poll_time(began, QUIET_HOLD_SECONDS if is_quiet else HOLD_SECONDS)
+            if time.monotonic() >= until:
+                break
+            await leases.await_news(until)
+            if leases.is_claimed(run):
+                break
+        return self._news(run, taken_by)
+
+    async def run_meet(self, run: str, token: str, note: str) -> list[SeatRow]:
+        """Put a note into the lease of the seat `run`, and list all seats of its run."""
+        if SEAT not in require_lease_name(run) or not note.isascii() or len(note) > NOTE_BYTES_MAX:
+            raise ApiError(
+                f"run_meet needs a seat, and a note of at most {NOTE_BYTES_MAX} ASCII characters", EXIT_USAGE
+            )
+        leases = self.agent.runs
+        await leases.post(run, _token(token), note)
+        return [
+            {
+                "seat": lease.name.removeprefix(LEASES),
+                "node": lease.origin,
+                "token": text_in(lease.meta, "token"),
+                "state": leases.state(lease),
+                "note": text_in(lease.meta, "note"),
+            }
+            for lease in await self.agent.manifest.queries.beginning(LEASES + run.partition(SEAT)[0] + SEAT)
+        ]
+
+    async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool, user: int) -> RunEnd:
+        """Release a lease. `last` announces that the caller stops the agent next, and that nothing else is running."""
+        if state not in END_STATES:
+            raise ApiError(f"run_end: 'state' must be one of {', '.join(END_STATES)}", EXIT_USAGE)
+        await self.agent.run_monitor.end(run, token, state, exit_code)
+        with self.agent.alerts.delaying_exit():
+            await self.agent.runs.end(require_lease_name(run), _token(token), state, exit_code)
+            self.agent.runs.writers_ended = last and not user
+            undelivered = await self.agent.alerts.flush(run)
+        return {"state": state, "protections": protections_of(self.agent.core.streams, run), "alert": undelivered}
+
+    def _news(self, run: str, taken_by: str) -> RunNews:
+        notice, watch = self._notice(), self.agent.watches.active.get(run)
+        alert = (watch.pruner.alert or self.agent.watches.shares.alerts.get(run, "")) if watch else ""
+        alerts, advice = self.agent.run_monitor.news(run)
+        return {
+            "taken_by": taken_by,
+            "deadline": notice["at"],
+            "notice": notice["why"],
+            "protections": protections_of(self.agent.core.streams, run),
+            "alert": alert,
+            "alerts": alerts,
+            "advice": advice,
+        }
+
+    def _notice(self) -> dict[str, Any]:
+        coming = [each for each in self.notices().get("coming", ()) if each["at"] is not None]
+        first: dict[str, Any] = min(coming, key=lambda each: each["at"], default={"at": None, "why": ""})
+        return first
+
+
+def _token(token: str) -> str:
+    if not re.fullmatch(r"[0-9a-f]{8,64}", token):
+        raise ApiError("'token' must be 8 to 64 hexadecimal digits", EXIT_USAGE)
+    return token

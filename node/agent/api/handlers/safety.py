@@ -1,0 +1,271 @@
+"""Waits for durability, and decides whether this machine can be destroyed.
+
+Each command first ingests pending files. Its result covers all that was written before the request; later writes do not
+delay it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from node.agent.agent import Agent
+from node.agent.api import responses as r
+from node.agent.api.handlers.backup import back_up_all, require_bucket
+from node.agent.api.handlers.policy import PolicyHandler
+from node.agent.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
+from node.agent.api.lookup import deadline_ms, newest_of, refresh
+from node.agent.api.responses import totals
+from node.agent.api.snapshots import as_file
+from node.agent.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_version
+from node.agent.safety.files import FileCheck
+from node.agent.safety.group import ask_members
+from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
+from node.agent.safety.unknown_content import unadopted
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.folder_names import record_name
+from node.capture.root.barrier import ingest_barrier
+from node.external.bucket_jobs.job_watcher import existing_mounts
+from protocol import events as e
+from protocol.errors import Code, Reason, code_in, reason_of
+from protocol.fleet import matches_any
+from protocol.names import called, folder_name
+from protocol.replication.withholding import WITHHELD_MARK, own_copies
+from protocol.values import Record
+from protocol.verdict import EVERYTHING, Obstacle
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.base.ipc.json_types.artifacts import UnknownContent
+    from node.base.ipc.json_types.nodes import Totals
+    from node.base.ipc.json_types.runs import Empty
+
+INGEST_SHARE = 0.5  # the largest share of the timeout for ingestion; replication runs meanwhile
+RECORD_SHARE = 0.25  # the share for waiting on the commit, if a bucket has to get the version
+INGEST_SECONDS_MAX = 600.0  # for ingestion, if the request has no timeout
+SURVEY_SECONDS_MIN = 0.5  # for a last step, when earlier ones have used up the time
+CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up its time
+PATTERNS_MAX = 1_000  # each is matched against every node or group of files
+
+
+@dataclass(frozen=True)
+class SafetyHandler:
+    """Handles the requests that wait for replication or backup, drain this node, or check if it can be destroyed."""
+
+    agent: Agent
+    policy: PolicyHandler
+    unprotected: UnprotectedHandler
+
+    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float) -> r.Wait:
+        record, late = await self._just_written(name, timeout_seconds)
+        asked = max(copies, domains)
+        if asked > self.agent.core.ctx.min_copies(record) and asked > (expected := self.policy.expected_copies(record)):
+            raise ApiError(
+                f"{record.name} will get only {expected} remote copies, so {asked} copies will never come: "
+                f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies",
+                code=Code.UNDER_REPLICATED,
+            )
+        until_ms = deadline_ms(self.agent, timeout_seconds)
+        answer = await wait_for_version(self.agent, record, copies, domains, until_ms)
+        # A small database also has whole versions, which are the files that programs read on its holders.
+        for also in (as_file(self.agent, record), self.agent.live.written_here(record)):
+            if also != record and also.origin == self.agent.node:
+                answer = await wait_for_version(self.agent, also, copies, domains, until_ms)
+        _require_ingested(record, late)
+        self.agent.post(e.Acknowledged(called(record.name)))
+        return answer
+
+    async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
+        began = time.monotonic()
+        record, late = await self._just_written(name, timeout_seconds)
+        _require_ingested(record, late)
+        own = self.agent.core.acceptance.own_pending(record.name)
+        left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
+        return await wait_for_backup(self.agent, own or self.agent.live.written_here(record), left_seconds)
+
+    async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
+        """Ingest an artifact's file. Return its newest version, and why a later write is pending. Raises ApiError."""
+        late = await self._ingest_name(name, seconds)
+        try:
+            # Resolve the name again: it may have been ingested just now.
+            return newest_of(self.agent, record_name(self.agent.manifest, called(name))), late
+        except ApiError:
+            if late:
+                raise ApiError(late_reason(late)) from None
+            ctx = self.agent.core.ctx
+            for copy in [*own_copies(ctx, name), *own_copies(ctx, folder_name(name))]:
+                if WITHHELD_MARK in copy.meta:
+                    return copy, late
+            raise
+
+    async def flush(self, deadline_seconds: float) -> r.Flush:
+        until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
+        watched = self.agent.watches.snapshot_all(self.agent.loop.time() + deadline_seconds * INGEST_SHARE, False)
+        late, behind = await asyncio.gather(self._ingest_pending(deadline_seconds), watched)
+        late |= {group.example: group.why for group in behind if group.reason in ("waiting", "refused")}
+        answer = await self.agent.ask(lambda number: e.Flush(number, until_ms, leave=False))
+        at_risk = totals(()) if answer.durable else self._at_risk()
+        return {"durable": answer.durable and not late, "at_risk": at_risk, "why": answer.error or late_reason(late)}
+
+    def _at_risk(self) -> Totals:
+        return totals([pending.record for pending in self.agent.core.backlog.own_open()])
+
+    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> r.Drain:
+        """Stop accepting replicas, and wait until no artifact depends on this node.
+
+        The disk survives a drain, so files that match no artifact kind do not block it. If `copies` is given, as for a
+        short stop, files that could not be ingested do not block it either.
+        """
+        agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
+        until = time.monotonic() + deadline_seconds
+        if not undo:
+            ingested = time.monotonic() + deadline_seconds * INGEST_SHARE
+            await within(agent, until + OVERTIME_SECONDS, lambda: inspection.ingest(ingested, unfinished=False))
+        until_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
+        answer = await agent.ask(lambda number: e.Drain(number, copies, until_ms, undo))
+        if answer.durable:
+            await inspection.verify(until, everywhere=False)
+            await inspection.audit(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
+            await within(
+                agent, until + 2 * OVERTIME_SECONDS, lambda: inspection.files.survey(OVERTIME_SECONDS, everywhere=False)
+            )
+        verdict = inspection.verdict()
+        return {
+            "safe": answer.durable and verdict.safe,
+            "draining": agent.core.drain.active,
+            "at_risk": self._at_risk(),
+            "why": verdict.why if answer.durable else answer.error,
+        }
+
+    async def safe(
+        self,
+        deadline_seconds: float,
+        outside: bool = False,
+        ignore: list[Any] | None = None,
+        ending: list[Any] | None = None,
+        local: bool = False,
+        brief: bool = False,
+        elsewhere: list[Any] | None = None,
+        destinations: bool = False,
+        user: int = 0,
+    ) -> r.Safe:
+        """Decide whether this machine and the nodes that match the patterns in `ending` can be destroyed without loss.
+
+        Released clients derive their answer from the response fields `lost`, `unprotected`, `complete` and `outside`,
+        so every reason for a refusal must appear there. `brief` marks an automatic check, which does not suspend
+        evictions.
+        """
+        agent, began = self.agent, time.monotonic()
+        until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
+        if outside:
+            require_bucket(self.agent)
+        if not brief:
+            await refresh(agent, seconds=deadline_seconds / 10)  # the uploads need most of the time
+        inspection = Inspection(agent, patterns, group, brief)
+        verified = elsewhere and _patterns("elsewhere", elsewhere)
+        if user and verified:  # the agent must not walk directories that another user names
+            verified = [path for path in verified if path in agent.watches.registry.places]
+        asked = ask_members(agent, () if local else group, patterns, until)
+        _, members = await asyncio.gather(inspection.run(until, verified, destinations), asked)
+        backups = await self._outside_until(until) if outside else None
+        required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}
+        verdict = inspection.verdict(group=members, required_backups=required)
+        if verdict.safe and not brief:
+            agent.post(e.Acknowledged(""))
+        left = {(group.folder, group.example, group.files) for group in verdict.unprotected}
+        groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
+        ctx = agent.core.ctx
+        is_pair = ctx.policy_copies(None, agent.node) == 1
+        response: r.Safe = {
+            "safe": verdict.safe,
+            "lost": [self._lost_row(obstacle, inspection.files) for obstacle in verdict.obstacles],
+            "unprotected": self.unprotected.rows(groups[:ROWS_MAX]),
+            "complete": inspection.files.complete,
+            "seconds": round(time.monotonic() - began, 1),
+            "why": verdict.why,
+            "directories": inspection.files.directories,
+            "verified": inspection.files.compared,
+            "confirmed": inspection.evidence.copies.confirmed,
+            "ephemeral_only": verdict.ephemeral_only,
+            "two_nodes": is_pair and not agent.fleet.states_min_copies(None, agent.node),
+            "group": list(members),
+        }
+        if agent.external.buckets.each or existing_mounts(agent):
+            response["buckets"] = True
+        return {**response, "outside": backups} if backups else response
+
+    async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> Empty:
+        try:
+            await self.agent.watches.set_place(path, user, forget, name, snapshot)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return {}
+
+    async def unknown_content(self, root: str) -> list[UnknownContent]:
+        own_root = await asyncio.to_thread(self.agent.store.root.resolve)
+        return await unadopted(self.agent) if root == str(own_root) else []
+
+    def _group_patterns(self, ending: list[Any] | None) -> list[str]:
+        """Validate the patterns of nodes to destroy. Reject one that matches no node: a typo would skip a check."""
+        members = self.agent.core.members
+        patterns, nodes = _patterns("ending", ending), (self.agent.node, *members.peers, *members.guests)
+        for pattern in patterns:
+            if not any(matches_any((pattern,), node) for node in nodes):
+                raise ApiError(
+                    f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE, code=Code.UNKNOWN_NODE
+                )
+        return patterns
+
+    async def _outside_until(self, until: float) -> r.Backups:
+        """Back up this node's data to its buckets, but fail instead of blocking if the storage mount hangs."""
+        found = await self.agent.store_monitor.unless_hanging(lambda: back_up_all(self.agent, until), None)
+        urls = [storage.url for storage in self.agent.external.buckets.each]
+        why = Reason(Code.STORE_UNAVAILABLE, "the root does not respond")
+        row: r.Obstacle = {"name": str(self.agent.store.root), "size": 0, "bucket": "", "why": why}
+        return found or r.Backups(buckets=urls, artifacts=0, missing=[row], missing_count=1, unconfirmed=0, replaced=[])
+
+    def _lost_row(self, obstacle: Obstacle, files: FileCheck) -> r.Obstacle:
+        size = obstacle.size or files.sizes.get(obstacle.name, 0)
+        row: r.Obstacle = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
+        if obstacle.name in files.commands:
+            row["command"] = files.commands[obstacle.name]
+        return {**row, "general": True} if obstacle.general else row
+
+    async def _ingest_pending(self, seconds: float, path: str = "") -> dict[str, Reason]:
+        """Ingest pending files. Returns why each remaining path or database is not ingested."""
+        late = await ingest_barrier(self.agent.ingestor, self.agent.loop.time() + seconds * INGEST_SHARE, path)
+        if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
+            late[path or str(self.agent.ingestor.root)] = Reason(
+                Code.IO_ERROR, "the latest write is not committed to the disk yet"
+            )
+        return late
+
+    async def _ingest_name(self, name: str, seconds: float) -> dict[str, Reason]:
+        """Ingest only this artifact's file, which may just have been written. Returns why it is still pending."""
+        fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
+        kind, path = fleet.kind_of(name), called(name).partition("/")[2]
+        if kind is not None and kind.namespace == "node":
+            path = path.removeprefix(f"{self.agent.node}/")
+        if kind is not None and watcher is not None and watcher.watches(path, kind.name):
+            return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
+        return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)
+
+
+def late_reason(late: Mapping[str, Reason]) -> Reason:
+    """Join the reasons why files are not ingested yet. The result has the code of the first one."""
+    return Reason(code_in(next(iter(late.values()), "")), "; ".join(f"{path}: {why}" for path, why in late.items()))
+
+
+def _require_ingested(record: Record, late: Mapping[str, Reason]) -> None:
+    if late:
+        message = f"{'; '.join(late.values())}: {record.name} was rewritten, and that version is not safe yet"
+        raise ApiError(message, code=late_reason(late).code)
+
+
+def _patterns(argument: str, given: list[Any] | None) -> list[str]:
+    if given and (len(given) > PATTERNS_MAX or not all(isinstance(each, str) for each in given)):
+        raise ApiError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} strings", EXIT_USAGE)
+    return given or []

@@ -1,0 +1,135 @@
+"""Creates, lists and revokes join tokens, and opens the SSH tunnels of invited machines."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from node.agent.agent import Agent
+from node.agent.api.lookup import ask_core
+from node.agent.enrollment.configuration import require_issuer
+from node.agent.enrollment.invitations import Terms, create_token, join_command, token_row, token_rows, with_quota
+from node.agent.enrollment.ssh_session import Login, SshError
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.config.tunnel_routes import port_for
+from node.peers.pki.tokens import TokenError, TokenStoreDamagedError
+from protocol.errors import Code, reason_of
+from protocol.guests.quotas import changed_quota, set_quota
+from protocol.scope import ScopeError, check_quota, token_of
+
+if TYPE_CHECKING:
+    from node.base.ipc.json_types.nodes import Invitation, NewToken, SshTunnel, TokenQuota, TokenRow
+
+FEATURES_SECONDS = 5.0  # for the feature record of a node that has just joined to arrive
+INVITE_SECONDS = 3600.0  # fixed, because the dashboard offers this request and its URL may leak
+
+
+@dataclass(frozen=True)
+class TokenHandler:
+    """Handles the requests about join tokens. Only an issuer answers them."""
+
+    agent: Agent
+
+    async def token(
+        self,
+        ttl_seconds: float,
+        uses: int,
+        ephemeral: bool,
+        guest: bool,
+        read: list[str] | None,
+        write: list[str] | None,
+        quota_bytes: int | None,
+        role: str | None,
+        tunnel_port: int,
+    ) -> NewToken:
+        globs = [*(read or ()), *(write or ())]
+        if not all(isinstance(glob, str) for glob in globs) or (not guest and (globs or quota_bytes is not None)):
+            raise ApiError("token: `read` and `write` are lists of globs, and a scope needs `guest`", EXIT_USAGE)
+        terms = Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes, role, tunnel_port)
+        return await self._create(terms)
+
+    async def invite(self) -> Invitation:
+        """Create a token for one persistent node, and return it with the command that uses it."""
+        facts = await self._create(Terms(INVITE_SECONDS))
+        return {**facts, "command": join_command(facts["token"])}
+
+    async def open_ssh_tunnel(
+        self, host: str, ssh_arguments: list[str], port: int, path: str, auth_socket: str
+    ) -> SshTunnel:
+        agent = self.agent
+        require_issuer(agent)
+        if not agent.fleet.host(agent.node).dial_address:
+            remedy = (
+                f"run `spore config set hosts.{agent.node}.address HOST:{agent.listener.port}` with its private one"
+            )
+            raise ApiError(f"{agent.node} has no address, so no node would dial it; {remedy}", EXIT_USAGE)
+        port = port or port_for(f"{agent.contexts.identity.ca_pin} {agent.node}")  # clusters may share a machine
+        try:
+            return await agent.ssh_tunnels.open(Login(host, list(map(str, ssh_arguments)), port, path, auth_socket))
+        except SshError as error:
+            raise ApiError(reason_of(error)) from error
+
+    async def close_ssh_tunnel(self, host: str) -> list[SshTunnel]:
+        if not await self.agent.ssh_tunnels.close(host):
+            raise ApiError(f"there is no tunnel to {host}; `spore status` lists the tunnels", code=Code.NOT_FOUND)
+        return self.agent.ssh_tunnels.facts()
+
+    async def _create(self, terms: Terms) -> NewToken:
+        agent = self.agent
+        require_issuer(agent)
+        until = time.monotonic() + FEATURES_SECONDS
+        while terms.guest and (refusal := agent.core.guests.refusal()):
+            if time.monotonic() > until:
+                raise ApiError(refusal)
+            await asyncio.sleep(0.1)
+        address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
+        identity, revocations = agent.contexts.identity, dict(agent.revocations)
+        try:
+            facts = await asyncio.to_thread(
+                create_token, identity, agent.fleet, terms, address=address, now=time.time(), revocations=revocations
+            )
+        except (ScopeError, TokenError, TokenStoreDamagedError) as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        await agent.enrollment.tokens.exchange()
+        return facts
+
+    async def tokens(self) -> list[TokenRow]:
+        require_issuer(self.agent)
+        await self.agent.enrollment.tokens.exchange()
+        try:
+            rows = await asyncio.to_thread(token_rows, self.agent.token_store, time.time(), self.agent.exposures)
+        except TokenStoreDamagedError as error:
+            raise ApiError(reason_of(error)) from error
+        return [self._with_quota(row) for row in rows]
+
+    def _with_quota(self, row: TokenRow) -> TokenRow:
+        return with_quota(row, changed_quota(self.agent.core.ctx, row["id"]))
+
+    async def update_token(self, token: str, quota_bytes: int) -> TokenQuota:
+        """Set the quota of the guest token whose id begins with `token`. Its guests may outlast its entry."""
+        try:
+            check_quota(quota_bytes)
+        except ScopeError as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        known = {row["id"] for row in await self.tokens() if row["guest"]}
+        known.update(map(token_of, self.agent.core.members.guests.values()))
+        meant = [token_id for token_id in known if token and token_id.startswith(token.lower())]
+        if len(meant) != 1:
+            found = "the ids of several guest tokens begin" if meant else "no guest token's id begins"
+            raise ApiError(f"{found} with {token[:16]!r}; `spore token list` shows the ids", EXIT_USAGE)
+        await ask_core(self.agent, lambda number: replace(set_quota(meant[0], quota_bytes), request=number))
+        return {"id": meant[0], "quota_bytes": quota_bytes}
+
+    async def revoke_token(self, token: str) -> TokenRow:
+        """Revoke the token whose id begins with `token`. The nodes that joined with it remain members."""
+        agent = self.agent
+        require_issuer(agent)
+        await agent.enrollment.tokens.exchange()
+        try:
+            token_id, entry = await asyncio.to_thread(agent.token_store.revoke, token)
+        except (TokenError, TokenStoreDamagedError) as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        await agent.enrollment.tokens.exchange()
+        return self._with_quota(token_row(token_id, entry, time.time(), agent.exposures))

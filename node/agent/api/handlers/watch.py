@@ -1,0 +1,368 @@
+"""Watches directories, lists their snapshots, and serves the parts from which `spore restore` assembles one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from node.agent.agent import Agent
+from node.agent.api.downloads import Blocks, Downloads
+from node.agent.api.handlers.retired import RetiredHandler, from_own_trash
+from node.agent.api.remains import remains_of
+from node.agent.api.stream_rows import StreamRows
+from node.agent.safety.repair import confirm_snapshot, lost_among, verify_ended
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.interface import JsonObject
+from node.base.ipc.runs import DIRECTORY
+from node.base.render.advice import about_down_nodes
+from node.capture.directories.marks import is_directory
+from node.capture.streams.writer import StreamError, wait_for_copies
+from node.capture.watch.leftovers import without_incomplete
+from node.capture.watch.shares.registry import incompleteness
+from protocol.composites import Position, is_index, needs_of, part_name, position_of
+from protocol.errors import NO_REASON, Code, Reason, reason_of
+from protocol.fleet import WATCH_KIND
+from protocol.names import INDEX_KIND, called, is_composite
+from protocol.retention.watch_retention import KEEP_LAST
+from protocol.shares.records import InvalidShareError, is_shared
+from protocol.streams.order import snapshots_of
+from protocol.streams.output import is_output
+from protocol.streams.summary import Summary, short_name, stream_of
+from protocol.values import Record
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.base.ipc.json_types.runs import (
+        PartHeader,
+        PathReason,
+        SnapshotName,
+        SnapshotRow,
+        TakenSnapshot,
+        WatchRow,
+    )
+    from node.capture.watch.watch import Watch
+
+ANCESTORS_MAX = 4  # epochs; a directory's labels have 4 KiB together
+PENDING_MAX = 100  # paths in one response
+SECONDS_MAX = 365 * 86_400.0  # for a request without a timeout
+POLL_SECONDS = 0.1  # between checks of the buckets; receipts end the wait at once
+NO_SNAPSHOT = Reason(Code.IN_PROGRESS, "it has no snapshot yet")
+
+
+@dataclass(frozen=True)
+class WatchHandler:
+    """Handles the requests of `spore watch`, `unwatch` and `restore`."""
+
+    agent: Agent
+    retired: RetiredHandler | None = None
+
+    async def watch(
+        self,
+        path: str,
+        name: str,
+        keep_last: int,
+        user: int,
+        force: bool = False,
+        job: JsonObject | None = None,
+        series: str = "",
+    ) -> WatchRow:
+        try:
+            watch = await self.agent.watches.watch(path, name, keep_last, user, force, job, series)
+        except InvalidShareError as error:
+            raise ApiError(reason_of(error), EXIT_USAGE) from error
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        row = self.row(watch.registration.name, user)
+        if watch.registration.attempt_ms:
+            lineage = self.agent.watches.lineage_of(watch.registration)
+            nearest = dict(islice(lineage.ancestors.items(), ANCESTORS_MAX))
+            row["lineage"] = {"watch": lineage.watch, "generation": lineage.generation, "ancestors": nearest}
+        return row
+
+    async def unwatch(self, name: str, user: int) -> WatchRow:
+        try:
+            watch = await self.agent.watches.unwatch(name, user)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return self.row(watch.registration.name, user) | {"path": watch.registration.path}
+
+    async def watches(self, user: int = 0, only: str = "") -> list[WatchRow]:
+        """List this node's running watches, and all others that `only` selects, even if their node is gone."""
+        view = self.agent.core.streams
+        streams = [stream for top in self._selected(only) for stream in view.names(top, shared=False)]
+        names = {*(short_name(stream) for stream in streams if not is_output(stream)), *self.agent.watches.active}
+        rows = []
+        for name in sorted(names):
+            rows.append(self.row(name, user))
+            await asyncio.sleep(0)
+        return rows
+
+    def _selected(self, only: str) -> Collection[str]:
+        if only.startswith("/"):
+            return self.agent.watches.streams_at(only)
+        if only.startswith(f"{WATCH_KIND}/"):
+            return [only]
+        if only == "running":
+            return []
+        runs = self.agent.run_monitor.index.names() if only == "plain" else []
+        tops = {*self.agent.manifest.folders(f"{INDEX_KIND}/{WATCH_KIND}")} - {*runs}
+        return [f"{WATCH_KIND}/{top}" for top in tops]
+
+    def row(self, name: str, user: int) -> WatchRow:
+        known, watch = snapshots_of(self.agent.core.streams, name), self.agent.watches.active.get(name)
+        newest = (watch.writer.head if watch else None) or next(iter(known), None)
+        row: WatchRow = {
+            "name": name,
+            **self._rows.snapshot(newest),  # type: ignore[typeddict-item]  # mypy asks for the optional "lineage"
+            "snapshots": len(known),
+            "watched": watch is not None,
+            "pending": 0,
+            "excluded": [],
+            "why": NO_REASON,
+        }
+        if watch is not None:
+            registration = watch.registration
+            row |= {"path": registration.path, "node": self.agent.node, "pending": len(watch.pending)}
+            row["keep_last"] = registration.keep_last or KEEP_LAST
+            if user in (0, registration.user):
+                row |= {"excluded": watch.excluded, "why": _first_reason(watch.pending)}
+        return row
+
+    @property
+    def _rows(self) -> StreamRows:
+        return StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
+
+    async def snapshots(self, name: str) -> list[SnapshotRow]:
+        """List the snapshots of a watched directory, the current one first, each with the reason that it is kept."""
+        if not snapshots_of(self.agent.core.streams, name):
+            advice = "`spore watch` lists the watched directories"
+            if not {*"*?["}.isdisjoint(name):
+                advice = "a pattern needs --follow, as in `spore restore PATTERN PATH --follow`"
+            raise ApiError(f"there is no snapshot of {short_name(name)}; {advice}", code=Code.NOT_FOUND)
+        watch = self.agent.watches.active.get(short_name(name))
+        return await self._rows.snapshots(name, watch.registration.keep_last if watch else 0)
+
+    async def snapshot(
+        self, name: str, timeout_seconds: float, ended: bool, user: int, succeeded: bool = False
+    ) -> TakenSnapshot:
+        """Commit what a watched directory has now, and wait until that snapshot or a later one is durable."""
+        agent, watch = self.agent, self.agent.watches.find(name, user)
+        now, seconds = agent.loop.time(), timeout_seconds or SECONDS_MAX
+        settled = now + min(seconds / 2, agent.fleet.routing_for(agent.node).settle_seconds + 1)
+        behind = await watch.snapshot_now(
+            now + seconds, {Code.QUEUED: now + seconds, Code.FILE_CHANGING: settled}, ended, succeeded
+        )
+        has_succeeded_alone = ended and succeeded and watch.registration.job is None
+        if has_succeeded_alone:
+            await agent.late_finishes.note(watch.registration, None if behind else watch.writer.head)
+        index, why = await self._wait(watch, now + seconds)
+        if ended and behind and not why:
+            why = await self._wait_for_other_saves(watch, now + seconds)
+        unfinished: set[str] = set()
+        if ended and not (why or _why_stalled(watch, behind)):  # the last whole save is durable, so the rest follows
+            unstored = await verify_ended(agent, watch, now + seconds - agent.loop.time(), succeeded)
+            missing = unstored | without_incomplete(behind)
+            if not unstored:
+                unfinished = behind.keys() - missing.keys()
+            behind |= missing
+            if has_succeeded_alone:  # a repair may have taken another snapshot
+                await agent.late_finishes.note(watch.registration, None if missing else watch.writer.head)
+            index, why = await self._wait(watch, now + seconds)
+        why = _why_stalled(watch, behind) or why
+        of_shares = []
+        if watch.registration.job is not None:
+            prefix, shares = f"{stream_of(watch.registration.series)}/", agent.watches.shares
+            lost = [each for each in shares.stored(shares.newest(prefix)) if lost_among(agent, each.records)]
+            if ended and index is not None and lost:  # or the hosts would wait for each other's lost shares
+                await confirm_snapshot(agent, index, now + seconds - agent.loop.time(), lost)
+            lacking = await shares.wait(now + seconds, prefix, own=True)
+            why = why or next((Reason(each.code, f"{name}: {each}") for name, each in lacking.items()), NO_REASON)
+            of_shares = shares.stored(save for save in shares.newest(prefix) if save.is_whole)
+            ours = (save for save in shares.newest(prefix) if save.terms.job == watch.registration.job["id"])
+            behind = {save.name.removeprefix(prefix): incompleteness(save) for save in ours if save.lacks} | behind
+        if ended and index is not None and not why:
+            why = await confirm_snapshot(agent, index, now + seconds - agent.loop.time(), of_shares)
+            why = why or await agent.runs.conclude(watch.registration.name, index)
+        # `spore run` excuses incomplete checkpoints, so they must not displace the other paths.
+        ranked = sorted(behind.items(), key=lambda item: item[1].code is Code.CHECKPOINT_INCOMPLETE)
+        pending: list[PathReason] = [{"path": path, "why": each} for path, each in ranked[:PENDING_MAX]]
+        return {
+            "name": watch.registration.name,
+            **self._rows.snapshot(index),
+            "excluded": watch.excluded,
+            "durable": not why,
+            "why": why,
+            "pending": pending,
+            "unfinished": [row["path"] for row in pending if row["path"] in unfinished],
+        }
+
+    async def _wait_for_other_saves(self, watch: Watch, until: float) -> Reason:
+        """Wait for a run's shares and its other directories, whose whole saves go before any unfinished file."""
+        watches = self.agent.watches
+        run = watch.registration.name.partition(DIRECTORY)[0]
+        for name, other in list(watches.active.items()):
+            if name.partition(DIRECTORY)[0] == run:
+                index, why = await self._wait(other, until)
+                if index is not None and why:
+                    return why
+        return _first_reason(await watches.shares.wait(until, f"{stream_of(watch.registration.series)}/", own=True))
+
+    async def _wait(self, watch: Watch, until: float) -> tuple[Record | None, Reason]:
+        """Return the watch's newest snapshot, or a later one if that is durable first, and why it is not durable."""
+        agent, index = self.agent, watch.writer.head
+        while index is not None:
+            head = watch.writer.head or index
+            index = index if agent.core.streams.whole(index) is not None else head
+            if durable := next(filter(agent.is_snapshot_durable, dict.fromkeys((index, head))), None):
+                return durable, NO_REASON
+            if (left := until - agent.loop.time()) <= 0:
+                return index, self._why_not_durable(index)
+            began = agent.loop.time()
+            with suppress(StreamError, TimeoutError):  # the core checks its own deadlines only once per second
+                await asyncio.wait_for(wait_for_copies(agent, index), min(left, POLL_SECONDS))
+                if agent.is_snapshot_durable(index):
+                    continue
+            await asyncio.sleep(min(left, POLL_SECONDS) - (agent.loop.time() - began))
+        return None, NO_SNAPSHOT
+
+    def _why_not_durable(self, index: Record) -> Reason:
+        backlog = self.agent.core.backlog
+        if backlog.is_alone and (why := self.agent.external.buckets.why_behind()):
+            return why
+        for record in self.agent.core.streams.whole(index) or ():
+            if (pending := backlog.open.get(record.key)) is not None:
+                return self._with_remedy(backlog.why(pending, backlog.pool_of(record)))
+        return Reason(Code.UNDER_REPLICATED, "some of its parts have too few copies; see `spore risk --cluster`")
+
+    def _with_remedy(self, why: Reason) -> Reason:
+        absent = self.agent.runs.absent()
+        if why.code is not Code.NOT_ENOUGH_NODES or not absent:
+            return why
+        return Reason(why.code, f"{why} ({about_down_nodes(absent)})")
+
+    async def restored(self, name: str, path: str, snapshot: str, user: int) -> SnapshotName:
+        if self.retired and self.retired.listed(name, snapshot, user):  # to a watch, this restore is an edit
+            return {"name": short_name(name), "snapshot": snapshot}
+        index = self._readable(name, snapshot, user)
+        if is_shared(index):
+            raise ApiError(f"{short_name(name)} is a save of several hosts, which no watch continues", EXIT_USAGE)
+        try:
+            await self.agent.watches.restored(name, path, index, user)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return {"name": short_name(name), "snapshot": snapshot}
+
+    async def part(
+        self,
+        name: str,
+        snapshot: str,
+        digest: str,
+        user: int,
+        start: int = 0,
+        end: int = 0,
+        artifact: bool = False,
+        damaged: bool = False,
+    ) -> tuple[PartHeader, Blocks]:
+        """Stream a part of a snapshot, or its index if `digest` is empty. It is read from its holders if needed.
+
+        With `end`, only that range is sent, and the client must verify it unless the response has a `blake3`.
+        """
+        own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
+        if self.retired and not artifact and (listed := self.retired.listed(name, snapshot, user)):
+            size, blocks = await self.retired.part(listed, digest, start, end)
+            return {"size": size, "blake3": "", "agent_directories": own}, blocks
+        if artifact:
+            record = self._part_of_artifact(called(name).rstrip("/"), snapshot, digest)
+        else:
+            index = self._readable(name, snapshot, user)
+            record = self._part_of(stream_of(name), index, digest) if digest else index
+        span = _span_in(record, start, end)
+        facts: PartHeader = {"size": record.size, "blake3": "", "ranges": True}
+        if damaged:
+            return facts, remains_of(self.agent, record)
+        if not (digest or artifact):
+            facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
+            facts |= {"continuing_directories": self.agent.watches.continuing(name, index)}
+        try:
+            download = await self._downloads.open(record, [span], client_verifies=bool(end) and not artifact)
+        except ApiError:
+            if (trashed := await from_own_trash(self.agent, record, *span)) is None:
+                raise
+            return facts | {"blake3": record.blake3.hex()}, trashed
+        return facts | {"blake3": record.blake3.hex() if download.is_verified else ""}, download.blocks
+
+    @cached_property
+    def _downloads(self) -> Downloads:
+        return Downloads(self.agent)
+
+    def _part_of_artifact(self, stream: str, snapshot: str, digest: str) -> Record:
+        """Find a part of a directory of many files, or a live file's segment, which outlives its snapshots."""
+        position = Position.parse(snapshot)
+        index = self.agent.core.streams.at(stream, position) if position else None
+        record = None
+        if index is not None and is_index(index.name) and is_directory(index):
+            record = self._part_of(stream, index, digest) if digest else index
+        elif self.agent.ingestor.live.newest(stream):
+            with suppress(ValueError):
+                sharers = self.agent.manifest.sharers(bytes.fromhex(digest))
+                record = next((each for each in sharers if _is_segment_of(stream, each)), None)
+        if record is None:
+            raise ApiError(f"this version of {stream} is no longer kept", code=Code.SUPERSEDED)
+        return record
+
+    def _readable(self, name: str, snapshot: str, user: int) -> Record:
+        position = Position.parse(snapshot)
+        index = self.agent.core.streams.at(stream_of(name), position) if position else None
+        if index is None or not is_index(index.name):
+            raise ApiError(f"this snapshot of {short_name(name)} is no longer kept", code=Code.SUPERSEDED)
+        save = self.agent.core.streams.save_of(index)
+        if is_shared(index):
+            is_allowed = save is not None and save.is_whole and all(each.allows(user) for each in save.shares.values())
+        else:
+            is_allowed = Summary.of(index).allows(user)
+        if not is_allowed:
+            message = f"{short_name(name)} has private files of another user; their owner or root may restore it"
+            raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+        return index
+
+    def _part_of(self, stream: str, index: Record, digest: str) -> Record:
+        """Return the record of a part that the index needs. No other content may be read with its permissions."""
+        epoch, needs = position_of(index.name).epoch, needs_of(index) or ()
+        prefix = part_name(stream, Position(epoch, 0)).rpartition("/")[0]
+        with suppress(ValueError):
+            for record in self.agent.manifest.sharers(bytes.fromhex(digest)):
+                is_of_epoch = record.name.rpartition("/")[0] == prefix  # the shares of one save have one epoch
+                if is_of_epoch and (is_shared(index) or position_of(record.name).number in needs):
+                    return record
+        raise ApiError(f"a part of {short_name(stream)} is unknown here or no longer kept", code=Code.UNAVAILABLE)
+
+
+def _span_in(record: Record, start: int, end: int) -> tuple[int, int]:
+    if not start <= (end or record.size) <= record.size:
+        raise ApiError(f"part: it has {record.size} bytes, and no range from {start} to {end}", EXIT_USAGE)
+    return start, end or record.size
+
+
+def _is_segment_of(stream: str, record: Record) -> bool:
+    return is_composite(record.name) and called(record.name) == stream and not is_shared(record)
+
+
+_ABOUT_ONE_FILE = (
+    *(Code.CHECKPOINT_INCOMPLETE, Code.FILE_IN_USE, Code.FILE_CHANGING),
+    *(Code.PERMISSION_DENIED, Code.UNSUPPORTED_FILE, Code.DATA_DAMAGED),
+)
+
+
+def _why_stalled(watch: Watch, behind: dict[str, Reason]) -> Reason:
+    stalled = {path: why for path, why in behind.items() if why.code not in _ABOUT_ONE_FILE or why is watch.trouble}
+    return _first_reason(stalled)
+
+
+def _first_reason(pending: dict[str, Reason]) -> Reason:
+    path = "" if "" in pending else next(iter(pending), "")
+    return Reason(pending[path].code, f"{path or 'the directory'} {pending[path]}") if pending else NO_REASON

@@ -1,0 +1,106 @@
+"""Derives the meta fields of a put from its source file, and detects a put that replaces a version from another path.
+
+An example is `runB/results.npz` replacing `runA/results.npz`. A client sends the absolute source path, percent-encoded,
+in the meta field `source`; an older agent ignores that field. The record stores only a short hash of the path, so its
+size is fixed and other nodes do not learn the path.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from hashlib import blake2b
+from pathlib import Path
+from urllib.parse import unquote_to_bytes
+
+from node.agent.api import responses as r
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.interface import PutRequest
+from node.capture.directories.marks import BYTES, is_directory
+from protocol.names import called, is_folder
+from protocol.replication.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK
+from protocol.values import MODIFIED, ROTATED_MARK, Record, State, number_in, text_in
+from protocol.wire.fields import as_meta
+from storage.archive.tree import read_tree
+from storage.blobstore.access import CLOSED_META, real_root, umask_meta
+
+SOURCE_FIELD = "source"
+DIGEST_DIGITS = 12  # as the command line's tables show a digest
+
+Meta = tuple[tuple[str, str | int], ...]
+
+
+def stated_meta(request: PutRequest) -> Meta:
+    """Return the metadata for the mtime and checkpoint rotation that the client sent with a put. Raises ApiError."""
+    try:
+        stated = as_meta(json.loads(request.meta or "[]"))
+    except (ValueError, RecursionError) as error:
+        raise ApiError(f"put: 'meta' is not a list of fields: {error}", EXIT_USAGE) from error
+    modified = number_in(stated, MODIFIED)
+    times = () if modified is None else ((MODIFIED, modified),)
+    numbers, directory = text_in(stated, ON_DISK), directory_hash(stated_source(request))
+    listing = ((ON_DISK, numbers), (LISTED_DIRECTORY, directory))
+    rotated = (ROTATED_MARK, *listing) if directory and 0 < len(numbers.encode()) <= ON_DISK_MAX else (ROTATED_MARK,)
+    return times + rotated * (ROTATED_MARK in stated)
+
+
+def put_meta(root: Path, source: Path, name: str, per_node: bool) -> Meta:
+    """Return a put's metadata: the umask for its replicas, and a flag if the source is at the artifact's own path.
+
+    Blocks on the file system of the source.
+    """
+    try:
+        umask = umask_meta(root, source, read_tree(source).listing if is_folder(name) and source.is_dir() else None)
+    except PermissionError:
+        umask = CLOSED_META
+    except OSError:
+        umask = ()  # the client may run in another mount namespace
+    path = called(name).split("/", 1 + per_node)[-1]
+    in_root = os.path.realpath(source) == os.path.join(real_root(root), path)
+    return umask + (PUT_FROM_ROOT_MARK,) * in_root
+
+
+def stated_source(request: PutRequest) -> Path | None:
+    """Return the source path that the client sent with a put. A very long path arrives truncated and not absolute."""
+    stated = unquote_to_bytes(text_in(as_meta(json.loads(request.meta or "[]")), SOURCE_FIELD))
+    return Path(os.fsdecode(stated)) if stated and b"\0" not in stated else None
+
+
+def source_meta(source: Path | None) -> Meta:
+    return ((SOURCE_FIELD, _hash(source)),) if source else ()
+
+
+def directory_hash(source: Path | None) -> str:
+    """Return a short hash of the source's parent directory, or "" if the path is missing or was truncated."""
+    return _hash(source.parent) if source and source.is_absolute() else ""
+
+
+def _hash(source: Path | None) -> str:
+    return blake2b(os.fsencode(source), digest_size=6).hexdigest() if source else ""
+
+
+def replaces_other_source(previous: Record, digest: bytes, source: Path | None) -> bool:
+    """Whether a put differs from the current version `previous` in both content and source path."""
+    differs = previous.state is State.LIVE and previous.digest != digest
+    return differs and _hash(source) != text_in(previous.meta, SOURCE_FIELD)
+
+
+def came_from_watched_file(previous: Record, source: Path | None, watched: Path) -> bool:
+    """Whether a put comes from the same watched file as `previous`. The file watcher records no source path."""
+    return source == watched and not text_in(previous.meta, SOURCE_FIELD)
+
+
+def notice(previous: Record) -> r.Replaced:
+    """Build the warning that a put replaced a version from another path, with the command that restores it."""
+    recorded = text_in(previous.meta, SOURCE_FIELD)
+    name, version = called(previous.name), previous.digest.hex()[:DIGEST_DIGITS]
+    origin = "came from a different source path" if recorded else "is not known to come from this path"
+    command, size = ("get", number_in(previous.meta, BYTES)) if is_directory(previous) else ("undelete", previous.size)
+    message = (
+        f"this put replaced version {version} of {name}, which {origin}; use --name (name= in Python) to keep both "
+        f"under different names; to get the replaced version back, run "
+        f"`spore {command} {shlex.quote(name)} --version {version}` within 24 hours"
+    )
+    return {"digest": previous.digest.hex(), "size": size or 0, "origin": previous.origin, "message": message}

@@ -1,0 +1,25 @@
+"""Finds the multi-host saves that a request about a run's history means."""
+
+from __future__ import annotations
+
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from protocol.errors import Code
+from protocol.retention import save_rollback
+from protocol.shares.saves import Save
+from protocol.streams.summary import short_name, stream_of
+from protocol.streams.view import StreamView
+
+
+def meant_saves(view: StreamView, name: str, save_id: str, user: int) -> list[Save]:
+    """Return the saves of the checkpoint with an id, or else of the current one. Raises ApiError.
+
+    Returns nothing if the id is a snapshot's, or the run's current checkpoint is no save.
+    """
+    run = stream_of(name)
+    if not save_id and (current := save_rollback.current_save(view, run)) is not None:
+        save_id = current.id
+    saves = save_rollback.saves_with_id(view, run, save_id)
+    if not all(share.allows(user) for save in saves for share in save.shares.values()):
+        message = f"{short_name(name)} has private files of another user; their owner or root may change its history"
+        raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+    return saves

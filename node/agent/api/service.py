@@ -1,0 +1,122 @@
+"""Builds the request handlers of a running agent, and routes each command to its handler."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from node.agent.agent import Agent
+from node.agent.api.handlers.adoption import AdoptionHandler
+from node.agent.api.handlers.alerts import AlertsHandler
+from node.agent.api.handlers.broadcast import BroadcastHandler
+from node.agent.api.handlers.config import ConfigHandler
+from node.agent.api.handlers.conflict import ConflictHandler
+from node.agent.api.handlers.directories import DirectoryHandler
+from node.agent.api.handlers.erasure import ErasureHandler
+from node.agent.api.handlers.find import FindHandler
+from node.agent.api.handlers.get import GetHandler
+from node.agent.api.handlers.held import HeldHandler
+from node.agent.api.handlers.history import HistoryHandler
+from node.agent.api.handlers.inputs import InputsHandler
+from node.agent.api.handlers.listing import ListingHandler
+from node.agent.api.handlers.node import NodeHandler
+from node.agent.api.handlers.output import OutputHandler
+from node.agent.api.handlers.policy import PolicyHandler
+from node.agent.api.handlers.progress import ProgressHandler
+from node.agent.api.handlers.put import PutHandler
+from node.agent.api.handlers.ranges import RangesHandler
+from node.agent.api.handlers.removal import RemovalHandler
+from node.agent.api.handlers.resolve import ResolveHandler
+from node.agent.api.handlers.retired import RetiredHandler
+from node.agent.api.handlers.risk import RiskHandler
+from node.agent.api.handlers.runs import RunsHandler
+from node.agent.api.handlers.safety import SafetyHandler
+from node.agent.api.handlers.shares import ShareHandler
+from node.agent.api.handlers.status import StatusHandler
+from node.agent.api.handlers.sync import SyncHandler
+from node.agent.api.handlers.take import TakeHandler
+from node.agent.api.handlers.tokens import TokenHandler
+from node.agent.api.handlers.transport import TransportHandler
+from node.agent.api.handlers.trash import TrashHandler
+from node.agent.api.handlers.unprotected import UnprotectedHandler
+from node.agent.api.handlers.watch import WatchHandler
+from node.agent.api.lookup import live_versions, refresh
+from node.base.ipc.folder_names import record_name
+from node.base.ipc.interface import AgentApi
+from node.base.ipc.routes import ROUTES
+from protocol.names import is_folder
+
+Page = Callable[[bool, int], Awaitable[Mapping[str, Any]]]
+
+
+class Service(AgentApi):
+    """The API of one running agent. `notices` returns the preemption status, and `page` opens the dashboard."""
+
+    def __init__(self, agent: Agent, notices: Callable[[], Mapping[str, Any]] = dict, page: Page | None = None) -> None:
+        self._agent = agent
+        policy, unprotected = PolicyHandler(agent), UnprotectedHandler(agent)
+        self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
+        directories = DirectoryHandler(agent, self._put)
+        conflict = ConflictHandler(agent, directories)
+        transport, risk, progress = TransportHandler(agent), RiskHandler(agent), ProgressHandler(agent)
+        listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected)
+        status = StatusHandler(agent, policy, conflict, unprotected, transport, notices)
+        retired = RetiredHandler(agent, self._put)
+        self.runs = runs.runs
+        self._handlers = {
+            "adoption": AdoptionHandler(agent),
+            "alerts": AlertsHandler(agent),
+            "broadcast": BroadcastHandler(agent, policy, directories),
+            "config": ConfigHandler(agent),
+            "conflict": conflict,
+            "dashboard": SimpleNamespace(page=page),
+            "directories": directories,
+            "erasure": ErasureHandler(agent),
+            "find": FindHandler(agent),
+            "get": GetHandler(agent),
+            "held": HeldHandler(agent, self._put),
+            "history": HistoryHandler(agent, retired),
+            "inputs": InputsHandler(agent),
+            "listing": listing,
+            "node": NodeHandler(agent),
+            "output": OutputHandler(agent),
+            "policy": policy,
+            "progress": progress,
+            "put": self._put,
+            "ranges": RangesHandler(agent),
+            "removal": RemovalHandler(agent),
+            "resolve": ResolveHandler(agent),
+            "retired": retired,
+            "risk": risk,
+            "runs": runs,
+            "safety": safety,
+            "shares": ShareHandler(agent),
+            "status": status,
+            "sync": SyncHandler(agent),
+            "take": TakeHandler(agent),
+            "tokens": TokenHandler(agent),
+            "transport": transport,
+            "trash": TrashHandler(agent, self._put),
+            "unprotected": unprotected,
+            "watch": WatchHandler(agent, retired),
+        }
+        self.status, self.peers, self.events = status.status, status.peers, status.events
+        self.risk, self.progress, self.safe = risk.risk, progress.progress, safety.safe
+        self.unprotected, self.age, self.where = unprotected.unprotected, policy.age, listing.where
+
+    def route(self, command: str) -> Callable[..., Any]:
+        handler = "shares" if command == "put_share" else ROUTES[command].handler  # a variant of `put`
+        method: Callable[..., Any] = getattr(self._handlers[handler], command)
+        return method
+
+    async def refresh(self, pattern: str) -> None:
+        await refresh(self._agent, pattern)
+
+    def record_name(self, name: str) -> str:
+        found, plain = record_name(self._agent.manifest, name), name.rstrip("/")
+        is_unused = found.endswith("/") or (is_folder(found) and not live_versions(self._agent, found))
+        return plain if is_unused and self._agent.directories.snapshots(plain) else found
+
+    def close(self) -> None:
+        self._put.close()

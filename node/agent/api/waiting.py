@@ -1,0 +1,114 @@
+"""Waits for the remote copies or the backups of a version, or of every part of a snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from node.agent.agent import Agent
+from node.agent.api import responses as r
+from node.agent.api.handlers.backup import back_up_version
+from node.agent.api.lookup import ask_core, newest_of
+from node.agent.api.snapshots import newest_record
+from node.base.ipc.errors import ApiError
+from node.capture.live.marks import LARGE_MARK
+from node.capture.streams.writer import StreamError, wait_for_copies
+from node.capture.watch.shares.registry import pause_after
+from protocol import events as e
+from protocol.errors import Code, Reason, reason_of
+from protocol.fleet import WATCH_KIND
+from protocol.names import called, is_composite
+from protocol.shares.records import is_shared
+from protocol.streams.durability import Demand
+from protocol.values import Record
+
+STREAM_POLL_SECONDS = 0.5
+
+
+async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[str, Reason]:
+    """Commit a snapshot if this node watches a directory under this name. Returns why that is not finished."""
+    kind, _, short = name.partition("/")
+    if kind != WATCH_KIND or (watch := agent.watches.active.get(short)) is None:
+        return {}
+    until = agent.loop.time() + seconds
+    settled = min(until, agent.loop.time() + agent.fleet.routing_for(agent.node).settle_seconds + 1)
+    behind = await watch.snapshot_now(until, {Code.QUEUED: until, Code.FILE_CHANGING: settled})
+    return {path or name: why for path, why in behind.items() if not path or why.code is Code.QUEUED}
+
+
+async def wait_for_version(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
+    """Wait until a version or a later one has its remote copies. Raises ApiError at the deadline (0: none)."""
+    if is_shared(record):
+        return await _wait_for_save(agent, called(record.name), copies, domains, until_ms)
+    while is_composite(record.name):
+        try:
+            return await _wait_for_snapshot(agent, record, copies, domains, until_ms)
+        except StreamError as error:
+            newest = newest_of(agent, called(record.name))  # its writer may have pruned it in favor of a later one
+            newest = agent.live.written_here(newest) if record.origin == agent.node else newest
+            if newest.order <= record.order or 0 < until_ms <= agent.now_ms():
+                raise ApiError(reason_of(error)) from error
+            record = newest
+    asking = asyncio.create_task(
+        ask_core(agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
+    )
+    try:
+        while not asking.done():
+            await asyncio.wait([asking], timeout=STREAM_POLL_SECONDS)
+            if index := _replacing_snapshot(agent, record):
+                return await wait_for_version(agent, index, copies, domains, until_ms)
+    finally:
+        asking.cancel()
+    answer = asking.result()
+    stored = answer.record or record
+    return {"name": stored.name, "digest": stored.digest.hex(), "copies": answer.copies, "durable": answer.durable}
+
+
+def _replacing_snapshot(agent: Agent, version: Record) -> Record | None:
+    """Return a later snapshot of a file that has only its stream now. The whole version may never get its copies."""
+    newest = newest_record(agent, version.name)
+    if newest is None or newest.origin != version.origin or newest.order <= version.order:
+        return None
+    return newest if LARGE_MARK in newest.meta else None
+
+
+async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, until_ms: int) -> r.Wait:
+    """Wait until the newest save of a checkpoint has the shares of all hosts, and those have their copies."""
+    view, began = agent.core.streams, time.monotonic()
+    while save := next(iter(view.saves(name)), None):
+        if save.is_whole and save.head is not None:
+            try:
+                return await _wait_for_snapshot(agent, save.head, copies, domains, until_ms)
+            except StreamError as error:
+                raise ApiError(reason_of(error)) from error
+        if 0 < until_ms <= agent.now_ms():
+            # Released clients recognize a timeout by the end of the message.
+            raise ApiError(f"{name} is incomplete ({save.lacks}); it stays accepted here", code=Code.TIMEOUT)
+        await asyncio.sleep(min(0.5, pause_after(began)))
+    raise ApiError(f"{name} was deleted, or newer checkpoints have replaced it", code=Code.SUPERSEDED)
+
+
+async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
+    view = agent.core.streams
+    _whole(agent, index)
+    await wait_for_copies(agent, index, Demand(copies, domains), until_ms)
+    return {
+        "name": called(index.name),
+        "digest": index.digest.hex(),
+        "copies": view.remote_copies(index),
+        "durable": True,
+    }
+
+
+def _whole(agent: Agent, record: Record) -> list[Record]:
+    if (save := agent.core.streams.save_of(record)) is not None and save.lacks:
+        raise ApiError(f"{save.name} is incomplete: {save.lacks}", code=Code.CHECKPOINT_INCOMPLETE)
+    records = agent.core.streams.whole(record) if is_composite(record.name) else [record]
+    if records is None:
+        raise ApiError(f"some parts of {called(record.name)} are not known here yet; try again", code=Code.UNAVAILABLE)
+    return records
+
+
+async def wait_for_backup(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:
+    """Upload or recheck a version or a whole snapshot in its buckets. Raises ApiError."""
+    return await back_up_version(agent, _whole(agent, record)[-1], timeout_seconds)

@@ -1,0 +1,104 @@
+"""Summarizes a cluster of any size for one screen: nodes by provider and failure domain, unhealthy ones first."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.interface import JsonObject
+from protocol.scope import GUEST_ROLE
+
+NAMED_MAX = 48  # in a larger cluster, a domain shows totals and names only its unreachable nodes
+TROUBLED_MAX = 3  # unreachable nodes named per domain in that case
+DOMAINS_MAX = 24  # the other domains are in the node list
+ALARMS_MAX = 5
+PAGE_ROWS = 50
+UNREACHABLE = ("silent", "suspect", "down")  # most recent first: a lost machine stays down until it is removed
+STATES = (*UNREACHABLE, "alive", "gone", "left", "removed")  # worst first
+SHOWN = ("node", "state", "role", "ephemeral", "used_bytes", "capacity_bytes", "at_risk_bytes")
+
+
+def nodes(status: JsonObject, peers: list[JsonObject]) -> list[JsonObject]:
+    """Return the rows of `AgentApi.peers` plus one for this node, each with the state to display."""
+    disk = status["disk"]
+    own = {
+        **{key: status[key] for key in ("node", "role", "provider", "domain", "ephemeral")},
+        "state": "alive",
+        "accepting": disk["accepting"],
+        "capacity_bytes": disk["capacity_bytes"],
+        "used_bytes": round(disk["capacity_bytes"] * disk["used_percent"] / 100),
+        "at_risk_bytes": 0 if status.get("only_copy") else status["at_risk"]["bytes"],
+    }
+    for row in (own, *peers):
+        if row["role"].startswith(GUEST_ROLE):  # the rest is its token's id
+            row["role"] = "guest"
+    for peer in peers:
+        # A failed dial without a session shows up seconds before the cluster declares the node down.
+        # Nobody dials a guest.
+        if peer["state"] == "alive" and peer["role"] != "guest" and peer["unreachable"] and peer["rtt_ms"] is None:
+            peer["state"] = "silent"
+        elif peer["state"] == "down" and not peer.get("expected", True):  # a spot node, with nothing at risk
+            peer["state"] = "gone"
+    return [own, *peers]
+
+
+def drawn(rows: list[JsonObject]) -> JsonObject:
+    """Return the cluster map. Its size is bounded, whatever the number of nodes."""
+    rows = sorted((row for row in rows if row["state"] != "removed"), key=_worst_first)
+    places: dict[tuple[str, str], list[JsonObject]] = {}
+    for row in rows:
+        places.setdefault((row["provider"], row["domain"]), []).append(row)
+    shown = sorted(list(places)[:DOMAINS_MAX])
+    away = [row for row in rows if row["state"] in UNREACHABLE]
+    return {
+        "count": len(rows),
+        "states": Counter(row["state"] for row in rows),
+        "domains": [_domain(*place, places[place], named=len(rows) <= NAMED_MAX) for place in shown],
+        "domains_count": len(places),
+        "away": [{key: row[key] for key in (*SHOWN, "unreachable")} for row in away[:ALARMS_MAX]],
+        "away_count": len(away),
+    }
+
+
+def _domain(provider: str, domain: str, rows: list[JsonObject], named: bool) -> JsonObject:
+    troubled = [row for row in rows if row["state"] in UNREACHABLE][:TROUBLED_MAX]
+    there = [row for row in rows if row["state"] == "alive"]
+    return {
+        "provider": provider,
+        "domain": domain,
+        "count": len(rows),
+        "states": Counter(row["state"] for row in rows),
+        "used_percent": _percent(sum(row["used_bytes"] for row in there), sum(row["capacity_bytes"] for row in there)),
+        "nodes": [_tile(row) for row in (sorted(rows, key=lambda row: row["node"]) if named else troubled)],
+    }
+
+
+def _tile(row: JsonObject) -> JsonObject:
+    """Return a node's tile. Disk usage is rounded to whole percent, because any change resends the map."""
+    kept = {key: row[key] for key in (*SHOWN, "accepting") if key != "used_bytes"}
+    return {**kept, "used_percent": _percent(row["used_bytes"], row["capacity_bytes"])}
+
+
+def listed(rows: list[JsonObject], query: Mapping[str, str]) -> JsonObject:
+    """Return one page of the nodes that match the query's filters, from offset `first`. Raises ApiError."""
+    first, text = query.get("first", "0"), query.get("text", "").strip().lower()
+    if not (first.isascii() and first.isdigit() and len(first) < 10):
+        raise ApiError("first must be a whole number", EXIT_USAGE)
+    exact = {key: query[key] for key in ("node", "provider", "domain") if key in query}
+    found = [
+        row
+        for row in rows
+        if all(row[key] == value for key, value in exact.items())
+        and text in " ".join(row[key] for key in ("node", "provider", "domain", "role", "state")).lower()
+    ]
+    page = sorted(found, key=_worst_first)[int(first) :][:PAGE_ROWS]
+    return {"count": len(found), "page_rows": PAGE_ROWS, "nodes": [{**row, **_tile(row)} for row in page]}
+
+
+def _worst_first(row: JsonObject) -> tuple[int, bool, str]:
+    return STATES.index(row["state"]), not row["at_risk_bytes"], row["node"]
+
+
+def _percent(used: int, capacity: int) -> int | None:
+    return round(100 * used / capacity) if capacity else None

@@ -1,0 +1,73 @@
+"""Publishes signed documents as control records, and reads the valid ones from the manifest."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from node.base.ipc.errors import ApiError
+from node.peers.pki.signed import seal, unseal
+from protocol.events import Declare
+from protocol.gossip.documents import RECORDS_MAX, Meta, assemble, split
+
+if TYPE_CHECKING:
+    from node.capture.context.context import AgentContext
+
+PAUSE_SECONDS = 0.2  # between two reads of a folder, so that a flood of records cannot occupy the node
+RECHECK_SECONDS = 30.0  # without new records, the CA key may have arrived or the trusted CAs may have changed
+
+
+class Follower:
+    """The base class of a task that acts on new documents."""
+
+    def __init__(self) -> None:
+        self._changed = asyncio.Event()
+
+    def wake(self) -> None:
+        """Note that a page of a document was committed."""
+        self._changed.set()
+
+    async def next_change(self) -> None:
+        await asyncio.sleep(PAUSE_SECONDS)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RECHECK_SECONDS):
+                await self._changed.wait()
+        self._changed.clear()
+
+
+class SignedFolder:
+    """The documents below one name, which is also the purpose that they are signed for."""
+
+    def __init__(self, context: AgentContext, folder: str) -> None:
+        self._context = context
+        self._folder = folder
+        self._payloads: dict[str, object] = {}  # by document, from the last read; None if the document is invalid
+        self._trusted = b""  # the CAs that `_payloads` was verified with
+
+    def read(self, parts: Iterable[str] = ("",)) -> list[object]:
+        """Return the payloads of the valid documents, in the folder or in these subfolders. Blocks."""
+        identity, catalog = self._context.contexts.identity, self._context.manifest.thread_catalog
+        known = self._payloads if identity.ca_pem == self._trusted else {}
+        documents = [
+            document
+            for part in parts
+            for document in assemble(catalog.below(f"{self._folder}/{part}".rstrip("/"), RECORDS_MAX))
+        ]
+        self._payloads = {d: known[d] if d in known else unseal(identity, self._folder, d) for d in documents}
+        self._trusted = identity.ca_pem
+        return [payload for payload in self._payloads.values() if payload is not None]
+
+    async def publish(self, name: str, payload: object) -> None:
+        """Sign a payload, and wait until its records are committed. Raises ApiError, OSError."""
+        document = await asyncio.to_thread(seal, self._context.contexts.identity, self._folder, payload)
+        asked = (self._context.ask(partial(_declaration, *page)) for page in split(name, document))
+        for answer in await asyncio.gather(*asked):
+            if answer.error:
+                raise ApiError(answer.error)
+
+
+def _declaration(name: str, meta: Meta, request: int) -> Declare:
+    return Declare(request, name, meta)

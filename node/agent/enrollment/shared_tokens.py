@@ -1,0 +1,83 @@
+"""Keeps the token stores of all issuers equal, so that a token works at any of them.
+
+    spore/tokens/DAY/ID/FACT/ISSUER   a token's creation, its revocation or one join; DAY is the day on which it expires
+
+The records contain a salted hash of the secret. An issuer publishes every fact in its store that it does not find in
+its manifest, which includes the tokens that were made while its agent was stopped or by an older release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from node.agent.enrollment.documents import Follower, SignedFolder
+from node.peers.pki.token_entries import TTL_SECONDS_MAX, TokenEntry, entry_of
+from protocol.effects import Report
+from protocol.errors import SporeError
+from protocol.gossip.documents import TOKENS
+
+if TYPE_CHECKING:
+    from node.capture.context.context import AgentContext
+
+DAY_SECONDS = 86_400
+TOGETHER_MAX = 100  # facts in one commit; only the tokens of an older release have more unpublished ones
+
+
+class SharedTokens(Follower):
+    """Exchanges token facts with the other issuers. On other nodes it does nothing."""
+
+    def __init__(self, context: AgentContext) -> None:
+        super().__init__()
+        self._context = context
+        self._folder = SignedFolder(context, TOKENS)
+        self._lock = asyncio.Lock()
+        self._trouble = ""
+
+    async def follow_tokens(self) -> None:
+        while True:
+            await self.exchange()
+            await self.next_change()
+
+    async def exchange(self) -> None:
+        """Merge the published facts into the store, and publish the missing ones. A failure is logged once."""
+        if not self._context.contexts.identity.issuer:
+            return
+        trouble = ""
+        try:
+            async with self._lock:
+                missing = iter(await asyncio.to_thread(self._merge))
+                while some := list(islice(missing, TOGETHER_MAX)):
+                    await asyncio.gather(*(self._folder.publish(name, payload) for name, payload in some))
+        except (SporeError, OSError) as error:
+            trouble = f"the join tokens are not shared with the other issuers: {error}"
+        if trouble and trouble != self._trouble:
+            self._context.report(Report("warning", "tokens_not_shared", trouble))
+        self._trouble = trouble
+
+    def _merge(self) -> list[tuple[str, dict[str, Any]]]:
+        """Store the published facts, and return the name and payload of each unpublished one."""
+        now = time.time()
+        today = int(now) // DAY_SECONDS
+        days = range(today, today + TTL_SECONDS_MAX // DAY_SECONDS + 2)
+        found = [parsed for payload in self._folder.read(map(str, days)) if (parsed := _parse(payload))]
+        published = {(token_id, fact) for token_id, entry in found for fact, _ in entry.facts()}
+        return [
+            (
+                f"{TOKENS}/{entry.expires_at // DAY_SECONDS}/{token_id}/{fact}/{self._context.node}",
+                {"id": token_id, **part.fields()},
+            )
+            for token_id, entry in self._context.token_store.merge(found).items()
+            if now <= entry.expires_at and entry.expires_at // DAY_SECONDS in days
+            for fact, part in entry.facts()
+            if (token_id, fact) not in published
+        ]
+
+
+def _parse(payload: Any) -> tuple[str, TokenEntry] | None:
+    with suppress(ValueError, TypeError, KeyError):
+        return str(payload["id"]), entry_of(payload)
+    return None

@@ -1,0 +1,155 @@
+"""Maintains the SSH tunnels of `spore invite --ssh`, also across restarts of the agent.
+
+Options of ssh can run commands. The settings are therefore in `identity/`, which no other user or node can write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from node.agent.enrollment.ssh_session import Login, SshError, forwarding
+from node.base.host.atomic_files import open_to_others, replace_file
+from node.capture.context.context import AgentContext
+from node.capture.context.polling import next_poll
+from node.config.tunnel_routes import TunnelEnd, tunnel_routes
+from node.peers.pki.identity import IDENTITY_FOLDER
+from protocol.effects import Report
+from protocol.fleet import Fleet, split_address
+
+if TYPE_CHECKING:
+    from node.base.ipc.json_types.nodes import SshTunnel
+
+FILE = "ssh_tunnels.json"
+HEARTBEAT_SECONDS = 2.0
+BACKOFF_SHARE = 0.1  # the delay is this share of the outage, so that a short outage ends soon
+BACKOFF_SECONDS_MAX = 120.0  # a destroyed machine is dialed until the user closes its tunnel
+
+
+class Keeper:
+    """Connects one tunnel, and reconnects it after a failure or a change of the cluster's addresses."""
+
+    def __init__(self, context: AgentContext, login: Login, hosts_file: Callable[[], Fleet]) -> None:
+        self._context = context
+        self._hosts_file = hosts_file
+        self._since = time.monotonic()
+        self.login = login
+        self.why = "connecting"  # empty while the tunnel is up
+        self.tried = asyncio.Event()
+        self._task = context.spawn(self._run())
+
+    async def stop(self) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def facts(self) -> SshTunnel:
+        seconds = round(time.monotonic() - self._since, 1)
+        state = "down" if self.why else "up"
+        return {"host": self.login.host, "port": self.login.port, "state": state, "seconds": seconds, "why": self.why}
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._forward()
+                self._set_state("the connection has ended")
+            except (SshError, OSError, ValueError) as error:
+                self._set_state(str(error) or "the login has timed out")
+            await asyncio.sleep(min(1 + BACKOFF_SHARE * (time.monotonic() - self._since), BACKOFF_SECONDS_MAX))
+
+    async def _forward(self) -> None:
+        forwards = self._forwards()
+        async with forwarding(self.login, forwards) as session:
+            assert session.stdin is not None
+            self._set_state("")
+            while session.returncode is None and forwards == self._forwards():
+                session.stdin.write(b"\n")
+                await next_poll(HEARTBEAT_SECONDS)
+
+    def _forwards(self) -> list[str]:
+        context = self._context
+        fleet = self._hosts_file()
+        targets = {name: host.dial_address for name, host in fleet.hosts.items()}
+        interface, _ = split_address(context.fleet.host(context.node).listen or "127.0.0.1:0")
+        targets[context.node] = f"[{interface}]:{context.listener.port}"
+        routes = tunnel_routes(fleet, TunnelEnd(context.node, self.login.port))
+        return [f"-R{address}:{targets[name]}" for name, address in routes.items()]
+
+    def _set_state(self, why: str) -> None:
+        if bool(why) != bool(self.why):
+            self._since = time.monotonic()
+            message = f"the SSH tunnel to {self.login.host}: {why or 'connected'}"
+            self._context.report(Report("warning" if why else "info", "ssh_tunnel", message))
+        self.why = why
+        self.tried.set()
+
+
+class SshTunnels:
+    """The tunnels of one issuer. `hosts_file` returns the configuration as the other nodes read it."""
+
+    def __init__(self, context: AgentContext, hosts_file: Callable[[], Fleet]) -> None:
+        self._context = context
+        self._hosts_file = hosts_file
+        self._path = context.directory / IDENTITY_FOLDER / FILE
+        self._keepers: dict[str, Keeper] = {}
+        self._changing = asyncio.Lock()
+
+    async def start(self) -> None:
+        try:
+            for login in await asyncio.to_thread(self._load):
+                self._keep(login)
+        except (OSError, ValueError, TypeError) as error:
+            message = f"{self._path} is ignored ({error}); run `spore invite --ssh HOST` again"
+            self._context.report(Report("warning", "ssh_tunnel", message))
+
+    def facts(self) -> list[SshTunnel]:
+        return [keeper.facts() for keeper in self._keepers.values()]
+
+    async def open(self, login: Login) -> SshTunnel:
+        """Connect, or raise SshError or OSError and keep the former settings.
+
+        An open tunnel reconnects too, because its name in the SSH configuration may now mean another machine.
+        """
+        async with self._changing:
+            if former := self._keepers.get(login.host):
+                await former.stop()
+            keeper = self._keep(login)
+            try:
+                await keeper.tried.wait()
+                if keeper.why:
+                    raise SshError(f"no tunnel to {login.host}: {keeper.why}")
+                await self._store(self._keepers)
+            except BaseException:
+                await self._keepers.pop(login.host).stop()
+                if former:
+                    self._keep(former.login)
+                raise
+            return keeper.facts()
+
+    async def close(self, host: str) -> bool:
+        """End a tunnel for good, and return whether there was one. Raises OSError."""
+        async with self._changing:
+            if host not in self._keepers:
+                return False
+            await self._store(self._keepers.keys() - {host})
+            await self._keepers.pop(host).stop()
+            return True
+
+    def _keep(self, login: Login) -> Keeper:
+        self._keepers[login.host] = Keeper(self._context, login, self._hosts_file)
+        return self._keepers[login.host]
+
+    async def _store(self, hosts: Iterable[str]) -> None:
+        logins = [asdict(self._keepers[host].login) for host in hosts]
+        await asyncio.to_thread(replace_file, self._path, json.dumps(logins).encode())
+
+    def _load(self) -> list[Login]:
+        if not self._path.exists():
+            return []
+        if self._path.stat().st_uid != os.geteuid() or open_to_others(self._path):
+            raise PermissionError("another user has access to it")
+        return [Login(**fields) for fields in json.loads(self._path.read_bytes())]

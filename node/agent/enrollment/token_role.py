@@ -1,0 +1,64 @@
+"""The role that a join token gives to a node that the hosts file does not list.
+
+A persistent node gets the role in its new entry. An ephemeral node keeps it in `DIR/role`, and gossips it in its member
+row. It is not in the certificate, because an issuer of an older release would drop it at a join or a renewal. A role
+protects against mistakes only: every member is trusted.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from node.base.host.atomic_files import replace_file
+from node.config import inspect_file
+from node.config.errors import BadValueError, did_you_mean
+from node.config.local_host import with_role
+from node.config.values import read_role
+from node.peers.pki.tokens import TokenError
+from protocol.fleet import ROLE_DEFAULT, Fleet
+from protocol.placement.roles import role_notice
+
+FILE = "role"
+
+
+def check_role(fleet: Fleet, role: str) -> None:
+    """Raise TokenError unless a host or a kind names the role. Any other role is a typo, or has no effect."""
+    known = {ROLE_DEFAULT, *(host.role for host in fleet.hosts.values())}
+    for kind in fleet.kinds:
+        known.update(kind.roles, kind.publishers)
+    if role not in known:
+        roles = sorted(known)
+        hint = did_you_mean(role, roles, f"Use one of {', '.join(roles)}, or first add it to a kind's `roles`.")
+        raise TokenError(f"no host or kind in the hosts file has the role {role[:40]!r}. {hint}")
+
+
+def store_role(directory: Path, role: str) -> None:
+    """Store a token's role durably, or clear the former one if `role` is empty. Raises OSError."""
+    if role != stored_role(directory):
+        replace_file(directory / FILE, f"{role}\n".encode())
+
+
+def stored_role(directory: Path) -> str:
+    """Return the role of the node's token, or "" if it has none or the file is damaged. Raises OSError."""
+    try:
+        return read_role((directory / FILE).read_text(errors="replace").strip())
+    except (FileNotFoundError, BadValueError):
+        return ""
+
+
+def role_messages(directory: Path, node: str) -> list[str]:
+    """Return the lines that tell a member about its role after a join."""
+    fleet = inspect_file(directory).fleet
+    if fleet is None:  # the agent reports an unusable file
+        return []
+    given = stored_role(directory)
+    host = with_role(fleet.host(node), given)
+    messages = []
+    if given == host.role:
+        messages.append(f"its role is {given}")
+    elif given:
+        change = f"`spore config set hosts.{node}.role {given}` on an issuer changes that"
+        messages.append(f"the hosts file gives it the role {host.role}, and not the token's; {change}")
+    if notice := role_notice(fleet, host):
+        messages.append(notice)
+    return messages

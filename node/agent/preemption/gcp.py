@@ -1,0 +1,70 @@
+"""Long-polls GCP's `instance/preempted`, and reads `instance/maintenance-event` after each poll.
+
+The value becomes TRUE about 30 s before shutdown. Each request passes the last ETag, so no change is missed. The server
+responds with 503 while it is migrated. See "View and query VM metadata" and "Preemptible VM instances".
+
+GPU machines cannot be live-migrated, so host maintenance stops them. They get an hour's notice and other machines 60 s
+("Handling GPU host maintenance events"). The event does not say which, so its notice has no deadline.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from node.agent.preemption.metadata import Answer, Metadata
+from node.agent.preemption.notice import PollResult, PreemptionNotice, SourceError
+
+NOTICE_SECONDS = 30.0
+WAIT_SECONDS = 10  # the long-poll timeout; short, because the maintenance check with its 60 s notice follows it
+SLACK_SECONDS = 10.0  # extra time allowed for a response
+HEADERS = {"Metadata-Flavor": "Google"}
+PREEMPTED_PATH = "/computeMetadata/v1/instance/preempted"
+MAINTENANCE_PATH, STOPPED = "/computeMetadata/v1/instance/maintenance-event", "TERMINATE_ON_HOST_MAINTENANCE"
+PREEMPTIBLE_PATH = "/computeMetadata/v1/instance/scheduling/preemptible"
+
+
+@dataclass(slots=True)
+class Gcp:
+    metadata: Metadata = field(default_factory=Metadata)
+    interval_seconds: float = 1.0  # between long polls
+    wait_seconds: int = WAIT_SECONDS
+    clock: Callable[[], float] = time.time
+    _etag: str = ""
+    _spot: str | None = None  # None until the first poll
+    _at: float | None = None
+
+    def poll(self) -> PollResult:
+        """Wait up to `wait_seconds` for a change. Raises SourceError."""
+        if self._spot is None:
+            preemptible = self._get(PREEMPTIBLE_PATH)
+            self._spot = "GCP reports that it is preemptible" if preemptible.text.strip() == "TRUE" else ""
+            return PollResult(self._notice(self._get(PREEMPTED_PATH)) or self._maintenance(), self._spot)
+        wait = f"?wait_for_change=true&timeout_sec={self.wait_seconds}" + (
+            f"&last_etag={self._etag}" * bool(self._etag)
+        )
+        return PollResult(self._notice(self._get(PREEMPTED_PATH + wait)) or self._maintenance(), self._spot)
+
+    def _notice(self, answer: Answer) -> PreemptionNotice | None:
+        self._etag = answer.headers.get("etag", "")
+        if answer.text.strip() != "TRUE":
+            return None
+        self._at = self._at or self.clock() + NOTICE_SECONDS
+        return PreemptionNotice(self._at, f"GCP will preempt this instance in about {NOTICE_SECONDS:.0f} s")
+
+    def _maintenance(self) -> PreemptionNotice | None:
+        """Return a maintenance notice, if any. Some clusters' metadata servers hide this value, which is no error."""
+        answer = self.metadata.ask("GET", MAINTENANCE_PATH, HEADERS, SLACK_SECONDS)
+        if answer.status != 200 or answer.text.strip() != STOPPED:
+            return None
+        return PreemptionNotice(None, "GCP will stop this instance for host maintenance, within an hour at most")
+
+    def _get(self, path: str) -> Answer:
+        """Read a value, and check by its `Metadata-Flavor` header that the response comes from GCP."""
+        answer = self.metadata.ask("GET", path, HEADERS, self.wait_seconds + SLACK_SECONDS)
+        if answer.status != 200:
+            raise SourceError(f"GCP answered {answer.status} for {path.partition('?')[0]}")
+        if answer.headers.get("metadata-flavor") != "Google":
+            raise SourceError(f"the server at {self.metadata.url} is not the metadata server of GCP")
+        return answer

@@ -1,0 +1,93 @@
+"""Polls for preemption notices, and makes the agent evacuate its data when one arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from node.agent.agent import Agent
+from node.agent.preemption.monitor import NoticePoller, notice_seconds, sources_for
+from node.agent.preemption.notice import PreemptionNotice
+from node.agent.preemption.schedule import ShutdownSchedule
+from protocol import events as e
+from protocol.effects import Report
+
+if TYPE_CHECKING:
+    from node.base.ipc.json_types.nodes import Notices
+
+CHECK_SECONDS_MIN = 0.05  # a flush that would end this much early is not worth another timer
+
+
+class PreemptionMonitor:
+    """Watches for spot preemption notices, and calls `go` when it is time for the last upload before shutdown.
+
+    Raises ValueError if an environment variable is invalid.
+    """
+
+    def __init__(self, agent: Agent, go: Callable[[], None]) -> None:
+        self._agent = agent
+        self._go = go
+        self._going: asyncio.TimerHandle | None = None
+        provider = agent.fleet.host(agent.node).provider or ""
+        self.signal_seconds = notice_seconds(agent.env)
+        self.ending = ShutdownSchedule(time.time, self._begin_plan, self._hurry, self._withdrawn, self._go_in)
+        self.watching = NoticePoller(
+            sources_for(provider, agent.env),
+            on_notice=lambda name, coming: self._from_thread(self.ending.noticed, name, coming),
+            on_spot=lambda why: self._from_thread(agent.found_spot, why),
+            on_report=agent.report_from_thread,
+        )
+
+    def start(self) -> None:
+        self.watching.start()
+
+    def stop(self) -> None:
+        self.watching.stop()
+        if self._going is not None:
+            self._going.cancel()
+
+    def signalled(self) -> None:
+        """Handle SIGUSR1, by which a batch system announces the end of the job."""
+        why = f"SIGUSR1: the job ends in about {self.signal_seconds:g} s"
+        self.ending.noticed("signal", PreemptionNotice(time.time() + self.signal_seconds, why))
+
+    def facts(self) -> Notices:
+        blind = dict(sorted(self.watching.blind.items()))
+        return {"watched": sorted(self.watching.sources), "coming": self.ending.facts(), "blind": blind}
+
+    def _from_thread(self, act: Callable[..., None], *arguments: object) -> None:
+        try:
+            self._agent.loop.call_soon_threadsafe(act, *arguments)
+        except RuntimeError:
+            return  # the event loop has closed
+
+    def _begin_plan(self, seconds_left: float, why: str) -> None:
+        self._agent.post(e.Notice(self._agent.now_ms() + int(seconds_left * 1000), why))
+
+    def _hurry(self, seconds: float, why: str) -> None:
+        self._agent.report(Report("warning", "notice", why))
+        self._agent.post(e.Flush(0, self._agent.now_ms() + int(seconds * 1000), leave=False))
+
+    def _withdrawn(self, why: str) -> None:
+        self._agent.post(e.Notice(0, why))
+
+    def _go_in(self, seconds: float | None) -> None:
+        """Schedule the shutdown flush in `seconds`, replacing an earlier schedule. None cancels it."""
+        self._agent.runs.preempted = seconds is not None
+        self._agent.runs.announce_news()
+        if self._going is not None:
+            self._going.cancel()
+        self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go_when_due)
+
+    def _go_when_due(self) -> None:
+        """Start the final flush, unless `flush_seconds` would end it before the deadline. A trainer may still save."""
+        agent = self._agent
+        flush_seconds = agent.fleet.flush_seconds(agent.node)
+        early_seconds = self.ending.budget_seconds(math.inf) - self.ending.budget_seconds(flush_seconds)
+        if self.ending.end is not None and early_seconds > CHECK_SECONDS_MIN:
+            self._going = agent.loop.call_later(early_seconds, self._go_when_due)
+        else:
+            self._go()

@@ -1,0 +1,164 @@
+"""Decides which files of a watched directory are excluded: by `.sporeignore` files, or else by the defaults."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Literal
+
+from node.base.files.gitignore import Patterns
+from node.base.files.ignore_text import lines_of
+from protocol.names import HELD_FOLDER
+from storage.portable.no_follow import FOLDER_FLAGS
+from storage.snapshots.entries import ASIDE, RESTORING
+from storage.snapshots.listing import joined
+
+OWN_FOLDERS = frozenset((RESTORING, ASIDE, HELD_FOLDER))
+IGNORE_FILE = ".sporeignore"
+FILE_BYTES_MAX = 1 << 20  # per ignore file: 20,000 lines, each of which is tried on every new name
+
+# Only what a tool recreates by itself. A name that could be a user's data, such as `cache` or `env`, is not listed.
+REGENERATED = (
+    *(".git", ".hg/", ".svn/", "__pycache__/", ".cache/", ".mypy_cache/", ".pytest_cache/", ".ruff_cache/"),
+    *(".ipynb_checkpoints/", ".tox/", ".nox/", ".venv/", "node_modules/", ".DS_Store", ".*.sw[a-px]", ".#*"),
+    ".nfs[0-9a-f][0-9a-f][0-9a-f][0-9a-f]*",
+    "lost+found/",
+)
+SECRETS = (
+    *(".env", ".env.*", "!.env.example", "!.env.sample", "!.env.template", ".envrc", ".netrc", ".pypirc", ".npmrc"),
+    *(".git-credentials", ".ssh/", ".aws/", ".azure/", ".gnupg/", ".kube/", "**/.config/gcloud/", ".huggingface/"),
+    *("id_rsa", "id_dsa", "id_ecdsa", "id_ed25519", "*.pem", "*.p12", "credentials.json", "kaggle.json"),
+)
+ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")  # in the top directory of a virtual environment (PEP 405; conda)
+NODE_MARKS = ("manifest.db", "identity/node.key")  # a data directory of spore has both
+
+# The ignore files in effect, innermost first. Each comes with the length of its directory's prefix in a path.
+Scope = tuple[tuple[int, Patterns], ...]
+Exclusion = Literal["", "ignored", "secret"]
+
+_SECRETS = Patterns(SECRETS)
+_DEFAULTS = Patterns((*REGENERATED, *SECRETS))
+
+
+@lru_cache(maxsize=1024)  # every scan rereads the files
+def _compiled(content: bytes) -> Patterns:
+    return Patterns(lines_of(content, f"its {IGNORE_FILE}"))
+
+
+def scope_in(outer: Scope, folder: str, folder_fd: int) -> Scope:
+    """Add a directory's ignore file to its parent's scope. Raises OSError if it is unreadable: it may list secrets.
+
+    The scope has all ignore rules that apply in the directory. `exclusion` tests each of its entries against them.
+    """
+    try:
+        fd = os.open(IGNORE_FILE, os.O_RDONLY | os.O_NONBLOCK, dir_fd=folder_fd)
+    except FileNotFoundError:
+        return outer
+    with open(fd, "rb") as file:
+        content = file.read(FILE_BYTES_MAX + 1) or b""
+    if len(content) > FILE_BYTES_MAX:
+        raise OSError(errno.EFBIG, f"its {IGNORE_FILE} has more than {FILE_BYTES_MAX:,} bytes")
+    prefix = f"{folder}/" if folder else ""
+    return ((len(prefix), _compiled(content)), *outer)
+
+
+def exclusion(scope: Scope, path: str, is_folder: bool, folder_fd: int) -> Exclusion:
+    """Return why an entry of the directory `folder_fd` is excluded from snapshots, or "" if it is included.
+
+    The first rule that applies decides: spore's own directories, the innermost ignore file with a matching line, the
+    default patterns, and virtual environments. A `!` line in an ignore file therefore overrides the defaults.
+    """
+    name = path.rpartition("/")[2]
+    if name in OWN_FOLDERS:
+        return "ignored"
+    is_data_directory = is_folder and all(_contains(folder_fd, name, mark) for mark in NODE_MARKS)
+    if is_data_directory:
+        return "ignored"
+    for prefix_length, patterns in scope:
+        is_ignored = patterns.ignores(path[prefix_length:], is_folder)  # None if no line matches
+        if is_ignored is not None:
+            return "ignored" if is_ignored else ""
+    if _DEFAULTS.ignores(path, is_folder):
+        return "secret" if _SECRETS.ignores(path, is_folder) else "ignored"
+    is_environment = is_folder and any(_contains(folder_fd, name, mark) for mark in ENVIRONMENT_MARKS)
+    return "ignored" if is_environment else ""
+
+
+def included_entries(
+    root: str, folder: str, outer: Scope, matters: Callable[[str, os.DirEntry[str]], bool]
+) -> Iterator[tuple[str, os.DirEntry[str], Scope]]:
+    """Yield a directory's entries that a snapshot would contain, each with its path and scope. Raises OSError.
+
+    An entry for which `matters` is false is skipped without the cost of the ignore rules.
+    """
+    fd = os.open(os.path.join(root, folder), FOLDER_FLAGS)
+    try:
+        scope = scope_in(outer, folder, fd)
+        for entry in list(os.scandir(fd)):
+            path = joined(folder, entry.name)
+            if matters(path, entry) and not exclusion(scope, path, entry.is_dir(follow_symlinks=False), fd):
+                yield path, entry, scope
+    finally:
+        os.close(fd)
+
+
+def included_below(
+    root: str,
+    matters: Callable[[str, os.DirEntry[str]], bool] = lambda path, entry: True,
+    enters: Callable[[str], bool] = lambda folder: True,
+) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    """Yield all that a snapshot would contain, each directory before its contents. Unreadable ones count as empty.
+
+    An entry for which `matters` is false is skipped without the cost of the ignore rules. `enters` is called once for
+    each directory, also for the top one, and says whether to list it. It may raise OSError.
+    """
+    stack: list[tuple[str, Scope]] = [("", ())]
+    while stack:
+        folder, outer = stack.pop()
+        with suppress(OSError):
+            if not enters(folder):
+                continue
+            for path, entry, scope in included_entries(root, folder, outer, matters):
+                yield path, entry
+                if entry.is_dir(follow_symlinks=False):
+                    stack.append((path, scope))
+
+
+def excluded_below(root: str, top: str, outer: Scope) -> set[str]:
+    """Return the excluded files and directories below `top`, without the contents of those directories.
+
+    Nothing counts as excluded in a directory that cannot be read, which the scan reports.
+    """
+    excluded: set[str] = set()
+    stack = [(top, outer)]
+    while stack:
+        folder, inherited = stack.pop()
+        with suppress(OSError):
+            excluded |= _excluded_in(root, folder, inherited, stack)
+    return excluded
+
+
+def _excluded_in(root: str, folder: str, outer: Scope, subfolders: list[tuple[str, Scope]]) -> set[str]:
+    """Return a directory's excluded entries, and add its other subdirectories to `subfolders`. Raises OSError."""
+    excluded = set()
+    fd = os.open(os.path.join(root, folder), FOLDER_FLAGS)
+    try:
+        scope = scope_in(outer, folder, fd)
+        for entry in list(os.scandir(fd)):
+            path = joined(folder, entry.name)
+            is_folder = entry.is_dir(follow_symlinks=False)
+            if exclusion(scope, path, is_folder, fd):
+                excluded.add(path)
+            elif is_folder:
+                subfolders.append((path, scope))
+    finally:
+        os.close(fd)
+    return excluded
+
+
+def _contains(folder_fd: int, name: str, inside: str) -> bool:
+    """Whether the subdirectory `name` has an entry at the relative path `inside`."""
+    return os.access(f"{name}/{inside}", os.F_OK, dir_fd=folder_fd)

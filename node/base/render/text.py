@@ -1,0 +1,101 @@
+"""Output helpers: JSON, tables, and human-readable sizes and times. `tables` fits a table to the terminal."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from protocol.errors import with_codes
+
+Fields = dict[str, Any]
+LISTED_MAX = 20  # rows in a list that is not the command's main output; beyond this, a total is more useful
+DIGEST_CHARACTERS = 12  # digest prefix in tables: enough to distinguish artifacts, short enough to read
+
+
+def print_json(value: Any) -> None:
+    """Print indented JSON, adding an error code (`why_code`) to each reason (`why`). NaN raises ValueError."""
+    print(json.dumps(with_codes(value), indent=2, allow_nan=False))
+
+
+def print_result(value: Any, as_json: bool, message: str) -> None:
+    """Print a command's result: `value` as JSON, or else a one-line message."""
+    if as_json:
+        print_json(value)
+    else:
+        print(plain(message))
+
+
+def print_json_rows(rows: Iterable[Fields]) -> None:
+    """Stream a JSON array of any length, one row per line."""
+    before = "["
+    for row in rows:
+        print(f"{before}\n  {json.dumps(with_codes(row), allow_nan=False)}", end="")
+        before = ","
+    print("[]" if before == "[" else "\n]")
+
+
+def print_table(
+    headings: Sequence[str], rows: Sequence[Sequence[Any]], right: Iterable[str] = (), spare: Sequence[str] = ()
+) -> None:
+    """Print a table. The `right` columns are right-aligned. A narrow terminal drops the `spare` columns, in order."""
+    from node.base.render.tables import print_rows
+
+    print_rows([headings, *([plain(cell) for cell in row] for row in rows)], right, spare)
+
+
+def plain(value: Any) -> str:
+    """Return a value as text without control characters, because text from other nodes could manipulate a terminal."""
+    text = "—" if value is None or value == "" else str(value)
+    return "".join(character if character.isprintable() else "?" for character in text)
+
+
+def short(digest: str) -> str:
+    return digest[:DIGEST_CHARACTERS]
+
+
+def yes(value: Any) -> str:
+    return "yes" if value else "no"
+
+
+def in_bytes(count: float) -> str:
+    """Format a byte count, such as 1536 as `1.5 KiB`."""
+    if count < 1024:
+        return f"{count:.0f} B"
+    for unit in ("KiB", "MiB", "GiB", "TiB"):
+        count /= 1024
+        if count < 1024 or unit == "TiB":
+            break
+    return f"{count:,.1f} {unit}"
+
+
+def in_time(seconds: float) -> str:
+    """Format a duration in seconds, such as 4000 as `1 h 6 min`."""
+    if seconds < 60:
+        return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+    whole = int(seconds)
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60} s"
+    if whole < 86_400:
+        return f"{whole // 3600} h {whole % 3600 // 60} min"
+    return f"{whole // 86_400} d {whole % 86_400 // 3600} h"
+
+
+def moment(seconds: float) -> str:
+    """Format a Unix time in the local time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+
+
+def counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def amount(totals: Fields) -> str:
+    """Format `artifacts` and `bytes`, as in `3 artifacts, 1.5 KiB`."""
+    return f"{counted(totals['artifacts'], 'artifact')}, {in_bytes(totals['bytes'])}"
+
+
+def ago(seconds: float | None) -> str:
+    """Format the time since a Unix time, or return "" if there is none."""
+    return f"{in_time(max(0.0, time.time() - seconds))} ago" if seconds else ""

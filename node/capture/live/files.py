@@ -1,0 +1,361 @@
+"""Decides which databases and logs of this node get a stream, and runs their followers. Runs on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from node.capture.context.context import AgentContext
+from node.capture.live import marks
+from node.capture.live.noted_files import NoUpdate
+from node.capture.live.queries import open_snapshot
+from node.capture.live.replicas import Replicas
+from node.capture.root.found import Found
+from node.capture.root.live import LiveStreams
+from node.capture.streams.registry import Streams
+from node.saves.names import is_log
+from node.sqlite import locks
+from node.sqlite.copies import Opener
+from protocol.errors import Code, Reason
+from protocol.fleet import Kind
+from protocol.gossip.capabilities import STREAMS
+from protocol.names import InvalidNameError, called
+from protocol.replication.conflicts import are_kept
+from protocol.replication.withholding import may_publish
+from protocol.values import Digest, Record, State, text_in
+from storage.segments.format import LOG
+
+if TYPE_CHECKING:
+    from node.capture.live.follower import Follower, Shared
+
+# a smaller file is also copied whole, which is cheap and gives its holders an ordinary replica
+WHOLE_BYTES_MAX = 8 << 20
+OVERDUE_SECONDS = 2.0  # a change to a database in WAL mode is in a snapshot well before this
+FIRST_CONTACT_SECONDS = 15.0  # after a start; a session with every member that is up takes about one
+QUICK_THREADS = 2
+SLOW_THREADS = 2
+
+
+class LiveFiles(LiveStreams):
+    """The live files of one agent, and the replicas that it assembles from the streams of others."""
+
+    def __init__(self, context: AgentContext, streams: Streams) -> None:
+        self._context = context
+        self._streams = streams
+        self.replicas = Replicas(context)
+        self._followers: dict[str, Follower] = {}  # by path
+        self._finished: dict[str, asyncio.Future[None]] = {}  # by path: resolved when its last follower has returned
+        self._shared: Shared | None = None
+
+    async def start(self) -> None:
+        """Load the replicas and begin to update them. The ingestor starts later, or it would ingest them as new."""
+        await self._context.in_thread(self.replicas.files.load)
+        self._context.ingestor.live = self
+        self.replicas.start("replicas")
+        self._context.spawn(self._context.persist(self.replicas.watch_files), permanent="periodic: replica checks")
+
+    def close(self) -> None:
+        """Shut down all threads without waiting for them."""
+        self.replicas.close()
+        if self._shared is not None:
+            self._shared.quick.shutdown(wait=False, cancel_futures=True)
+            self._shared.slow.shutdown(wait=False, cancel_futures=True)
+
+    def is_enabled(self) -> bool:
+        """Whether files may get streams: this system can test SQLite's locks, and every member supports streams."""
+        return locks.AVAILABLE and not self._context.core.capabilities.lacking(STREAMS)
+
+    # --- starting and ending ---
+
+    def offer(self, found: Found) -> bool:
+        """Start, wake or end the follower of a file that has changed. Return whether the file is followed now.
+
+        A follower keeps the file's stream up to date. Only databases and logs can have one, and any open file may be a
+        log.
+        """
+        could_be_live = found.snapshot or found.is_open or is_log(found.path) or self._follows_log(found.path)
+        if not could_be_live:
+            return False
+        follower = self._followers.get(found.path)
+        kind = self._context.fleet.kind(found.kind)
+        if kind is None or not self._allows_stream(kind, found):
+            self._end(found.path)
+            return False
+        is_database = found.snapshot
+        if follower is None or follower.is_log == is_database:  # the file is new, or has changed its type
+            self._end(found.path)
+            follower = self._start_if_needed(found, kind)
+        if follower is None:
+            return False
+        if follower.is_log:
+            follower.note_log_state(is_open=found.is_open, final=found.final)
+        follower.note_change()
+        return True
+
+    def _follows_log(self, path: str) -> bool:
+        """Whether the file at a path is followed as a log, and not as a database."""
+        return path in self._followers and self._followers[path].is_log
+
+    def _allows_stream(self, kind: Kind, found: Found) -> bool:
+        """Whether the file's kind and the fleet permit a stream. A kind with `send_to` delivers whole versions."""
+        if kind.send_to or not may_publish(self._context.core.ctx, kind):  # only a whole version can be withheld
+            return False
+        return self.is_enabled() or self._may_continue_after_start(found)
+
+    def _may_continue_after_start(self, found: Found) -> bool:
+        """Whether to continue a file's existing stream although not all members are known to support streams.
+
+        That is so just after a start, before the members have stated their capabilities. It saves a whole copy.
+        """
+        has_just_started = time.monotonic() - self._context.started < FIRST_CONTACT_SECONDS
+        if not (locks.AVAILABLE and has_just_started):
+            return False
+        with suppress(InvalidNameError):
+            return self._has_current_stream(self._context.ingestor.databases.name_of(found.kind, found.path))
+        return False
+
+    def _has_current_stream(self, name: str) -> bool:
+        """Whether this node's store wrote the newest snapshot of a name, and no whole version has replaced it since.
+
+        Such a stream continues when the file is seen again, which saves a whole copy.
+        """
+        ctx = self._context.core.ctx
+        heads = self.newest(name)
+        if not heads or ctx.writer(heads[0].origin) != ctx.writer(ctx.node):
+            return False
+        whole = ctx.current(name)
+        return whole is None or whole.state is not State.LIVE or whole.order < heads[0].order
+
+    def _start_if_needed(self, found: Found, kind: Kind) -> Follower | None:
+        """Start a follower if the file needs a stream and has a valid name. Return it, or None.
+
+        A stream sends only changed pages. It is needed where whole copies would resend the file at every change: for a
+        database that is in use, and for an open log above `whole_bytes_max`. An existing stream continues too.
+        """
+        whole_bytes_max = min(WHOLE_BYTES_MAX, self._context.fleet.copy_max_bytes(kind, self._context.node))
+        with suppress(InvalidNameError):  # the ingestor reports it
+            name = self._context.ingestor.databases.name_of(found.kind, found.path)
+            if self._may_need_stream(found, name, whole_bytes_max):
+                return self._start(found, name, whole_bytes_max)
+        return None
+
+    def _may_need_stream(self, found: Found, name: str, whole_bytes_max: int) -> bool:
+        """Whether a file changes in a way that whole copies would handle badly.
+
+        - An existing stream continues, unless it is a database's and the file is no longer one.
+        - A log needs a stream if it is open, too large for whole copies, and not on a shared root.
+        - A database needs one if it is in use. One that arrives closed is copied once, and needs one when it changes.
+        """
+        is_database = found.snapshot
+        if self._has_current_stream(name):
+            return is_database or text_in(self.newest(name)[0].meta, marks.CONTENT) == LOG
+        if not is_database:
+            return found.is_open and found.size_bytes > whole_bytes_max and not self._context.store.shared
+        if not found.at_rest:
+            return True
+        return found.live and bool(self._context.manifest.versions(name))
+
+    def _start(self, found: Found, name: str, whole_bytes_max: int) -> Follower:
+        """Register a new follower for a file, and spawn its task. The first follower also creates the threads.
+
+        The task waits for the path's previous follower, so that a stream never has two writers.
+        """
+        from node.capture.live.follower import Follower, Shared  # numpy is not needed before the first live file
+
+        if self._shared is None:
+            quick = ThreadPoolExecutor(QUICK_THREADS, "live")
+            slow = ThreadPoolExecutor(SLOW_THREADS, "live")
+            self._shared = Shared(self._context, self._streams, quick, slow, self._followers)
+        snapshot_lock = self._context.ingestor.databases.snapshot_lock(found.path) if found.snapshot else None
+        follower = Follower(self._shared, name, found.path, snapshot_lock, whole_bytes_max)
+        self._followers[found.path] = follower
+        predecessor = self._finished.get(found.path)
+        finished = self._context.loop.create_future()
+        self._finished[found.path] = finished
+        self._context.spawn(self._follow(follower, predecessor, finished))
+        return follower
+
+    async def _follow(
+        self, follower: Follower, predecessor: asyncio.Future[None] | None, finished: asyncio.Future[None]
+    ) -> None:
+        """Run a follower, unless the scheduler decides against a stream for its database, and then unregister it.
+
+        It first waits for the previous follower of its path, so that a stream never has two writers.
+        """
+        path = follower.path
+        try:
+            if predecessor is not None:
+                await predecessor
+            databases = self._context.ingestor.databases
+            if follower.is_log or await databases.should_stream(path, self._has_current_stream(follower.name)):
+                await follower.run()
+        finally:
+            follower.end()
+            follower.requests.attempt_ended.set()
+            # A successor may already have taken these entries.
+            if self._followers.get(path) is follower:
+                del self._followers[path]
+            if self._finished.get(path) is finished:
+                del self._finished[path]
+            if not finished.done():
+                finished.set_result(None)
+
+    def gone(self, path: str) -> None:
+        """Stop following a deleted file, or all files below a deleted directory. Their streams stay."""
+        for followed in list(self._followers):
+            if followed == path or followed.startswith(f"{path}/"):
+                self._end(followed)
+
+    def _end(self, path: str) -> None:
+        """Unregister the follower of a path, if there is one, and tell it to end."""
+        if path in self._followers:
+            self._followers.pop(path).end()
+
+    # --- questions ---
+
+    def follows(self, path: str) -> bool:
+        return path in self._followers
+
+    def replaces(self, path: str) -> bool:
+        """Whether a file's stream makes whole versions unnecessary, which holds for a large file.
+
+        The exception is a file whose current whole version may have rows that the stream lacks. It needs one more.
+        """
+        follower = self._followers.get(path)
+        if follower is None or not follower.whole.is_large:
+            return False
+        if follower.whole.needs_successor is None:
+            return True
+        current = self._context.core.ctx.current(follower.name)
+        return current is None or current.key != follower.whole.needs_successor
+
+    def knows(self, path: str, status: os.stat_result) -> bool:
+        """Whether a file needs no ingestion: its stream has this state of the log in full, or it is our own replica."""
+        follower = self._followers.get(path)
+        if follower is not None and follower.log.saved_stat == (status.st_ino, status.st_size, status.st_mtime_ns):
+            return True
+        return self.has_assembled(path, status)
+
+    def has_assembled(self, path: str, status: os.stat_result) -> bool:
+        return self.replicas.owns(path, status)
+
+    def is_replica(self, path: str) -> bool:
+        return self.replicas.files.recognizes(path)
+
+    def newest(self, name: str) -> list[Record]:
+        """Return the index of a name's newest snapshot if it is one of a database or a log, and otherwise nothing."""
+        snapshots = self._context.core.streams.snapshots(name)
+        if snapshots and marks.is_paged(snapshots[0]):
+            return [snapshots[0]]
+        return []
+
+    def is_predecessors(self, version: Record) -> bool:
+        core = self._context.core
+        return are_kept(core.ctx, version.name) and not core.acceptance.lineages.knows(version)
+
+    def written_here(self, newest: Record) -> Record:
+        """Return this node's own snapshot in place of a name's newest record, if another node writes that name too.
+
+        A caller that waits for its own changes to be safe must not be answered with those of the other node.
+        """
+        if newest.origin == self._context.node:
+            return newest
+        name = called(newest.name)
+        for follower in self._followers.values():
+            # `whole` is None if the snapshot was retired.
+            if follower.name == name and follower.head is not None and self._context.core.streams.whole(follower.head):
+                return follower.head
+        return newest
+
+    def _select(self, path: str) -> list[Follower]:
+        """Return the follower of a path, nothing if there is none, or all followers for the path ""."""
+        if not path:
+            return list(self._followers.values())
+        return [self._followers[path]] if self.follows(path) else []
+
+    def ask(self, path: str) -> None:
+        """Request snapshots for a safety check. That must be certain, so a log is also searched for earlier edits."""
+        for follower in self._select(path):
+            follower.log.wants_comparison = True
+            follower.request_snapshot()
+
+    def unanswered(self, asked_seconds: float, path: str) -> list[str]:
+        """Return the files for which no attempt at a snapshot has begun and ended since `asked_seconds`."""
+        return [follower.path for follower in self._select(path) if follower.requests.attempted_at < asked_seconds]
+
+    async def sync(self, path: str, until_seconds: float) -> bool:
+        """Request a snapshot of a database that has only a stream, and wait until it was attempted or time is up.
+
+        True means that `troubles` has the result. After False, the caller must save the file in the ordinary way. A
+        request to save one path tries this first, because it needs no scan and no polling.
+        """
+        follower = self._followers.get(path)
+        if follower is None or follower.is_log or not self.replaces(path):
+            return False
+        follower.request_snapshot()
+        requests = follower.requests
+        requested_at = requests.requested_at
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until_seconds):
+                while requests.attempted_at < requested_at and self._followers.get(path) is follower:
+                    requests.attempt_ended.clear()
+                    await requests.attempt_ended.wait()
+        was_attempted = requests.attempted_at >= requested_at
+        return was_attempted and not follower.has_ended and self.replaces(path)
+
+    def troubles(self, path: str) -> dict[str, Reason]:
+        """Return, by artifact name, why the last attempt at a snapshot failed."""
+        return {follower.name: follower.trouble for follower in self._select(path) if follower.trouble}
+
+    def overdue(self) -> dict[str, Reason]:
+        """Return, by name, the large files without any snapshot, and the databases whose changes have waited too long.
+
+        A brief delay is not listed, because a busy database always has some commits that are in no snapshot yet.
+        """
+        now = self._context.loop.time()
+        reasons = {}
+        for follower in self._followers.values():
+            seconds = follower.lag.unread_seconds(now)
+            if follower.head is None and follower.whole.is_large:
+                reasons[follower.name] = Reason(Code.QUEUED, "it has had no snapshot yet")
+            elif seconds > OVERDUE_SECONDS and not follower.is_log:
+                reasons[follower.name] = Reason(Code.FILE_CHANGING, f"its last {seconds:.0f} s are in no snapshot yet")
+        return reasons
+
+    def digests(self) -> list[Digest]:
+        """Return the digests of the index and the parts of each file's newest snapshot, which must all be safe."""
+        digests: list[Digest] = []
+        for follower in self._followers.values():
+            if follower.head is not None:
+                records = self._context.core.streams.whole(follower.head) or []
+                digests += [record.digest for record in records]
+        return digests
+
+    async def opener_of(self, digest: Digest) -> Opener | None:
+        """Return a way to query the snapshot whose index has this digest, or None if it is no such index.
+
+        If this node lacks a part of the snapshot, the opener raises an error that says so.
+        """
+        index = next(filter(marks.is_paged, self._context.manifest.sharers(digest)), None)
+        if index is None:
+            return None
+        records = self.replicas.held(index)
+        if not records:
+            return partial(open_snapshot, self._context.blobstore, [], lambda: NoUpdate.NOT_KEPT)
+        return partial(open_snapshot, self._context.blobstore, records, self.replicas.updater(records))
+
+    def lags(self) -> dict[str, float]:
+        """Return, by name, the age in seconds of each live file's oldest unsaved change.
+
+        For a followed file, a change is saved once it is in a durable snapshot. For another, once it is copied whole.
+        """
+        now = self._context.loop.time()
+        lags = self._context.ingestor.databases.lags()
+        for follower in self._followers.values():
+            lags[follower.name] = follower.lag.seconds(now, self._context.core.streams.is_durable)
+        return {name: round(seconds, 1) for name, seconds in sorted(lags.items())}

@@ -1,0 +1,91 @@
+"""Finds out whether programs are using the file at a replica's path, and bounds the wait for them. Blocks.
+
+A program that has migrated a replica's schema expects that schema at its next connection. The file therefore stays
+until the program has stopped reading it, but only for a limited time, because it receives no new data meanwhile.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from node.sqlite import locks
+from node.sqlite.snapshot import try_exclusive_use
+from protocol.fleet import Fleet
+from storage.blobstore.leases import OpenState, hold_back_openers, writer_of
+from storage.files import FileLayer, opened
+from storage.portable.no_follow import FILE_FLAGS
+
+UNUSED_SECONDS = 5.0  # a program that connects for each query does so more often than this
+KEPT_SECONDS_MAX = 60.0
+COPY_SECONDS_MAX = 4.0  # an idle read-only connection looks like a copy, and must still get its updates
+
+
+class OccupiedPaths:
+    """The paths of replicas at which a file is in the way or in use. One thread at a time asks about each path."""
+
+    def __init__(self, root: Path, fleet: Callable[[], Fleet]) -> None:
+        self._root = root
+        self._fleet = fleet
+        self._found_at: dict[str, float] = {}
+        self._used_at: dict[str, float] = {}
+        self._copied_since: dict[str, float] = {}
+
+    def is_new(self, path: str) -> bool:
+        """Whether the file at an unwatched path has yet to be compared with the replica that belongs there."""
+        return self._fleet().is_for_replicas(path) and path not in self._found_at
+
+    def forget(self, path: str) -> None:
+        self._found_at.pop(path, None)
+        self._used_at.pop(path, None)
+
+    def may_set_aside(self, path: str) -> bool:
+        """Whether the file at a path should go to the trash now. A file that a program has open never does."""
+        now = time.monotonic()
+        found_at = self._found_at.setdefault(path, now)
+        if not self._fleet().in_replicas_folder(path):
+            return False
+        if self._was_read(path):
+            self._used_at[path] = now
+        is_unused = now - self._used_at.get(path, found_at) > UNUSED_SECONDS
+        return (is_unused or now - found_at > KEPT_SECONDS_MAX) and not self.is_open(path)
+
+    def _was_read(self, path: str) -> bool:
+        """Whether a file was read since the last call. Even `relatime` renews an access time of 0 (mount(8))."""
+        with suppress(OSError):
+            status = os.lstat(self._root / path)
+            if status.st_atime_ns:
+                os.utime(self._root / path, ns=(0, status.st_mtime_ns), follow_symlinks=False)
+                return True
+        return False
+
+    def is_open(self, path: str) -> bool:
+        """Whether a program on this host has a file open, or one on any host has locked it."""
+        return self._probe(path, lambda fd: locks.is_known_locked(fd, locks.SHARED) or not hold_back_openers(fd))
+
+    def awaits_copier(self, path: str) -> bool:
+        """Whether an update should wait for a program such as `cp`, which reads a database without SQLite's locks."""
+        now = time.monotonic()
+        since = self._copied_since.pop(path, now)
+        if now - since < COPY_SECONDS_MAX and self._probe(path, _has_only_unlocked_readers):
+            self._copied_since[path] = since
+            return True
+        return False
+
+    def _probe(self, path: str, is_used: Callable[[int], bool]) -> bool:
+        """Ask a question about an open file. A search of this process counts as use, and must keep its locks."""
+        with suppress(OSError), try_exclusive_use(os.lstat(self._root / path)) as is_free:
+            if not is_free:
+                return True
+            with opened(FileLayer(), self._root / path, FILE_FLAGS) as fd:
+                return is_used(fd)
+        return False
+
+
+def _has_only_unlocked_readers(fd: int) -> bool:
+    if hold_back_openers(fd) or locks.is_known_locked(fd, locks.SHARED):
+        return False
+    return writer_of(fd) is OpenState.NONE

@@ -1,0 +1,84 @@
+"""Retires the old snapshots of one live file, by the rules in `protocol.retention.live_retention`."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+
+from node.capture.context.context import AgentContext
+from node.capture.live.resets import ResetGuard
+from node.capture.streams import history
+from node.capture.streams.registry import Streams
+from node.capture.streams.writer import StreamWriter, ask_all
+from protocol.replication.protected_copies import has_halved
+from protocol.retention import live_retention, predecessors
+from protocol.retention.shrinking import data_bytes
+from protocol.values import Record
+
+PRUNE_SECONDS = 30.0
+FIRST_PRUNE_SECONDS = 4.0  # doubles each time, so that a short-lived machine prunes too
+POLICY = live_retention.LivePolicy()
+
+
+class Pruner:
+    """Prunes the stream of one name. Runs on the event loop."""
+
+    def __init__(self, context: AgentContext, name: str, resets: ResetGuard) -> None:
+        self._context = context
+        self._name = name
+        self._resets = resets
+        self._retired = history.RetiredCounts(context, name)
+        self._pruned_at = -math.inf
+        self._hurried_at = -math.inf
+        self._interval_seconds = FIRST_PRUNE_SECONDS / 2
+
+    def is_due(self, now: float) -> bool:
+        """Whether the interval has passed since the last pruning, or a loss of data has brought it forward."""
+        return now - self._pruned_at >= self._interval_seconds
+
+    def schedule_next(self, now: float) -> None:
+        """Start the interval until the next pruning. It is jittered, so that a node's files do not prune at once."""
+        self._pruned_at = now + random.uniform(-2, 2)
+        self._interval_seconds = min(PRUNE_SECONDS, 2 * self._interval_seconds)
+
+    def hurry_after_loss(self, before: Record | None, after: Record) -> None:
+        """Make pruning due at once if a snapshot has lost half of the data, because pruning reports such a loss.
+
+        This happens at most once in PRUNE_SECONDS, so a file that keeps shrinking causes little extra work.
+        """
+        if before is None or not has_halved(data_bytes(before), data_bytes(after)):
+            return
+        now = self._context.loop.time()
+        if now - self._hurried_at > PRUNE_SECONDS:
+            self._pruned_at = -math.inf
+            self._hurried_at = now
+
+    async def prune(self, streams: Streams, writer: StreamWriter, *, end_epoch: bool = False) -> None:
+        """Retire the snapshots that no rule keeps, and log how many.
+
+        Besides those that the policy keeps by age and space, the snapshots stay that have data which the newer ones may
+        lack: the last one before a loss of data, and the last one before a reset.
+        """
+        context = self._context
+        view = context.core.streams
+        protected = await history.protect(context, self._name)
+        exempt = [*protected, *self._resets.snapshots_to_keep()]
+        epochs = view.epochs(self._name)
+        now_ms = context.now_ms()
+        kept_by_age = {index.key for index in POLICY.by_age(view.snapshots(self._name), now_ms)}
+
+        def choose_kept(snapshots: Sequence[Record]) -> list[Record]:
+            return [*POLICY.kept(snapshots, epochs, now_ms), *exempt]
+
+        def count_retired(index: Record) -> None:
+            rule = live_retention.TOO_LARGE if index.key in kept_by_age else live_retention.THINNED
+            self._retired.add(rule)
+
+        with history.noting_retired(context, self._name, count_retired):
+            if end_epoch:
+                await streams.close(writer, choose_kept)
+            else:
+                await writer.prune(choose_kept)
+            await ask_all(context, predecessors.retire_history(view, self._name, POLICY))
+        self._retired.log(end_epoch)

@@ -1,0 +1,337 @@
+"""Creates and updates the assembled replicas below one root. Everything here blocks.
+
+A replica is derived from a stream's parts or from a database's whole version, so it is not in the manifest and does not
+count as a copy.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from node.base.host.atomic_files import fsync_folder
+from node.capture.live import marks
+from node.capture.live.noted_files import NotedFiles, NoUpdate, check_log
+from node.capture.live.replica_notes import ChangedByUserError, InUseError, Note, Signature
+from node.capture.live.stored_pages import content_of
+from protocol.clock import modified_ns
+from protocol.composites import position_of
+from protocol.fleet import Fleet
+from protocol.names import called
+from protocol.replication.lineage import kept_label
+from protocol.values import Digest, Place, Record
+from storage.blobstore.access import umask_of
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.file_io import TEMP_FILE_FLAGS
+from storage.errors import NoSpaceError, storage_errors
+from storage.files import FileLayer, opened
+from storage.portable.attributes import set_mode
+from storage.portable.sqlite_files import SIDECARS
+from storage.segments.format import CHECKSUM_MASK, SQLITE
+
+if TYPE_CHECKING:  # this imports numpy, which a node without replicas does not need
+    from node.capture.live.plain_file import Content
+
+
+class _Applied(NamedTuple):
+    """The segments that a replica has while it has this checksum. An update in the same epoch need not read them."""
+
+    epoch: str
+    checksum: int | None
+    digests: frozenset[Digest]
+
+
+def _note_for(record: Record, path: str, checksum: int | None) -> Note:
+    """Return the note of a file that has a version or a snapshot. `Note.finished` adds the file's signature."""
+    return Note(
+        stream=called(record.name),
+        path=path,
+        content=marks.content_of(record),
+        origin=record.origin,
+        hlc=record.hlc,
+        checksum=checksum,
+        original_mtime_ns=modified_ns(record),
+        kept_label=kept_label(record),
+        is_whole=not marks.is_paged(record),
+    )
+
+
+class ReplicaFiles(NotedFiles):
+    """The replicas below one root. Thread-safe.
+
+    `records` are always a snapshot's parts followed by its index, or one whole version.
+    """
+
+    def __init__(self, blobstore: BlobStore, stop: Callable[[], bool], fleet: Callable[[], Fleet]) -> None:
+        super().__init__(blobstore, stop, fleet)
+        self._applied: dict[str, _Applied] = {}  # by name
+
+    def _forget(self, stream: str) -> None:
+        self._applied.pop(stream, None)
+        super()._forget(stream)
+
+    # --- updating ---
+
+    def update(self, records: Sequence[Record], paths: Sequence[str], *, is_wanted: bool = False) -> Path | NoUpdate:
+        """Bring the replica up to a snapshot, or create it at the first free path.
+
+        Returns the file if it has that snapshot or a later one, and otherwise the reason why not. Raises StoreError.
+        """
+        newest = records[-1]
+        stream = called(newest.name)
+
+        def work(note: Note | None) -> Path | NoUpdate:
+            if note is None:
+                return self._create(records, paths, is_wanted)
+            is_current = note.order >= newest.order and not note.updating
+            may_return = not is_current and note.path != paths[0] and self._is_free(paths[0])
+            if (note.path not in paths or may_return) and not self._occupied.is_open(note.path):
+                self._require_space(marks.file_bytes_of(newest), is_wanted)
+                self._remove(note, to_trash=False)
+                return self._create(records, paths, is_wanted)
+            if note.order == newest.order:
+                self._records[stream] = records
+            if is_current:
+                return self._verify(note)
+            return self._update_in_place(note, records, is_wanted)
+
+        return self._with_note(stream, work)
+
+    def _update_in_place(self, note: Note, records: Sequence[Record], is_wanted: bool) -> Path | NoUpdate:
+        """Write a snapshot's changes into the existing replica.
+
+        The note says "updating" before the first write, so that the file is still known as ours after a crash.
+        """
+        newest = records[-1]
+        if marks.content_of(newest) != note.content:
+            self._remove(note, to_trash=False)
+            return self._create(records, [note.path], is_wanted)
+        self._require_space(max(0, marks.file_bytes_of(newest) - note.size), is_wanted)
+        applied = self._applied_segments(note, newest)
+        needed = [*(part for part in records[:-1] if part.digest not in applied), newest]
+        with content_of(self._blobstore, needed, partial=bool(applied)) as content:
+            if note.content != SQLITE:
+                self._update_log(note, newest, content)
+            elif self._has_other_names(note) or not self._update_database(note, newest, content):
+                self._require_space(marks.file_bytes_of(newest), is_wanted)
+                return self._write_new_file(records, note.path, replaced=note)
+        self._note_applied(records)
+        return self._root / note.path
+
+    def _has_other_names(self, note: Note) -> bool:
+        """Whether a closed replica has a user's hard link, whose content an update in place would change too."""
+        return os.lstat(self._root / note.path).st_nlink > 1 and not self._occupied.is_open(note.path)
+
+    def _applied_segments(self, note: Note, newest: Record) -> frozenset[Digest]:
+        """Return those segments of a snapshot's epoch that the replica is known to have."""
+        applied = self._applied.get(note.stream)
+        if applied is None or note.updating or not marks.is_paged(newest):
+            return frozenset()
+        is_valid = applied.epoch == position_of(newest.name).epoch and applied.checksum == note.checksum
+        return applied.digests if is_valid else frozenset()
+
+    def _note_applied(self, records: Sequence[Record]) -> None:
+        index = records[-1]
+        stream = called(index.name)
+        self._records[stream] = records
+        if marks.is_paged(index):
+            digests = frozenset(record.digest for record in records)
+            self._applied[stream] = _Applied(position_of(index.name).epoch, self.notes[stream].checksum, digests)
+
+    def _update_log(self, note: Note, index: Record, content: Content) -> None:
+        from node.capture.live import plain_file, transactions
+
+        path = self._resolve(note.path)
+        check_log(note, os.lstat(path))
+        with opened(FileLayer(), path, transactions.READ_WRITE) as fd:
+            status = os.fstat(fd)
+            size_max = max(content.size, status.st_size)
+            self._notes.save(replace(note, updating=True, inode=status.st_ino, size_max=size_max))
+            _restrict_access(index, fd)
+            plain_file.update_log(content, fd, self._stop)
+            self._notes.save(_note_for(index, note.path, None).finished(_finish_file(path, fd, index)))
+
+    def _update_database(self, note: Note, newest: Record, content: Content) -> bool:
+        """Apply a snapshot as one transaction. Return False if it has another page size, and so needs a new file."""
+        from node.capture.live import plain_file
+
+        if self._occupied.awaits_copier(note.path):
+            raise InUseError
+        with self._open_database(note) as (database, checksum):
+            if content.description.page_bytes != database.page_bytes:
+                return False
+            _restrict_access(newest, *database.data_fds)
+            changes = plain_file.find_changes(content, database, self._stop)
+            next_checksum = (checksum + changes.checksum_change) & CHECKSUM_MASK
+            if changes:
+                self._require_space(len(changes.others) * database.page_bytes, is_wanted=True)  # its log
+                database.lock()
+                before = replace(note, checksum=checksum).finished(database.signature)
+                self._notes.save(replace(before, updating=True, next_checksum=next_checksum))
+                plain_file.apply(changes, content, database, self._stop, to_wal_mode=note.stream in self._needs_wal)
+                self._needs_wal.discard(note.stream)
+            database.finish(modified_ns(newest))
+        self._notes.save(_note_for(newest, note.path, next_checksum).finished(database.signature))
+        return True
+
+    # --- creating ---
+
+    def _create(self, records: Sequence[Record], paths: Sequence[str], is_wanted: bool) -> Path | NoUpdate:
+        """Create a replica at the first of these paths that is free, or whose file may be set aside."""
+        newest = records[-1]
+        for path in paths:
+            is_free = self._is_free(path)
+            if not is_free and self._occupied.is_new(path) and self._adopt_if_equal(records, path):
+                return self._root / path
+            if is_free or self._occupied.may_set_aside(path):
+                self._require_space(marks.file_bytes_of(newest), is_wanted)
+                return self._write_new_file(records, path)
+        return NoUpdate.NO_FREE_PATH
+
+    def _adopt_if_equal(self, records: Sequence[Record], path: str) -> bool:
+        """Make a database without a note our replica, if it has exactly a snapshot's data. Return whether it has.
+
+        An earlier release may have written the file, and a reader may have switched it to WAL mode since.
+        """
+        from node.capture.live import plain_file, transactions
+
+        if path in self._notes.by_path or self._blobstore.place_at(path) is not None:
+            return False
+        with (
+            suppress(OSError, ChangedByUserError),
+            content_of(self._blobstore, records) as content,
+            transactions.begin(self._resolve(path), is_shared=self._is_shared) as database,
+        ):
+            if (database.page_bytes, database.signature.size) != (content.description.page_bytes, content.size):
+                return False
+            checksum = plain_file.stable_checksum(database, self._stop)
+            if not plain_file.find_changes(content, database, self._stop):
+                self._notes.save(_note_for(records[-1], path, checksum).finished(database.signature))
+                return True
+        return False
+
+    def _write_new_file(self, records: Sequence[Record], path: str, replaced: Note | None = None) -> Path | NoUpdate:
+        """Assemble a whole snapshot in a temp file, sync it, and rename it to a path.
+
+        It overwrites only our own earlier replica, and not a file that a user has put at the path meanwhile.
+        """
+        from node.capture.live import plain_file
+
+        newest = records[-1]
+        with self._temp_file() as (temp_path, fd):
+            with content_of(self._blobstore, records) as content:
+                plain_file.write_runs(content.runs(), fd, self._stop)
+                os.ftruncate(fd, content.size)
+                checksum = self._checksum_of(temp_path, fd) if content.description.content == SQLITE else None
+            set_mode(fd, _replica_mode(newest))
+            note = _note_for(newest, path, checksum).finished(_finish_file(temp_path, fd, newest))
+            destination = self._resolve(path, create_folders=True)
+            if replaced is not None:
+                self._verify(replaced)
+                if self._occupied.is_open(path):  # its connection would use the new file's journal
+                    return NoUpdate.IN_USE
+                self._remove_sidecars(self.notes[note.stream])
+            self._notes.save(replace(note, may_be_absent=True))  # first, so that a scan never ingests the file
+            if replaced is None and not self._vacate(note):
+                return NoUpdate.NO_FREE_PATH
+            os.rename(temp_path, destination)
+        fsync_folder(destination.parent)
+        self._notes.save(note)
+        self._note_applied(records)
+        self._occupied.forget(path)
+        return destination
+
+    def _vacate(self, note: Note) -> bool:
+        """Return whether a new replica's path is free, after setting a changed file aside. If not, forget the note."""
+        try:
+            if not self._is_free(note.path) and self._occupied.may_set_aside(note.path):
+                self._blobstore.set_aside(note.path)
+        finally:
+            is_free = self._is_free(note.path)
+            if not is_free:
+                self._forget(note.stream)
+        return is_free
+
+    def take_over(self, version: Record, place: Place, *, is_needed: bool) -> Place | None:
+        """Make the ordinary replica of a database's whole version the file that later snapshots update.
+
+        The file stays at its path, also for a program that has it open. Returns the private copy that the version gets
+        instead. Returns None for a user's own file that is open, and for a current file if space is short.
+        """
+        with self._lock_of(version.name), storage_errors(f"take over {place.path}"):
+            if version.name in self.notes or not (is_needed or self._blobstore.space.can_spare(place.size)):
+                return None
+            if not place.published and self._occupied.is_open(place.path):
+                return None
+            path = self._resolve(place.path)
+            self._require_space(place.size, is_wanted=True)
+            status = os.lstat(path)
+            with self._temp_file() as (temp_path, fd):
+                shutil.copyfile(path, temp_path)
+                checksum = self._checksum_of(temp_path, fd)
+                if checksum is None:  # the name had another type of file, which leaves when its version is dropped
+                    return None
+                private = self._blobstore.keep_copy(temp_path, place.digest)
+            path.chmod(status.st_mode | 0o600)
+            signature = Signature(status.st_size, status.st_mtime_ns, inode=status.st_ino)
+            self._notes.save(_note_for(version, place.path, checksum).finished(signature))
+            self._note_applied([version])
+            self._blobstore.revalidator.links.release(place.path)
+            self._blobstore.revalidator.places.drop(place.path)
+            return private
+
+    def _require_space(self, size: int, is_wanted: bool) -> None:
+        """Raise NoSpaceError unless a replica may grow by this size.
+
+        A file that the node wants may use the disk up to its cap. A mere holder leaves a margin for copies.
+        """
+        space = self._blobstore.space
+        has_space = space.make_room_for_file if is_wanted else space.can_spare
+        if not has_space(size):
+            raise NoSpaceError("the disk is too close to its cap for the plain file; free space or raise the cap")
+
+    @contextmanager
+    def _temp_file(self) -> Iterator[tuple[Path, int]]:
+        """Create an empty file, and yield its path and descriptor. It is deleted on exit, unless it was renamed."""
+        path = self._blobstore.temp_file()
+        with opened(FileLayer(), path, TEMP_FILE_FLAGS | os.O_NOFOLLOW) as fd:
+            try:
+                yield path, fd
+            finally:
+                path.unlink(missing_ok=True)
+
+    def _checksum_of(self, path: Path, fd: int) -> int | None:
+        """Return the checksum of the database in a temp file, or None if the file is no database."""
+        from node.capture.live import plain_file, transactions
+
+        with suppress(ChangedByUserError):
+            return plain_file.checksum_of(transactions.JournalTransaction(path, fd), self._stop)
+        return None
+
+    def _is_free(self, path: str) -> bool:
+        """Whether nothing is at a path or at its SQLite sidecars. A stale WAL or journal would corrupt a database."""
+        return not any(os.path.lexists(self._root / f"{path}{suffix}") for suffix in ("", *SIDECARS))
+
+
+def _replica_mode(record: Record) -> int:
+    return marks.mode_of(record) & ~umask_of(record) | 0o600  # the agent must be able to update the file
+
+
+def _restrict_access(record: Record, *descriptors: int) -> None:
+    """Remove the permissions that the original lacks. It may have become private since the replica was created."""
+    for fd in descriptors:
+        set_mode(fd, os.fstat(fd).st_mode & _replica_mode(record))
+
+
+def _finish_file(path: Path, fd: int, record: Record) -> Signature:
+    """Give an open file its original's modification time, sync it, and return its signature."""
+    os.utime(fd, ns=(time.time_ns(), modified_ns(record)))
+    signature = Signature.of(path, os.fstat(fd))
+    os.fsync(fd)
+    return signature

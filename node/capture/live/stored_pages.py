@@ -1,0 +1,78 @@
+"""Opens the pages of a stored snapshot or whole version. Everything here blocks."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING
+
+from node.capture.live import marks
+from node.sqlite.snapshot import NotADatabaseError, SnapshotStoppedError, connect_at_rest
+from protocol.values import Digest, Record
+from storage.blobstore.blobs import FileBlob
+from storage.blobstore.blobstore import BlobStore
+from storage.errors import FileGoneError
+from storage.segments.format import SQLITE, SegmentError
+
+if TYPE_CHECKING:  # these import numpy, which a node without replicas does not need
+    from node.capture.live.plain_file import Content
+    from storage.segments.assembly import Assembly
+
+
+@contextmanager
+def assembled(blobstore: BlobStore, digests: Sequence[Digest], *, partial: bool = False) -> Iterator[Assembly]:
+    """Open local segments as one file. If one turns out to be damaged, verify all, so that repair replaces it."""
+    from storage.segments.assembly import Assembly
+
+    with ExitStack() as stack:
+        blobs = []
+        for digest in digests:
+            if (blob := blobstore.open_blob(digest)) is None:
+                raise FileGoneError("this node does not have all parts of the snapshot")
+            blobs.append(stack.enter_context(closing(blob)))
+        try:
+            yield Assembly(blobs, partial=partial)
+        except SegmentError:
+            for blob in blobs:
+                if isinstance(blob, FileBlob):
+                    blobstore.verify(blob.place)
+            raise
+
+
+@contextmanager
+def content_of(blobstore: BlobStore, records: Sequence[Record], *, partial: bool = False) -> Iterator[Content]:
+    """Open the pages of a stream's snapshot, or of a database's whole version."""
+    from node.capture.live.whole_pages import WholePages
+
+    if marks.is_paged(records[-1]):
+        with assembled(blobstore, [record.digest for record in records], partial=partial) as assembly:
+            yield assembly
+        return
+    blob = blobstore.open_blob(records[-1].digest)
+    if blob is None:
+        raise FileGoneError("this node does not have the content of the version")
+    with closing(blob):
+        yield WholePages(blob)
+
+
+@contextmanager
+def open_copy_of(blobstore: BlobStore, content: Content, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
+    """Assemble a database in a temp file and open it for queries. The file is deleted at exit.
+
+    `spore find` needs this if the node has a snapshot's segments but no up-to-date replica, because SQLite reads only a
+    plain file.
+    """
+    if content.description.content != SQLITE:
+        raise NotADatabaseError
+    temp_file = blobstore.temp_file(content.size)
+    try:
+        with temp_file.open("xb") as file:
+            for _, block in content.runs():
+                if stop():
+                    raise SnapshotStoppedError("the search was cancelled")
+                file.write(block)
+        with closing(connect_at_rest(temp_file, stop)) as connection:
+            yield connection
+    finally:
+        temp_file.unlink(missing_ok=True)

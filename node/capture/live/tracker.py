@@ -1,0 +1,353 @@
+"""Reads the changes of one live file into snapshots. Every method blocks."""
+
+from __future__ import annotations
+
+import math
+import os
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from node.base.files.stability import last_commit_ns
+from node.capture.live import marks
+from node.capture.live.capture import Capture, Snapshot
+from node.capture.root.log_source import LogSource
+from node.sqlite.header import SCHEMA_COOKIE, used_meta
+from node.sqlite.offline_copy import (
+    LOCAL_QUIET_SECONDS,
+    QUIET_SECONDS,
+    InUseElsewhereError,
+    copy_in_use,
+    copy_quiet,
+)
+from node.sqlite.pages import Outcome, PageReader
+from node.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
+from node.sqlite.row_sample import continues
+from node.sqlite.scan_lock import ScanLock
+from node.sqlite.snapshot import (
+    OUTPACED_SECONDS_MAX,
+    SnapshotFacts,
+    SnapshotFailedError,
+    SourceBusyError,
+    SourceDamagedError,
+)
+from node.sqlite.source import DatabaseSource
+from node.sqlite.unlocked_copy import ATTEMPT_SECONDS
+from protocol.composites import Meta
+from protocol.values import MODIFIED, Record
+from storage.blobstore.access import umask_meta
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.ingest import Accepted
+from storage.portable.sqlite_files import remove_database
+
+UNASKED_SECONDS = 0.25  # for an attempt that nobody waits for
+LOCKED_SECONDS_MAX = 5.0  # a database that stays locked longer is in exclusive mode, or its writer has crashed
+VERIFY_SECONDS = 3600.0  # between full scans of a changing file, which find writes that bypassed SQLite
+VERIFY_PAGES_MAX = 2048  # compared with each snapshot of a database, in place of those scans
+BLOCK_SECONDS = (3.0, 4.0, 60.0)  # for each scan under a lock; Python's default busy timeout is 5 s
+MISSED_LOG_WEIGHT = 0.1  # scales a scan's cost while logs are caught, so that such scans may take half a core
+OPENERS_SECONDS = 5.0  # between checks that the writer of a database on a shared root is still on this host
+REWRITTEN_SHARE = 0.25  # of a file; a reset that refills less of it counts as a loss of half the data
+QUERY_TRIES = 3  # a query of the live file fails if it overlaps a checkpoint
+QUERY_AGAIN_SECONDS = 0.05
+
+T = TypeVar("T")
+CopyMethod = Callable[[Path, Path, Path], SnapshotFacts]  # takes the source, a scratch file and the destination
+
+
+class RowComparison(Enum):
+    """Whether a live database still has the rows of an earlier version."""
+
+    CONTINUED = auto()
+    DISCONTINUED = auto()  # it may have been recreated, so the version may have the only copy of its rows
+    UNKNOWN = auto()  # the database cannot be queried at the moment
+
+
+@dataclass(frozen=True, slots=True)
+class TrackerServices:
+    """The agent's services that a tracker uses. The callbacks are thread-safe."""
+
+    blobstore: BlobStore
+    folder: Path  # on a local disk, for the page table
+    on_part: Callable[[Accepted], None]  # receives each segment that fills up before its snapshot ends
+    stop: Callable[[], bool]
+    may_open: Callable[[Path], bool]  # whether no other host can be writing this database
+    on_lock: Callable[[], None]  # called before the last resort, a scan under a lock
+
+
+class Tracker:
+    """Reads one file. One thread at a time may use it. After an error other than a busy file, it must be closed."""
+
+    def __init__(self, path: str, is_log: bool, services: TrackerServices) -> None:
+        self._services = services
+        self._root = services.blobstore.store.root
+        self._path = Path(os.path.realpath(self._root / path))  # a WAL is next to the file, not to its symlink
+        self.source: DatabaseSource | LogSource
+        self.source = LogSource(self._root, path) if is_log else DatabaseSource(str(self._path))
+        self.capture = Capture(self.source.content, services.blobstore, services.folder, services.on_part)
+        self._reader = PageReader(self.source, self.capture)
+        self.saved_bytes = 0  # the size of the file in the last snapshot
+        self.scan_seconds: float | None = None  # the CPU time of the last attempt, if it had a full scan
+        self._stored_bytes = 0  # for the last snapshot, with its failed attempts
+        self._all_stored_bytes = 0  # up to that snapshot
+        self._whole_copy: SnapshotFacts | None = None  # set if the last snapshot was read from a whole copy
+        self._failing_since: float | None = None
+        self._schema_cookie = b""  # at the last call of `has_new_schema`
+        self._scanned_at = -math.inf
+        self._next_verified_page = 0
+        self._local_writer_seen_at = -math.inf
+
+    def close(self) -> None:
+        self.source.close()
+        self.capture.close()
+
+    @property
+    def needs_scan(self) -> bool:
+        """Whether the next snapshot must read the whole file, because some changed pages may be unknown."""
+        return self._reader.needs_scan
+
+    def may_have_changes(self) -> bool:
+        """Poll the file. Return False only if the last snapshot certainly has its state, and has lost no segment."""
+        if self._whole_copy is not None and self._whole_copy.unchanged_since(self._path):
+            return self.capture.has_lost  # a poll would only find the lock that made the whole copy necessary
+        is_stable = self.source.poll()
+        return not is_stable or self.needs_scan or bool(self.source.changed) or self.capture.has_lost
+
+    def take(self, is_requested: bool, is_last_chance: bool) -> Snapshot | None:
+        """Read the newest commit into a snapshot. Return None if it equals the last one.
+
+        `is_requested` means that a caller waits, and `is_last_chance` that the agent is shutting down. Both make the
+        attempt try harder. Raises SnapshotError and StoreError.
+        """
+        began_at = time.monotonic()
+        cpu_before = time.thread_time()
+        written_before = self.capture.written_bytes
+        verify_seconds = 2 * VERIFY_SECONDS if is_requested else VERIFY_SECONDS  # a preemption notice is short
+        if began_at - self._scanned_at > verify_seconds:
+            self.source.gap = True  # forces a full scan, which finds writes that bypassed SQLite
+        elif isinstance(self.source, DatabaseSource):
+            self._verify_next_pages(began_at)
+        needed_scan = self.needs_scan
+        gaps_before = self._reader.gaps
+        self.scan_seconds = None
+        if self.capture.is_empty:  # the first snapshot stores the whole file
+            self._services.blobstore.space.require_local(self.source.size)
+        try:
+            size = self._read(is_requested, is_last_chance)
+        finally:
+            if needed_scan or self._reader.gaps != gaps_before or self.needs_scan:
+                self._note_scan(began_at, time.thread_time() - cpu_before, self.capture.written_bytes - written_before)
+        self._failing_since = None
+        self.saved_bytes = size
+        self._stored_bytes = self.capture.written_bytes - self._all_stored_bytes
+        self._all_stored_bytes = self.capture.written_bytes
+        meta = self._file_meta()
+        snapshot = self.capture.finish(size)
+        if snapshot is None:
+            return None
+        return replace(snapshot, meta=meta)
+
+    def _verify_next_pages(self, now: float) -> None:
+        """Spread the periodic scan over the snapshots, so that it delays no commit of a busy database."""
+        pages = max(1, self.source.size // self.source.page_bytes)
+        seconds_per_page = VERIFY_SECONDS / pages
+        due = int((now - self._scanned_at) / seconds_per_page)
+        first = self._next_verified_page % pages
+        count = min(due, VERIFY_PAGES_MAX, pages - first)
+        self.source.changed.update(range(first, first + count))
+        self._next_verified_page = first + count
+        self._scanned_at += count * seconds_per_page
+
+    def _note_scan(self, began_at: float, cpu_seconds: float, stored_bytes: int) -> None:
+        """Note the cost of a full scan, by which the follower postpones the next one.
+
+        Only the share of the file that was unchanged counts, because the changed pages had to be stored in any case.
+        """
+        stored_share = stored_bytes / max(1, self.source.size)
+        self._scanned_at = began_at
+        self.scan_seconds = cpu_seconds * max(0.0, 1 - stored_share)
+        if isinstance(self.source, DatabaseSource) and self.source.has_caught_log:
+            self.source.has_caught_log = False
+            self.scan_seconds *= MISSED_LOG_WEIGHT
+
+    def _read(self, is_requested: bool, is_last_chance: bool) -> int:
+        """Bring the capture to the state of one commit, and return the file's size.
+
+        This follows the changed pages without a lock where it can. A whole copy is the fallback for a database that
+        another host may write, or that stays locked.
+        """
+        now = time.monotonic()
+        stop = self._services.stop
+        is_database = isinstance(self.source, DatabaseSource)
+        if is_database and not self._is_written_here(now):
+            return self._read_whole_copy(partial(copy_quiet, quiet_seconds=QUIET_SECONDS, stop=stop))
+        self._whole_copy = None
+        self.capture.prepare(self.source)
+        outcome = self._reader.read(ATTEMPT_SECONDS if is_requested else UNASKED_SECONDS, stop)
+        if outcome is Outcome.DONE:
+            return self._reader.size
+
+        if self._failing_since is None:
+            self._failing_since = now
+        failing_seconds = now - self._failing_since
+        if outcome is Outcome.LOCKED:
+            if is_requested or failing_seconds > LOCKED_SECONDS_MAX:
+                return self._read_locked_database()
+            why = "is locked by its writers"
+        else:
+            if is_database and (is_last_chance or failing_seconds > OUTPACED_SECONDS_MAX):
+                return self._read_under_lock()
+            why = "changes faster than it can be read"
+        raise SourceBusyError(f"{self._path} {why}; `spore doctor` has advice")
+
+    def _read_under_lock(self) -> int:
+        """As the last resort, finish the scan under a read lock, and return the file's size.
+
+        Another process holds the lock, and releases it in time even if the agent is paused. A WAL that restarts too
+        fast even under the lock needs a read transaction, and so a copy through SQLite.
+        """
+        stop = self._services.stop
+        self._services.on_lock()
+        for block_seconds in BLOCK_SECONDS:
+            with closing(ScanLock()) as lock:
+                lock.acquire(f"{self._path}", block_seconds)
+                if self._reader.read(UNASKED_SECONDS, stop) is Outcome.DONE:
+                    return self._reader.size
+                if lock.is_held:
+                    break  # a longer lock would not help
+        try:
+            return self._read_whole_copy(partial(copy_in_use, stop=stop))
+        except (SourceDamagedError, SnapshotFailedError) as error:  # a writer can tear a copy of a closed database
+            raise SourceBusyError(f"{error}") from error  # any other error would discard the pages that were sent
+
+    def _is_written_here(self, now: float) -> bool:
+        """Whether no other host can be writing the database, so that its locks and logs can be trusted here.
+
+        The check may search /proc, so a yes is reused for a few seconds, unless a gap hints at another writer.
+        """
+        is_fresh = now - self._local_writer_seen_at <= OPENERS_SECONDS
+        if is_fresh and not self.needs_scan:
+            return True
+        may_open = self._services.may_open(self._path)
+        self._local_writer_seen_at = now if may_open else -math.inf
+        return may_open
+
+    def _read_locked_database(self) -> int:
+        """Copy a locked database's files during a pause of its writer, and read that copy. Return its size.
+
+        The lock of a writer in exclusive mode does not end, so waiting for it would never give a snapshot.
+        """
+        copy_in_pause = partial(copy_quiet, quiet_seconds=LOCAL_QUIET_SECONDS, stop=self._services.stop)
+        try:
+            return self._read_whole_copy(copy_in_pause)
+        except InUseElsewhereError:  # its advice is for a writer on another host
+            why = "stays locked and keeps changing; `spore doctor` has advice"
+            raise InUseElsewhereError(f"{self._path} {why}") from None
+
+    def _read_whole_copy(self, copy: CopyMethod) -> int:
+        """Make a temporary copy of a database that cannot be followed, and store its changed pages. Return its size.
+
+        The stream thus continues, and sends only those pages, even while the live file cannot be read directly.
+        """
+        blobstore = self._services.blobstore
+        scratch = blobstore.temp_file()
+        destination = blobstore.temp_file(self.source.size)
+        try:
+            facts = copy(self._path, scratch, destination)
+            self.source.gap = True  # the capture will have the copy's pages, which the live source knows nothing about
+            with closing(DatabaseSource(str(destination))) as copied:
+                reader = PageReader(copied, self.capture)
+                self.capture.prepare(copied)
+                if reader.read(ATTEMPT_SECONDS, self._services.stop) is not Outcome.DONE:
+                    raise SourceBusyError(f"the copy of {self._path} changed while it was read; try again")
+        finally:
+            remove_database(destination)
+        self._whole_copy = facts
+        return reader.size
+
+    def _file_meta(self) -> Meta:
+        """Return the metadata that describes the file."""
+        status = os.stat(self._path)
+        meta: Meta = (
+            (marks.CONTENT, self.source.content),
+            (marks.BYTES, self.saved_bytes),
+            (marks.MODE, status.st_mode & 0o777),
+            (MODIFIED, last_commit_ns(Path(self._path))),
+        )
+        if isinstance(self.source, DatabaseSource):
+            meta += used_meta(self.capture.header, self.saved_bytes)
+        return meta + umask_meta(self._root, self._path)
+
+    # --- recreated databases ---
+
+    def was_replaced(self) -> bool:
+        """Return whether another file has taken the database's path since the last call."""
+        if not isinstance(self.source, DatabaseSource):
+            return False
+        replaced = self.source.replaced
+        self.source.replaced = False
+        return replaced
+
+    def was_rewritten(self) -> bool:
+        """Whether much of the main file changed in the last snapshot. The WAL is left out, because checks ignore it."""
+        assert isinstance(self.source, DatabaseSource), "a log is not checked for resets"
+        wal_bytes = self.source.wal.generation.frames * self.source.page_bytes
+        return self._stored_bytes - wal_bytes >= REWRITTEN_SHARE * self.saved_bytes
+
+    def has_new_schema(self) -> bool:
+        """Return whether the database's schema has changed since the last call, as it does with `DROP TABLE`."""
+        before = self._schema_cookie
+        self._schema_cookie = self.capture.header[SCHEMA_COOKIE]
+        return before not in (b"", self._schema_cookie)
+
+    def is_schema_checkpointed(self) -> bool:
+        """Whether the main file has the last snapshot's schema. Until then, a query still finds a dropped table."""
+        if not self._can_be_queried():
+            return False
+        return self.source.read_block(0)[SCHEMA_COOKIE] == self.capture.header[SCHEMA_COOKIE]
+
+    def _can_be_queried(self) -> bool:
+        """Whether this is a database whose main file, without the WAL, has about the rows of its last commit."""
+        return isinstance(self.source, DatabaseSource) and self.source.is_main_file_representative()
+
+    def compare_rows(self, version: Record) -> RowComparison:
+        """Decide whether the database still has the rows sampled from a version.
+
+        The result is UNKNOWN while the database cannot be queried. Otherwise, a version without a sample is continued.
+        The caller must therefore rule out a version of an older release, which has rows but no sample.
+
+        The follower deletes a whole version only after CONTINUED.
+        """
+        rows = noted_sample(version)
+        has_rows = self._query(lambda: rows is None or continues(self._path, rows, stop=self._services.stop))
+        if has_rows is None:
+            return RowComparison.UNKNOWN
+        return RowComparison.CONTINUED if has_rows else RowComparison.DISCONTINUED
+
+    def check_reset(self, detector: ResetDetector, sampled: Record | None) -> ResetCheck | None:
+        """Check whether the database was recreated since the snapshot `sampled`, and take a new sample of its rows.
+
+        Returns None while the database cannot be queried.
+        """
+        earlier = [sampled] if sampled else []
+        return self._query(lambda: detector.check(self._path, earlier, self._services.stop, is_live=True))
+
+    def _query(self, query: Callable[[], T]) -> T | None:
+        """Return the result of a query of the live database, or None if it cannot be queried now.
+
+        The query reads the main file as if it were immutable, which takes no lock and ignores the WAL. It can therefore
+        fail during a checkpoint, and is then repeated.
+        """
+        if not self._can_be_queried():
+            return None
+        for _ in range(QUERY_TRIES):
+            with suppress(sqlite3.Error):
+                return query()
+            time.sleep(QUERY_AGAIN_SECONDS)
+        return None

@@ -1,0 +1,1 @@
+"""Finds the checkpoint directories below the root (`matcher`), and stores each as one artifact (`ingest`)."""

@@ -1,0 +1,551 @@
+"""Ingests each checkpoint directory as one artifact, once it is complete.
+
+A directory waits while files are missing or open. Without a completion marker, it must also be unchanged between two
+inspections. The special cases are:
+
+* A directory that stays incomplete for ten minutes is kept as `NAME~incomplete`, in case the rules are wrong.
+* A directory that only lost files is not a new version: it is being deleted, or its deletion was interrupted.
+* A running job's log directory, or a complete directory with an open log, is copied periodically.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TypeVar
+
+from node.base.host.accounts import permission_denied
+from node.capture.root.checkpoints.matcher import CheckpointMatcher
+from node.capture.root.context import IngestContext, Ingested
+from node.capture.root.found import FolderFound, found_at
+from node.capture.root.open_logs import BYTES_PER_SECOND, folder_so_far
+from node.capture.root.rechecks import read_events
+from node.saves.contents import broken_link, database_in, left_out_of, save_time_ns, saved_before
+from node.saves.fingerprints import Fingerprints
+from node.saves.formats import UNREADABLE
+from node.saves.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
+from node.saves.inspection import examine, mark_without_logs
+from node.saves.rotation import is_being_deleted
+from protocol.clock import modified_ns
+from protocol.effects import Report
+from protocol.errors import NO_REASON, Code, Reason, code_of
+from protocol.events import Withdrawn
+from protocol.names import INCOMPLETE, InvalidNameError, folder_name, name_apart, name_of
+from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Place, Record, State
+from storage.archive.tree import Tree, read_tree, with_link_targets
+from storage.blobstore.claims import RECORD_WAIT_SECONDS
+from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
+
+WORKERS = 4  # directories pinned and hashed concurrently, so that a large one does not delay pinning the others
+INSPECT_SECONDS_MIN = 0.1  # between inspections of one directory; also at least four times the duration of one
+INCOMPLETE_SECONDS = 600.0  # no framework pauses this long in the middle of a checkpoint
+RETRY_SECONDS = 30.0  # after a failure
+UNCHANGED_SECONDS = 600.0  # a known directory without events is inspected again after this
+FLEET_SECONDS = 5.0  # between checks whether all members support directory artifacts
+OWN_LINKS = {"logs/debug-core.log"}  # wandb links its debug log from the user's cache into every run
+
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class PendingFolder:
+    """A directory that is queued for inspection."""
+
+    found: FolderFound
+    due: float = 0.0
+    mark: int = 0  # its change token at the last inspection
+    looked_at: float = 0.0
+    why: Reason = NO_REASON  # why it is not ingested yet
+    copied: float = 0.0  # when it was last copied while still being written
+    taken: tuple[int, float] = (0, 0.0)  # the non-log files' change token at the last copy, and when logs are due
+    had_writer: bool = False  # at the last inspection
+    asked: bool = False  # a caller is waiting for the next inspection
+    claimed: bool = False  # by another node on the shared root
+    orphaned: bool = False  # that node did not ingest it in time
+
+
+@dataclass(frozen=True, slots=True)
+class Inspection:
+    """The result of inspecting a directory."""
+
+    tree: Tree
+    folders: tuple[str, ...]  # its subdirectories, which need watches
+    known: bool = False
+    lacks: str = ""  # why it is incomplete, or empty
+    has_writer: bool = False  # a program has a file in it open for writing
+    marked: bool = False  # the framework's completion marker is present
+    still_running: bool = False  # its program is still running, and the partial content is useful
+    without_logs: int = 0  # for a complete directory with an open log, a change token of the other files
+    grouping: bool = False  # it contains checkpoints, which are separate artifacts, so it is not one itself
+    rest_of: Digest | None = None  # the digest of the version of which it is a partly deleted or damaged copy
+
+
+class CheckpointIngestor:
+    """Ingests the checkpoint directories of one root. Methods run on the event loop unless they say otherwise."""
+
+    def __init__(self, ingestor: IngestContext) -> None:
+        self._ingestor = ingestor
+        self._threads = ThreadPoolExecutor(WORKERS, "folders")
+        self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
+        self._waiting: dict[str, PendingFolder] = {}
+        self._busy: set[str] = set()
+        self.remainders: dict[str, Digest] = {}  # partly deleted directories, and their version's digest
+        self.shared: dict[str, int] = {}  # by real path: the marks of directories that are a host's share of a save
+        self._settled: dict[str, float] = {}  # known directories, and when they were last inspected
+        self._asked = 0.0  # the time of the latest safety check
+        self._apart: set[str] = set()  # directory artifacts that too few members support
+        self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
+        self.split_count = 0  # how often directories were split up; only a later scan sees their files
+        self._wake = asyncio.Event()
+
+    @cached_property
+    def _fingerprints(self) -> Fingerprints:
+        return Fingerprints(self._ingestor.blobstore.trees)
+
+    def matcher(self) -> CheckpointMatcher:
+        """Return a matcher for the current hosts file."""
+        kinds = self._ingestor.fleet().kinds
+        matcher = CheckpointMatcher(
+            os.path.realpath(self._ingestor.root),
+            {kind.name: kind.folders for kind in kinds},
+            {kind.name: kind.usual_folders for kind in kinds},
+            self._mark_of,
+            {kind.name: kind.paths for kind in kinds if not (kind.usual_folders or kind.snapshot)},
+            self._ingestor.blobstore.store.replica_folders,
+        )
+        matcher.together = not self._ingestor.without_folders()
+        return matcher
+
+    def _mark_of(self, path: str) -> int | None:
+        """Return the hash of file stats recorded for a directory artifact, or None if the path is not one."""
+        place = self._ingestor.blobstore.place_at(path) if path not in self._apart else None
+        return place.inode if place is not None and place.inode != self._split.get(path) else None
+
+    def _follow_fleet(self) -> None:
+        """While any node lacks directory artifacts, ingest checkpoints file by file, even under-replicated ones."""
+        watcher, together = self._ingestor.watcher, not self._ingestor.without_folders()
+        if watcher is None or watcher.matcher.together == together:
+            return
+        matcher = watcher.matcher
+        # reads the manifest, so it may raise
+        kept = {path for path in list(matcher.found) if together or self._is_safe(path)}
+        matcher.together = together
+        self._apart = {f"{path}/" for path in list(matcher.found) if not together and path not in kept}
+        for path in self._apart:
+            matcher.forget(path[:-1])
+            self._waiting.pop(path[:-1], None)
+        if self._apart:
+            self.split_count += 1
+            self._ingestor.spawn(watcher.rescan())
+
+    def _is_safe(self, path: str) -> bool:
+        place = self._ingestor.manifest.place(f"{path}/") or self._ingestor.blobstore.place_at(f"{path}/")
+        return place is not None and (place.published or self._ingestor.is_durable(place.digest))
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def found(self, found: FolderFound) -> None:
+        """Queue a directory that an event or a scan reported."""
+        settled = self._settled.get(found.path)
+        if not found.live and settled is not None and time.monotonic() - settled < UNCHANGED_SECONDS:
+            return
+        self._settled.pop(found.path, None)
+        waiting = self._waiting.setdefault(found.path, PendingFolder(found))
+        waiting.found = replace(found, live=found.live or waiting.found.live)
+        if waiting.copied > self._asked:
+            if found.live:  # its program may have exited; until then, an inspection copies nothing before the interval
+                waiting.due = min(waiting.due, waiting.copied + max(INSPECT_SECONDS_MIN, self._settle_seconds))
+                self._wake.set()
+            return
+        waiting.due = min(waiting.due, time.monotonic())
+        self._ingestor.writing.set()
+        self._wake.set()
+
+    def recheck_all(self) -> None:
+        """Make the next scan inspect every directory, even those without events."""
+        self._settled.clear()
+        self._asked = time.monotonic()
+        for waiting in self._waiting.values():
+            if waiting.why:  # it may have been completed, or removed
+                waiting.due, waiting.asked = 0.0, True
+        self._wake.set()
+
+    def ingesting(self) -> Iterator[str]:
+        """Yield the directories that may be ingested soon, which excludes those known to be incomplete."""
+        yield from self._busy
+        waiting = (each for each in self._waiting.values() if each.asked or not (each.why or each.claimed))
+        yield from (each.found.path for each in waiting if each.copied <= self._asked)
+
+    def being_written(self) -> Iterator[tuple[str, str]]:
+        """Yield the path and kind of each directory awaiting ingestion, except running jobs' periodically copied
+        ones.
+        """
+        kinds = self._ingestor.watcher.matcher.found if self._ingestor.watcher is not None else {}
+        for path in dict.fromkeys([*self._busy, *self._waiting]):
+            if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
+                yield path, kinds[path]
+
+    def incomplete(self) -> dict[str, Reason]:
+        """Return the incomplete directories, with the reason for each."""
+        return {path: waiting.why for path, waiting in self._waiting.items() if waiting.why}
+
+    async def run(self) -> None:
+        while True:
+            with suppress(sqlite3.Error):  # the next iteration retries
+                self._follow_fleet()
+            now = time.monotonic()
+            due = [path for path, waiting in self._waiting.items() if waiting.due <= now and path not in self._busy]
+            for path in due:
+                self._busy.add(path)
+                self._ingestor.spawn(self._process(path, self._waiting.pop(path)))
+            self._wake.clear()
+            pending = [waiting.due for path, waiting in self._waiting.items() if path not in self._busy]
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(0.0, min([*pending, now + FLEET_SECONDS]) - time.monotonic())):
+                    await self._wake.wait()
+
+    async def _process(self, path: str, waiting: PendingFolder) -> None:
+        try:
+            began, waiting.asked = time.monotonic(), False
+            half = self._is_kept_as_half(waiting.found)
+            versions = self._ingestor.manifest.versions(self._name(waiting.found))
+            inspection = await self._in_thread(self._inspect, path, half, versions)
+            self.remainders.pop(path, None)
+            if inspection is None:
+                self._gone(path)
+            elif inspection.still_running:
+                await self._copy(waiting, inspection, began)
+            elif (
+                inspection.known
+                or (half and inspection.lacks and self._is_taken(path, inspection))
+                or self._is_safe_rest(path, inspection)
+            ):
+                self._known(path)
+            elif inspection.grouping:
+                self._split_up(
+                    path, f"{path} now contains separate checkpoints or live files, so it is not one artifact"
+                )
+            elif (due := self._decide(path, waiting, inspection, began)) is not None:
+                self._again(path, replace(waiting, due=due))
+            else:
+                await self._accept(waiting.found, inspection, take_over=waiting.orphaned)
+        except ClaimedElsewhereError as claim:
+            self._leave_to(path, waiting, claim)
+        except FileChangingError:
+            self._again(path, replace(waiting, due=time.monotonic() + INSPECT_SECONDS_MIN, mark=0))
+        except (FileGoneError, FileNotFoundError):
+            self._gone(path)
+        except Exception as error:  # one directory's failure must not stop the others
+            why = f"{error}" if isinstance(error, StoreError | InvalidNameError | OSError) else repr(error)
+            failure = Reason(code_of(error), f"{path} was not accepted: {why}")
+            self._ingestor.report_once(path, "error", "not_accepted", failure)
+            self._again(
+                path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=_incomplete(why, failure.code))
+            )
+        finally:
+            self._busy.discard(path)
+            self._wake.set()
+
+    def _leave_to(self, path: str, waiting: PendingFolder, claim: ClaimedElsewhereError) -> None:
+        """Leave a directory to the node that claimed it, and take over if that node does not ingest it in time."""
+        if waiting.orphaned:  # the takeover failed, so the claimer has recorded it
+            self._known(path)
+            return
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.provenance.blocked(f"{path}/")
+        left_seconds = RECORD_WAIT_SECONDS - claim.age_seconds
+        due = time.monotonic() + max(INSPECT_SECONDS_MIN, left_seconds)
+        self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
+
+    def _again(self, path: str, waiting: PendingFolder) -> None:
+        """Queue a directory again, keeping an earlier due time from an event that arrived meanwhile."""
+        newer = self._waiting.get(path)
+        self._waiting[path] = replace(waiting, due=min(waiting.due, newer.due)) if newer is not None else waiting
+
+    def _gone(self, path: str) -> None:
+        self._ingestor.gone(Path(path))
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.matcher.forget(path)
+            self._ingestor.watcher.provenance.known(f"{path}/")
+
+    def _known(self, path: str) -> None:
+        self._settled[path] = time.monotonic()
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.provenance.known(f"{path}/")
+            self._ingestor.watcher.unprotected.known(path)
+
+    def _split_up(self, path: str, why: str) -> None:
+        """Stop treating a directory as one artifact, so that its contents are ingested separately."""
+        self.split_count += 1
+        place = self._ingestor.manifest.place(f"{path}/")
+        if place is not None:
+            self._ingestor.post(Withdrawn(place, why))
+        if (known := self._ingestor.blobstore.place_at(f"{path}/")) is not None:
+            self._split[known.path] = known.inode
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.matcher.forget(path)
+            self._ingestor.watcher.provenance.known(f"{path}/")
+            self._ingestor.watcher.unprotected.known(path)
+            self._ingestor.spawn(self._ingestor.watcher.rescan())
+
+    def _is_kept_as_half(self, found: FolderFound) -> bool:
+        """Return whether a directory was stored only as incomplete. A tracker file in its parent may yet complete
+        it.
+        """
+        manifest = self._ingestor.manifest
+        place = manifest.place(f"{found.path}/")
+        if place is None or place.published:
+            return False
+        copied = place.digest == NO_DIGEST
+        records = manifest.versions(self._name(found))[:1] if copied else manifest.sharers(place.digest)
+        return bool(records) and all(OPEN_MARK in record.meta for record in records)
+
+    def _is_taken(self, path: str, inspection: Inspection) -> bool:
+        """Return whether a directory was already ingested in its current state."""
+        place = self._ingestor.manifest.place(f"{path}/")
+        return place is not None and place.inode == inspection.tree.mark
+
+    def _is_safe_rest(self, path: str, inspection: Inspection) -> bool:
+        """Return whether a directory is a partly deleted copy of a durable version. Unregisters any such partial
+        copy.
+        """
+        if inspection.rest_of is None:
+            return False
+        self.remainders[path] = inspection.rest_of
+        place = self._ingestor.manifest.place(f"{path}/")
+        if place is not None and place.digest == inspection.rest_of:
+            self._ingestor.post(Withdrawn(place, f"files were removed from {path}"))
+        return self._ingestor.is_durable(inspection.rest_of)
+
+    def _inspect(self, path: str, half: bool, versions: Sequence[Record]) -> Inspection | None:
+        """Check in a thread whether a directory is complete; None if deleted. `half`: it was stored as incomplete."""
+        folder = self._ingestor.root / path
+        try:
+            with self._reading:
+                tree, broken = _read(folder)
+                mark = tree.mark  # cache it here: it is slow for thousands of files, and the loop reads it
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        paths = [entry.path for entry in tree.listing.entries]
+        folders = tuple(sorted({path.rpartition("/")[0] for path in paths} - {""}))
+        if (watcher := self._ingestor.watcher) is not None:
+            for inside in tree.left_out.keys() - OWN_LINKS:
+                watcher.unprotected.count.pass_link(f"{path}/{inside}")
+        known = self._ingestor.blobstore.place_at(f"{path}/")
+        if known is None:
+            self._ingestor.blobstore.revalidator.links.wait_for_record(f"{path}/", tree.mtime_ns)
+        watched = watcher is not None and bool(watcher.matcher.found.get(path))
+        known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched)
+        is_same = known is not None and known.inode == mark
+        self._record_files(known if is_same else None, tree)
+        is_shared = bool(self.shared) and self.shared.get(os.path.realpath(folder)) == mark
+        if is_shared or (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
+            return Inspection(tree, folders, known=True)
+        if (rest_of := self._rest_of(folder, tree, versions)) is not None:
+            return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of)
+        names = {path.partition("/")[0] for path in paths}
+        framework, temp_file = framework_of(folder.name, names), will_be_renamed(folder.name, names)
+        if framework is None and not temp_file and self._groups_others(path, names):
+            return Inspection(tree, folders, grouping=True)
+        lacks = "its name is temporary" if temp_file else broken
+        checkpoint = Checkpoint(folder, tree)
+        findings = examine(checkpoint, framework)
+        writing, log, marked = findings.open_file, findings.open_log, findings.marked
+        if self._has_live_files(path, paths, writing or log):
+            return Inspection(tree, folders, grouping=True)
+        lacks = lacks or writing or database_in(paths)
+        marker = self._marker(path)
+        lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "") or findings.lacks
+        if framework is not None:
+            is_rotated = not (lacks or framework.still_running) and is_being_deleted(folder, tree)
+            lacks = "files were just removed from it" if is_rotated else lacks
+        if lacks and not (writing or log) and (intact := self._damaged_copy_of(folder, tree, versions)) is not None:
+            return Inspection(tree, folders, lacks=lacks, rest_of=intact)
+        inspection = Inspection(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
+        if framework is not None and framework.still_running:
+            return replace(inspection, still_running=bool(inspection.lacks))
+        if log and not lacks and (framework or marker) and (rest := mark_without_logs(tree, self._settle_seconds)):
+            return replace(inspection, still_running=True, without_logs=rest)
+        return inspection
+
+    @property
+    def _settle_seconds(self) -> float:
+        return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
+
+    def _rest_of(self, folder: Path, tree: Tree, versions: Sequence[Record]) -> Digest | None:
+        """Return the digest of the version of which this directory is a partly deleted, otherwise unchanged copy."""
+        since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
+        alike = (digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree))
+        return next((digest for digest in alike if not self._fingerprints.contradict(digest, folder, tree)), None)
+
+    def _damaged_copy_of(self, folder: Path, tree: Tree, versions: Sequence[Record]) -> Digest | None:
+        """Return the digest of the version of which an incomplete directory is a damaged replica, or None."""
+        trees = self._ingestor.blobstore.trees
+        others = (each for each in versions if each.state is State.LIVE and each.origin != self._ingestor.node)
+        alike = (each.digest for each in others if trees.is_replica_of(each.digest, modified_ns(each), tree))
+        return next((digest for digest in alike if not self._fingerprints.contradict(digest, folder, tree)), None)
+
+    def _record_files(self, place: Place | None, tree: Tree, leaves: Sequence[Digest] = ()) -> None:
+        """Record the hashes of an intact directory's files, unless they are known. Runs in a thread."""
+        if place is None or place.digest == NO_DIGEST or not place.size:
+            return
+        with suppress(OSError):  # the next inspection tries again
+            if not self._fingerprints.exist(place.digest):
+                leaves = leaves or self._ingestor.manifest.load_leaves(place.digest) or ()
+                self._fingerprints.record(place.digest, self._ingestor.root / place.path, tree, leaves)
+
+    def _groups_others(self, path: str, names: set[str]) -> bool:
+        watcher = self._ingestor.watcher
+        return holds_others(names) and watcher is not None and not watcher.matcher.is_stated(path)
+
+    def _has_live_files(self, path: str, paths: list[str], writing: str) -> bool:
+        """Return whether a directory among a kind's files has a live database, or is a run with an open metrics file.
+
+        Either may stay open for days. Such a directory is ingested file by file from now on, which protects them.
+        """
+        watcher = self._ingestor.watcher
+        if watcher is None or not watcher.matcher.is_among_files(path):
+            return False
+        is_run = framework_of(path.rpartition("/")[2], ()) is None
+        if database_in(paths) or (is_run and writing.endswith(".jsonl")):
+            watcher.matcher.ingest_by_file(path)
+            return True
+        return False
+
+    def _marker(self, path: str) -> str | None:
+        """Return the name of the completion marker that the hosts file sets for this directory's kind."""
+        matcher = self._ingestor.watcher.matcher if self._ingestor.watcher is not None else None
+        kind = self._ingestor.fleet().kind(matcher.found.get(path, "") if matcher is not None else "")
+        return kind.complete if kind and matcher and not matcher.is_among_files(path) else None
+
+    def _is_kept_by_file(self, path: str, tree: Tree) -> bool:
+        """Return whether an older release already ingested every file separately. Such directories stay that way."""
+        blobstore, files = self._ingestor.blobstore, 0
+        for index, entry in enumerate(tree.listing.entries):
+            if entry.type == "file":
+                place, (inode, size, mtime_ns) = blobstore.place_at(f"{path}/{entry.path}"), tree.stamp(index)
+                if place is None or (place.inode, place.size, place.mtime_ns) != (inode, size, mtime_ns):
+                    return False
+                files += 1
+        return files > 0
+
+    def _decide(self, path: str, waiting: PendingFolder, inspection: Inspection, began: float) -> float | None:
+        """Return when to inspect a directory again, or None to ingest it now."""
+        now, watcher = time.monotonic(), self._ingestor.watcher
+        if watcher is not None:
+            watcher.watch_below(path, inspection.folders)
+        settle = self._settle_seconds
+        waiting.copied = 0.0
+        stood_still = waiting.mark == inspection.tree.mark
+        if not stood_still:
+            waiting.mark, waiting.looked_at = inspection.tree.mark, now
+        waiting.why = permission_denied() if inspection.lacks.endswith(UNREADABLE) else _incomplete(inspection.lacks)
+        pause = max(INSPECT_SECONDS_MIN, 4 * (now - began))
+        if inspection.lacks:
+            if stood_still and now - waiting.looked_at >= INCOMPLETE_SECONDS:
+                return None
+            if watcher is not None:
+                files = sum(entry.type == "file" for entry in inspection.tree.listing.entries)
+                watcher.unprotected.blocked(path, waiting.why, files, inspection.tree.size_bytes)
+                watcher.provenance.blocked(f"{path}/")
+            return now + max(pause, settle)
+        if inspection.marked or (stood_still and now - waiting.looked_at >= settle):
+            return None
+        return max(now + pause, waiting.looked_at + settle)
+
+    async def _copy(self, waiting: PendingFolder, inspection: Inspection, began: float) -> None:
+        """Copy a running job's directory if it has changed and is due, and schedule the next inspection."""
+        path = waiting.found.path
+        interval = self._ingestor.fleet().routing_for(self._ingestor.node).auto_sync_interval_seconds
+        pause, taken = max(interval, inspection.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.watch_below(path, inspection.folders)
+        is_due = inspection.without_logs != taken[0] or began >= taken[1] or waiting.copied <= self._asked
+        was_closed = waiting.had_writer and not inspection.has_writer
+        if (is_due or was_closed) and not self._is_taken(path, inspection):
+            await self._accept(waiting.found, inspection, take_over=False)
+            taken = inspection.without_logs, began + pause
+        elif not is_due:
+            pause = max(INSPECT_SECONDS_MIN, taken[1] - time.monotonic())
+        self._known(path)
+        if inspection.without_logs:  # new weights must not wait for the log's interval
+            pause = max(INSPECT_SECONDS_MIN, self._settle_seconds)
+        if path in self._waiting:  # an event arrived during this inspection
+            pause = min(pause, max(INSPECT_SECONDS_MIN, self._settle_seconds))
+        due = time.monotonic() + (pause if began > self._asked else 0.0)
+        self._waiting[path] = PendingFolder(
+            waiting.found, due, copied=began, taken=taken, had_writer=inspection.has_writer
+        )
+
+    def _name(self, found: FolderFound) -> str:
+        """Return the artifact name, or "" if no kind matches."""
+        kind = self._ingestor.fleet().kind(found.kind)
+        per_node = kind is not None and kind.namespace == "node"
+        return folder_name(name_of(kind.name, found.path, self._ingestor.node, per_node)) if kind is not None else ""
+
+    async def _accept(self, found: FolderFound, inspection: Inspection, take_over: bool) -> None:
+        ingestor, path = self._ingestor, f"{found.path}/"
+        name = self._name(found)
+        if not name:  # a modified replica of a directory that was put is not an artifact
+            self._split_up(found.path, f"{path} was changed")
+            return
+        status = await self._in_thread(os.stat, ingestor.root / path)  # stat first: the trainer may delete it later
+        seen = found_at(path, found.kind, status)
+        accept = partial(ingestor.blobstore.accept_folder, take_over=take_over)
+        if inspection.still_running or inspection.tree.linked:
+            accept = partial(folder_so_far, ingestor.blobstore, take_over=take_over)
+        await read_events(ingestor)
+        began = time.monotonic()
+        accepted = await self._in_thread(accept, path, inspection.tree)
+        ingestor.overwrites.note_read(path, began)
+        if inspection.tree.left_out:
+            why = Reason(Code.UNSUPPORTED_FILE, f"{found.path} {left_out_of(inspection.tree.left_out)}")
+            ingestor.report_once(found.path, "warning", "left_out", why)
+        if inspection.lacks and not inspection.still_running:
+            name = name_apart(name, INCOMPLETE)
+            message = f"{found.path} is incomplete ({inspection.lacks}), and is kept as {name}"
+            ingestor.report(Report("warning", "incomplete", message))
+        await ingestor.wait_for_space()  # its files are already hard-linked or copied
+        known = found.live or ingestor.is_new(name, seen, accepted)
+        meta = ((OPEN_MARK,) if inspection.lacks else ()) + saved_before(
+            inspection.tree, ingestor.manifest.versions(name)
+        )
+        # the user's directory is left as it is, and the private copy may be evicted like a replica
+        if inspection.tree.linked:
+            meta += (LINK_MARK, ROTATED_MARK)
+        saved_ns = 0 if inspection.lacks else save_time_ns(inspection.tree)
+        ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
+        self._known(found.path)
+        await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
+
+    async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))
+
+
+def _incomplete(lacks: str, code: Code = Code.CHECKPOINT_INCOMPLETE) -> Reason:
+    return Reason(code, f"is incomplete: {lacks}") if lacks else NO_REASON
+
+
+def _read(folder: Path) -> tuple[Tree, str]:
+    """List a directory, following symlinks. Also return a message about a symlink that makes it incomplete, or "".
+
+    Symlinks in a wandb run are not followed: they point to checkpoints, which each new log line would copy again.
+    """
+    tree, by_name = read_tree(folder), framework_of(folder.name, ())
+    if by_name is not None and by_name.still_running:
+        return tree, ""
+    tree = with_link_targets(folder, tree)
+    if not tree.left_out:
+        return tree, ""
+    names = {path.partition("/")[0] for path in (*tree.left_out, *(entry.path for entry in tree.listing.entries))}
+    return tree, broken_link(tree, is_checkpoint=framework_of(folder.name, names) is not None)

@@ -1,0 +1,126 @@
+"""Decides which directories are ingested as one artifact. The files in them are not ingested separately.
+
+A directory qualifies if the hosts file names it, a known framework writes it where a kind is watched, or it is already
+a directory artifact. A kind whose globs select only some files of a checkpoint (`runs/**/*.pt`) gets those files.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+
+from node.capture.root.patterns import NO_GLOBS, KindPatterns, reserved
+from node.saves.frameworks import NAMES_MAX, framework_of, is_temp_file, will_be_renamed
+from protocol.names import SQLITE_SIDECARS
+from storage.archive.tree import read_tree
+
+ANY_FILE = "\x01"  # no glob names this file, so a glob that matches it matches every file of its directory
+
+
+class CheckpointMatcher:
+    """Finds the directories to ingest as one artifact. `at` and `find` do I/O and run in threads; `around` does
+    none.
+    """
+
+    def __init__(
+        self,
+        root: str,
+        stated: Mapping[str, Sequence[str]] = NO_GLOBS,
+        usual: Mapping[str, Sequence[str]] = NO_GLOBS,
+        mark_of: Callable[[str], int | None] = lambda path: None,
+        files: Mapping[str, Sequence[str]] = NO_GLOBS,
+        replica_folders: tuple[str, ...] = (),
+    ) -> None:
+        """`mark_of` returns the hash of file stats recorded for a directory artifact, or None for any other path.
+
+        `files` has the file globs of the kinds that users define. Checkpoints are recognized among those files.
+        """
+        self._root = root
+        self.replica_folders = replica_folders  # nothing below them is ingested
+        self._stated, self._usual = KindPatterns(stated), KindPatterns(NO_GLOBS, usual)
+        self._files, self._mark_of = KindPatterns(files), mark_of
+        self._by_file: set[str] = set()  # one entry for each run directory with a live database or an open data file
+        self.together = False  # whether all members support directory artifacts; otherwise files go separately
+        self.found: dict[str, str] = {}  # the kind of each directory that has matched so far
+
+    def may_hold(self, folder: str) -> bool:
+        """Return whether this directory, or one below it, could be a checkpoint according to the configured globs."""
+        if reserved(folder, self.replica_folders):
+            return False
+        patterns = (self._stated, self._usual, self._files)
+        return any(known.may_hold(folder) or known.kind_of(folder) for known in patterns)
+
+    def around(self, path: str) -> str | None:
+        """Return the known checkpoint directory that contains or equals a path, or None."""
+        if not self.found:
+            return None
+        parts = path.split("/")
+        above = ("/".join(parts[:count]) for count in range(1, len(parts) + 1))
+        return next((folder for folder in above if folder in self.found), None)
+
+    def at(self, folder: str) -> bool:
+        """Return whether a directory is to be ingested as one artifact, and cache a positive result."""
+        if folder in self.found:
+            return True
+        has_replicas = any(each.startswith(f"{folder}/") for each in self.replica_folders)
+        kind = None if has_replicas or reserved(folder, self.replica_folders) else self._kind_at(folder)
+        if kind is None:
+            return False
+        self.found[folder] = kind
+        return True
+
+    def find(self, path: str) -> str | None:
+        """Return the outermost directory above a file that is ingested as one artifact, or None."""
+        parts = path.split("/")
+        above = ("/".join(parts[:count]) for count in range(1, len(parts)))
+        return next((folder for folder in above if self.at(folder)), None)
+
+    def is_stated(self, folder: str) -> bool:
+        """Return whether the hosts file names this directory explicitly."""
+        return self._stated.kind_of(folder) is not None
+
+    def is_among_files(self, folder: str) -> bool:
+        """Return whether only a kind's file globs cover this directory, so its files could be ingested separately."""
+        return not (self._stated.kind_of(folder) or self._usual.kind_of(folder)) and bool(self._kind_of_files(folder))
+
+    def ingest_by_file(self, folder: str) -> None:
+        """Stop recognizing a directory among a kind's files, because waiting for all of it would delay each file."""
+        self._by_file.add(folder)
+
+    def is_kept(self, folder: str) -> bool:
+        """Return whether a directory is already an artifact in its current state. Raises OSError."""
+        mark = self._mark_of(f"{folder}/")
+        return mark is not None and read_tree(os.path.join(self._root, folder)).mark == mark
+
+    def forget(self, folder: str) -> None:
+        self.found.pop(folder, None)
+
+    def _kind_at(self, folder: str) -> str | None:
+        stated = self._stated.kind_of(folder)
+        configured = stated or self._usual.kind_of(folder)
+        usual = configured or self._kind_of_files(folder)
+        name = folder.rpartition("/")[2]
+        names = self._names(folder) if self.together and usual is not None else None
+        if not configured and (folder in self._by_file or any(each.endswith(SQLITE_SIDECARS) for each in names or ())):
+            names = None
+        if names is not None and is_temp_file(name):
+            if will_be_renamed(name, names):
+                return usual
+        elif names is not None and (stated or framework_of(name, names) is not None):
+            return usual
+        return (usual or "") if self._mark_of(f"{folder}/") is not None else None
+
+    def _kind_of_files(self, folder: str) -> str | None:
+        """Return the kind whose file globs match a directory, or every file in one that is named like a checkpoint."""
+        kind = self._files.kind_of(folder)
+        if kind is None and (inside := self._files.kind_of(f"{folder}/{ANY_FILE}")):
+            return inside if framework_of(folder.rpartition("/")[2], ()) else None
+        return kind
+
+    def _names(self, folder: str) -> list[str] | None:
+        try:
+            with os.scandir(os.path.join(self._root, folder)) as names:
+                return [name.name for name in islice(names, NAMES_MAX)]
+        except OSError:
+            return None  # not a directory, deleted or unreadable

@@ -1,0 +1,573 @@
+"""Schedules snapshots of the watched SQLite databases and ingests them. A locked database does not delay the others.
+
+On a shared root, only one host copies a database (`shared_root`).
+
+A database that changes also gets a stream of its changed pages (`IngestContext.live`), which for a large one replaces
+the whole snapshots. The questions that the scheduler answers cover those streams, and the streams of logs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from node.base.files.stability import last_commit_ns, log_identity
+from node.capture.root.context import IngestContext, Ingested
+from node.capture.root.databases.database_state import Database, LastSnapshot
+from node.capture.root.databases.shared_root import RootHosts, require_copied
+from node.capture.root.found import Found
+from node.sqlite.header import HEADER_BYTES, used_meta
+from node.sqlite.offline_copy import copy_in_use, copy_quiet
+from node.sqlite.reset_detection import ResetCheck, ResetDetector
+from node.sqlite.snapshot import (
+    BUSY_SECONDS,
+    OUTPACED_SECONDS_MAX,
+    OutpacedError,
+    SnapshotError,
+    SnapshotFacts,
+    SourceBusyError,
+)
+from protocol.effects import Report
+from protocol.errors import Code, Reason, code_of
+from protocol.events import Withdrawn
+from protocol.names import InvalidNameError, name_of
+from protocol.values import MODIFIED, SNAPSHOT_MARK, Digest, NodeId, Record, State
+from storage.blobstore.access import umask_meta
+from storage.errors import StoreError
+
+AT_ONCE = 2  # concurrent snapshots, in dedicated threads so that a locked database blocks no other work
+POLL_SECONDS = 0.1  # between checks for a database that is due
+LOCKED_BUSY_SECONDS = 1.0  # how long to wait for a database that was locked at the last attempt
+LOCKED_AGAIN_SECONDS = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    """The facts that a snapshot's thread needs from the event loop."""
+
+    history: Sequence[Record]  # newest first
+    to_compare: Sequence[Record]  # the versions for the reset check
+    is_last_recorded: bool  # the last snapshot need not be repeated if the database is unchanged
+    responsible_host: NodeId
+    may_lock: bool
+
+
+class SnapshotScheduler:
+    """Schedules all databases of one root. Runs on the event loop, except where a docstring says otherwise.
+
+    In a method with an optional `path`, "" means all databases.
+    """
+
+    def __init__(self, ingestor: IngestContext) -> None:
+        self._ingestor = ingestor
+        self.hosts = RootHosts(ingestor)
+        self._databases: dict[str, Database] = {}  # by path
+        self._database_added = asyncio.Event()  # lets `run` sleep while there is no database
+        self._detectors: dict[str, ResetDetector] = {}  # by path; kept when a database is deleted
+        # By path, the newest whole version before a reset, until the stream has kept its later snapshots of those rows.
+        self.discontinued: dict[str, Record] = {}
+        self.until_seconds = math.inf  # the loop time by which every snapshot must have ended
+        self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="snapshot")
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._databases
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    @property
+    def is_final_flush(self) -> bool:
+        """Whether the agent is shutting down, so that a snapshot that fails now may never be repeated."""
+        return self.until_seconds < math.inf
+
+    # --- reports of the watcher ---
+
+    def needs_snapshots(self, found: Found) -> bool:
+        """Return whether to snapshot a database, instead of ingesting it as a plain file.
+
+        Only a closed one can be a plain file, and only if its kind does not require snapshots. It also stays with
+        snapshots once it has had one: the file's bytes differ from the snapshot's, and would all be uploaded again.
+        """
+        kind = self._ingestor.fleet().kind(found.kind)
+        if not found.at_rest or found.path in self._databases:
+            return True
+        if kind is not None and kind.snapshot is not None:
+            return True
+        name = self.name_of(found.kind, found.path)
+        versions = self._recorded(name)
+        if self._stream_heads(name):
+            return True
+        return bool(versions) and versions[0].origin == self._ingestor.node and SNAPSHOT_MARK in versions[0].meta
+
+    def found(self, found: Found) -> None:
+        """Note that a database is new or has changed: schedule a whole snapshot, and offer it to the streams.
+
+        This only marks the database. `run` takes the snapshot after the pause, so that many changes cost one copy.
+        """
+        database = self._databases.setdefault(found.path, Database(found.kind, found.path, found.live, found.mtime_ns))
+        if found.live and found.mtime_ns != database.first_mtime_ns:
+            found = replace(found, at_rest=False)  # its program closes it between commits
+        self._database_added.set()
+        database.schedule.is_wanted = True
+        database.live = database.live or found.live
+        if found.live and database.changed_at is None:
+            database.changed_at = asyncio.get_running_loop().time()
+        self._ingestor.live.offer(found)
+        # While some member is not known to support streams, keep the report, so that it can be offered again.
+        database.unoffered = None if self._ingestor.live.is_enabled() else found
+
+    def gone(self, path: str) -> None:
+        """Stop taking snapshots of a deleted database, or of all below a deleted directory. Their versions stay."""
+        for watched in list(self._databases):
+            if watched == path or watched.startswith(f"{path}/"):
+                del self._databases[watched]
+
+    # --- requests of the streams ---
+
+    def force_whole_snapshot(self, path: str) -> None:
+        """Take a whole snapshot soon, even if the database has not changed since the last one."""
+        for database in self._select(path):
+            database.schedule.is_wanted = True
+            database.last.facts = None
+
+    def cancel_whole_snapshot(self, path: str) -> None:
+        """End a running whole snapshot that a stream has replaced, so that the database is not sent twice."""
+        if path in self._databases and self._ingestor.live.replaces(path):
+            self._databases[path].schedule.is_cancelled = True
+
+    def snapshot_lock(self, path: str) -> asyncio.Lock:
+        """Return the lock that keeps a database's whole snapshots and those of its stream in the order of reading."""
+        return self._databases[path].snapshot_lock
+
+    async def should_stream(self, path: str, has_stream: bool) -> bool:
+        """Return whether this node should follow a database with a stream.
+
+        It must be the host that may read the database. An existing stream then always continues. A new one begins only
+        with a change that was made while the agent was watching: a pre-existing file must not outrank any version.
+        """
+        database = self._databases.get(path)
+        if database is None:
+            return False
+        has_stream = has_stream or path in self.discontinued  # the version after a reset does not end the stream
+        continues_own_stream = has_stream and self.is_responsible_for(path)
+
+        def decide_from_disk() -> bool:
+            """Make the checks that read the disk, and so must not run on the event loop."""
+            if not continues_own_stream and not self.hosts.may_open((self._ingestor.root / path).resolve()):
+                return False
+            if has_stream:
+                return True
+            return self.has_changed(path) and (database.live or not self._is_preexisting(path))
+
+        return await asyncio.to_thread(decide_from_disk)
+
+    def is_responsible_for(self, path: str) -> bool:
+        """Return whether this host is the one that copies a database while no process on it has the database open."""
+        for database in self._select(path):
+            if self.hosts.responsible_for(self._history(database)) == self._ingestor.node:
+                return True
+        return False
+
+    # --- safety checks and status ---
+
+    def ask(self, path: str = "") -> float:
+        """Request an immediate snapshot of all databases, or the one at `path`. Return the time, for `unanswered`."""
+        now = asyncio.get_running_loop().time()
+        for database in self._select(path):
+            database.schedule.requested_at = now
+        self._ingestor.live.ask(path)
+        return now
+
+    def unanswered(self, asked_seconds: float, path: str = "") -> list[str]:
+        """Return the databases with no snapshot attempt, successful or not, begun and ended since `asked_seconds`.
+
+        An attempt that began before the request may lack commits from before it, so it does not count.
+        """
+        waiting = [each.path for each in self._copied_whole(path) if each.schedule.attempted_at < asked_seconds]
+        return waiting + self._ingestor.live.unanswered(asked_seconds, path)
+
+    async def unsaved(self) -> dict[str, Reason]:
+        """Return, by artifact name, why a database's latest changes are not saved. Costs two stats per database.
+
+        If several reasons apply to one database, the most specific one, a failure, replaces the others. `spore status`
+        and `spore risk` show these, because such changes have no record that could lack copies.
+        """
+        without_stream = [each for each in self._databases.values() if not self._ingestor.live.follows(each.path)]
+        with_snapshot = [each for each in without_stream if each.last.facts is not None]
+        reasons: dict[str, Reason] = {}
+        for database in await asyncio.to_thread(self._changed_among, with_snapshot):
+            why = f"it has changed since its snapshot of {database.last.time_of_day}"
+            reasons[self._name(database)] = Reason(Code.FILE_CHANGING, why)
+        for database in without_stream:
+            if database.schedule.attempted_at < 0 and not self.versions(database.kind, database.path):
+                reasons[self._name(database)] = Reason(Code.QUEUED, "it has had no snapshot yet")
+        return reasons | self._ingestor.live.overdue() | self.troubles()
+
+    def _changed_among(self, databases: list[Database]) -> list[Database]:
+        """Return the databases that may have changed since their last whole snapshot. Runs in a thread."""
+        return [database for database in databases if self.has_changed(database.path)]
+
+    def has_changed(self, path: str) -> bool:
+        """Return whether a database may have changed since its last whole snapshot. True if it has had none."""
+        database = self._databases.get(path)
+        facts = database.last.facts if database is not None else None
+        return facts is None or not facts.unchanged_since(self._ingestor.root / path)
+
+    def snapshots(self) -> list[Digest]:
+        """Return the digests that make up each database's latest snapshot, whole or streamed."""
+        whole = [database.last.digest for database in self._copied_whole() if database.last.digest]
+        return whole + self._ingestor.live.digests()
+
+    def troubles(self, path: str = "") -> dict[str, Reason]:
+        """Return, by artifact name, why the last attempt at a whole or streamed snapshot failed."""
+        reasons: dict[str, Reason] = {}
+        for database in self._copied_whole(path):
+            if database.failures.reason:
+                reasons[self._name(database)] = database.failures.reason
+        return reasons | self._ingestor.live.troubles(path)
+
+    def paths(self) -> dict[str, str]:
+        """Return the path of each known database, by artifact name."""
+        return {self._name(database): database.path for database in self._databases.values()}
+
+    def lags(self) -> dict[str, float]:
+        """Return, by artifact name, how long ago a change was reported that this host has yet to copy whole.
+
+        `LiveFiles.lags` reports this for the databases without a stream, as the changes that would be lost with this
+        node.
+        """
+        now = asyncio.get_running_loop().time()
+        lags = {}
+        for database in self._databases.values():
+            if database.live and not database.is_copied_elsewhere and database.changed_at is not None:
+                lags[self._name(database)] = now - database.changed_at
+        return lags
+
+    def _copied_whole(self, path: str = "") -> list[Database]:
+        """Return the selected databases that need whole snapshots, because no stream has replaced those."""
+        return [database for database in self._select(path) if not self._ingestor.live.replaces(database.path)]
+
+    def _select(self, path: str) -> list[Database]:
+        """Return the database at a path, nothing if there is none, or all databases for the path ""."""
+        if not path:
+            return list(self._databases.values())
+        return [self._databases[path]] if path in self._databases else []
+
+    # --- scheduling ---
+
+    async def run(self) -> None:
+        """Take snapshots as they become due, until cancelled.
+
+        Each runs in its own task, so that a locked database does not delay the others.
+        """
+        async with asyncio.TaskGroup() as under_way:
+            while True:
+                for database in self._choose_next():
+                    database.schedule.begin_attempt()
+                    under_way.create_task(self._snapshot(database))
+                if not self._databases:
+                    self._database_added.clear()
+                    await self._database_added.wait()
+                await asyncio.sleep(POLL_SECONDS)
+
+    def _choose_next(self) -> list[Database]:
+        """Return the databases to snapshot now. A due one that cannot finish before a shutdown is marked as unsaved.
+
+        A database whose stream has replaced its whole snapshots is never due.
+        """
+        now = asyncio.get_running_loop().time()
+        running = [database for database in self._databases.values() if database.schedule.is_running]
+        due = []
+        for database in self._copied_whole():
+            if database.schedule.is_running or not database.is_due(now):
+                continue
+            if now + database.last.copy_seconds <= self.until_seconds:
+                due.append(database)
+            else:
+                _mark_too_late(database, now)
+        return fill_threads(due, running)
+
+    async def _snapshot(self, database: Database) -> None:
+        """Take a whole snapshot of a due database, unless a stream has replaced its whole snapshots meanwhile.
+
+        A large database would otherwise be sent again in full although its stream has the changes.
+        """
+        live = self._ingestor.live
+        is_still_watched = self._databases.get(database.path) is database
+        if database.unoffered is not None and live.is_enabled() and is_still_watched:
+            live.offer(database.unoffered)  # all members have turned out to support streams
+            database.unoffered = None
+        # The stream takes this lock too, so that an older state never becomes the newer version.
+        async with database.snapshot_lock:
+            if live.replaces(database.path):
+                database.schedule.cancel_attempt()
+            else:
+                await self._snapshot_whole(database)
+
+    async def _snapshot_whole(self, database: Database) -> None:
+        """Make one attempt at a whole snapshot, record its failure if it fails, and schedule the next attempt."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        digest_before = database.last.digest
+        is_locked = False
+        try:
+            await self._copy_and_record(database, began)
+        except Exception as error:  # one database's failure must not stop the snapshots of the others
+            is_locked = isinstance(error, SourceBusyError)
+            if isinstance(error, OutpacedError) and database.failures.outpaced_since is None:
+                # If this lasts too long, a later attempt may lock the database.
+                database.failures.outpaced_since = began
+            database.schedule.is_wanted = True
+            # The cost stretches the next pause, and waiting for a lock is no work.
+            database.schedule.cost_seconds = 0 if is_locked else loop.time() - began
+            self._report_failure(database, error)
+        finally:
+            # An unchanged snapshot may mean an open transaction that will commit soon, so retry early.
+            found_nothing_new = not database.failures.reason and database.last.digest == digest_before
+            pause_seconds = LOCKED_AGAIN_SECONDS if is_locked or found_nothing_new else self._interval()
+            database.schedule.end_attempt(began, loop.time(), pause_seconds)
+            database.failures.was_locked = is_locked
+
+    async def _copy_and_record(self, database: Database, began: float) -> None:
+        """Copy a database in a thread, and record the copy, if there is one, as a new version.
+
+        A database that is unchanged since before watching began is recorded as pre-existing, so that it cannot outrank
+        the cluster's versions.
+        """
+        loop = asyncio.get_running_loop()
+        await self._ingestor.wait_for_space()  # in the agent's own WAL, for the version's record
+        history = self._history(database)
+        attempt = _Attempt(
+            history=history,
+            to_compare=self.versions_to_compare(database.kind, database.path),
+            is_last_recorded=self._is_last_recorded(database),
+            responsible_host=self.hosts.responsible_for(history),
+            may_lock=self._may_lock(database, began),
+        )
+        copy = await loop.run_in_executor(self._threads, self._copy_if_changed, database, attempt)
+        database.failures.clear()
+        database.changed_at = None
+        if copy is None:
+            return
+        is_preexisting = False
+        if not database.live:
+            is_preexisting = await loop.run_in_executor(self._threads, self._is_preexisting, database.path)
+        self._tell_stream_of_reset(database, copy.reset)
+        self._record_version(database, copy, is_preexisting)
+
+    def _tell_stream_of_reset(self, database: Database, reset: ResetCheck) -> None:
+        """After a reset, make the stream keep its snapshots of the old database that follow the last whole version."""
+        if not reset.apart:
+            return
+        version, _ = reset.apart[0]
+        if any(head.order > version.order for head in self._stream_heads(self._name(database))):
+            self.discontinued.setdefault(database.path, version)
+            self._ingestor.live.ask(database.path)
+
+    def _may_lock(self, database: Database, now: float) -> bool:
+        """Return whether to copy through SQLite, whose locks can block the database's writer.
+
+        A fleet without streams begins with that. Otherwise it is the last resort for a writer that has outpaced the
+        copies without a lock: for a minute, or when the agent is shutting down.
+        """
+        outpaced_since = database.failures.outpaced_since
+        if outpaced_since is None:
+            return not self._ingestor.live.is_enabled()
+        return self.is_final_flush or now - outpaced_since > OUTPACED_SECONDS_MAX
+
+    def _record_version(self, database: Database, copy: Ingested, is_preexisting: bool) -> None:
+        """Record a snapshot as a version. The database's own file changes, so it no longer counts as a replica."""
+        self._ingestor.put(self._name(database), copy, not is_preexisting)
+        plain_file = self._ingestor.manifest.place(database.path)
+        if plain_file is not None:  # it was ingested as a plain file while it was at rest
+            self._ingestor.post(
+                Withdrawn(plain_file, f"the database {database.path} was opened and changed", is_live=True)
+            )
+
+    def _report_failure(self, database: Database, error: Exception) -> None:
+        """Log a failure and keep it as the reason for unsaved changes, unless it only repeats the last failure.
+
+        A failed attempt is retried, so the same failure would otherwise fill the log.
+        """
+        is_expected = isinstance(error, SnapshotError | StoreError | InvalidNameError)
+        why = f"{error}" if is_expected else f"{type(error).__name__}: {error}"
+        is_still_locked = database.failures.was_locked and isinstance(error, SourceBusyError)
+        if why == database.failures.reason or is_still_locked or database.schedule.is_cancelled:
+            return
+        self._ingestor.report(Report("warning", "snapshot_failed", f"{database.path}: {why}"))
+        database.failures.reason = Reason(code_of(error), why)
+
+    def _interval(self) -> float:
+        """Return the configured seconds between two whole snapshots of one database."""
+        routing = self._ingestor.fleet().routing_for(self._ingestor.node)
+        return max(routing.auto_sync_interval_seconds, routing.snapshot_seconds_min)
+
+    # --- names and versions ---
+
+    def name_of(self, kind: str, path: str, node: NodeId | None = None) -> str:
+        """Return the artifact name that a node, by default this one, gives to the file at a path."""
+        settings = self._ingestor.fleet().kind(kind)
+        is_per_node = settings is not None and settings.namespace == "node"
+        return name_of(kind, path, node or self._ingestor.node, is_per_node)
+
+    def _name(self, database: Database) -> str:
+        """Return the artifact name under which this node records a database."""
+        return self.name_of(database.kind, database.path)
+
+    def _names_on_root(self, kind: str, path: str) -> list[str]:
+        """Return the distinct artifact names that the hosts which share this root give to one file."""
+        names = (self.name_of(kind, path, member) for member in self.hosts.members())
+        return list(dict.fromkeys(names))
+
+    def versions(self, kind: str, path: str) -> list[Record]:
+        """Return the whole versions of a database from all hosts that share this root, newest first."""
+        members = self.hosts.members()
+        versions: list[Record] = []
+        for name in self._names_on_root(kind, path):
+            versions += [version for version in self._recorded(name) if version.origin in members]
+        return sorted(versions, key=lambda version: version.hlc, reverse=True)
+
+    def versions_to_compare(self, kind: str, path: str) -> list[Record]:
+        """Return the versions that a reset check judges. No sample and no count of resets applies to a predecessor."""
+        return [version for version in self.versions(kind, path) if not self._ingestor.live.is_predecessors(version)]
+
+    def _recorded(self, name: str) -> Sequence[Record]:
+        return self._ingestor.manifest.versions(self._ingestor.recorded_as(name))
+
+    def _stream_heads(self, name: str) -> list[Record]:
+        """Return the newest snapshot of a name's stream if a host on this root wrote it, or else nothing."""
+        return [index for index in self._ingestor.live.newest(name) if index.origin in self.hosts.members()]
+
+    def _history(self, database: Database) -> list[Record]:
+        """Return a database's whole versions and the newest snapshot of each host's stream, newest first."""
+        heads: list[Record] = []
+        for name in self._names_on_root(database.kind, database.path):
+            heads += self._stream_heads(name)
+        history = self.versions(database.kind, database.path) + heads
+        return sorted(history, key=lambda record: record.hlc, reverse=True)
+
+    def _is_last_recorded(self, database: Database) -> bool:
+        """Return whether the last snapshot became a version. If a disk failure lost it, it must be taken again.
+
+        A deleted name counts as recorded, so that an unchanged database does not undo its deletion.
+        """
+        versions = self._recorded(self._name(database))
+        if versions and versions[0].state is not State.LIVE:
+            return True
+        return any(version.digest == database.last.digest for version in versions)
+
+    # --- in a thread ---
+
+    def _is_preexisting(self, path: str) -> bool:
+        """Return whether a database is unchanged since before watching began, and so must not outrank any version.
+
+        A commit in WAL mode changes only the WAL, so its time counts too. A file without a stat counts as pre-existing.
+        """
+        preexisting = self._ingestor.preexisting
+        now_ns = time.time_ns()
+        with contextlib.suppress(OSError):
+            wal = log_identity(str(self._ingestor.root / path))
+            if wal is not None and preexisting.since_ns <= wal.mtime_ns <= now_ns:
+                return False
+            status = os.stat(self._ingestor.root / path)
+            return preexisting.include(path, status.st_size, status.st_mtime_ns, now_ns)
+        return True
+
+    def check_reset(self, path: str, copy: Path, versions: Sequence[Record]) -> ResetCheck:
+        """Check whether a database was recreated since its earlier whole versions. Its stream makes its own check."""
+        return self.reset_detector(path).check(copy, versions, self._is_stopping)
+
+    def reset_detector(self, path: str) -> ResetDetector:
+        """Return the one detector for a path, which counts the resets of whole snapshots and of the stream together."""
+        store = self._ingestor.blobstore.store
+        return self._detectors.setdefault(path, ResetDetector(lambda digest: store.root / store.private_path(digest)))
+
+    def _copy_if_changed(self, database: Database, attempt: _Attempt) -> Ingested | None:
+        """Take a snapshot and store it. Return None if none is needed: nothing changed, or another host copies it.
+
+        Each copy is compared with the earlier versions before it is recorded, so that a recreated database cannot
+        displace them.
+        """
+        source = (self._ingestor.root / database.path).resolve()  # the WAL is next to the file, not its symlink
+        database.schedule.cost_seconds = 0.0
+        last_facts = database.last.facts
+        if attempt.is_last_recorded and last_facts is not None and last_facts.unchanged_since(source):
+            return None
+        may_open = self.hosts.may_open(source)
+        database.is_copied_elsewhere = not may_open and attempt.responsible_host != self._ingestor.node
+        if database.is_copied_elsewhere:
+            require_copied(source, attempt.responsible_host, attempt.history)
+            return None
+
+        began_at = time.time()
+        mode = source.stat().st_mode
+        modified = (MODIFIED, last_commit_ns(source))
+        umask = umask_meta(self._ingestor.root, source)
+        copy, facts = self._copy(database, source, may_open=may_open, may_lock=attempt.may_lock)
+        copied_at = time.monotonic()
+        # Retention needs both facts to keep older data: whether the database was recreated, and how much is in use.
+        reset = self.check_reset(database.path, copy, attempt.to_compare)
+        with copy.open("rb") as file:
+            used = used_meta(file.read(HEADER_BYTES), os.fstat(file.fileno()).st_size)
+        accepted = self._ingestor.blobstore.accept_temp_file(copy, mode)
+        database.last = LastSnapshot(facts, accepted.digest, began_at)
+        database.schedule.cost_seconds = facts.seconds + time.monotonic() - copied_at
+        return Ingested(accepted, reset, (SNAPSHOT_MARK, modified, *used, *umask))
+
+    def _copy(self, database: Database, source: Path, *, may_open: bool, may_lock: bool) -> tuple[Path, SnapshotFacts]:
+        """Copy a database to a new temp file, and return that file. The method depends on what this host may do:
+
+        - If another host may be writing the database, its files are copied as bytes once they are idle.
+        - With `may_lock`, SQLite's backup API copies it.
+        - Otherwise its pages are read without a lock.
+        """
+
+        def stop() -> bool:
+            return self._ingestor.stopping or database.schedule.is_cancelled
+
+        blobstore = self._ingestor.blobstore
+        scratch = blobstore.temp_file()
+        copy = blobstore.temp_file(source.stat().st_size)
+        if not may_open:
+            facts = copy_quiet(source, scratch, copy, stop=stop)
+        elif may_lock:
+            busy_seconds = LOCKED_BUSY_SECONDS if database.failures.was_locked else BUSY_SECONDS
+            facts = copy_in_use(source, scratch, copy, busy_seconds=busy_seconds, stop=stop)
+        else:
+            from node.sqlite.unlocked_copy import copy_unlocked  # imports numpy
+
+            facts = copy_unlocked(source, scratch, copy, stop=stop)
+        return copy, facts
+
+    def _is_stopping(self) -> bool:
+        return self._ingestor.stopping
+
+
+def fill_threads(due: list[Database], running: list[Database]) -> list[Database]:
+    """Return the due databases for which a thread is free. Quick ones go first, and one thread is reserved for them.
+
+    A large or locked database therefore cannot delay the snapshots of the others.
+    """
+    quick = [database for database in due if not database.is_slow]
+    slow = [database for database in due if database.is_slow]
+    free_threads = max(0, AT_ONCE - len(running))
+    chosen = quick[:free_threads]
+    slow_running = sum(database.is_slow for database in running)
+    free_slow_threads = max(0, AT_ONCE - 1 - slow_running)  # a running database may have turned slow
+    slow_allowed = min(free_threads - len(chosen), free_slow_threads)
+    return chosen + slow[:slow_allowed]
+
+
+def _mark_too_late(database: Database, now: float) -> None:
+    """Count an attempt as failed without making it, because the copy would not end before the agent stops."""
+    last = database.last
+    why = f"a copy takes {last.copy_seconds:.0f} s, and this node stops sooner"
+    database.schedule.attempted_at = now
+    database.failures.reason = Reason(Code.TIMEOUT, f"commits since {last.time_of_day} are not saved: {why}")

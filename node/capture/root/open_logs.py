@@ -1,0 +1,135 @@
+"""Copies files that stay open for a whole run, such as logs, metrics and TensorBoard events, and their directories.
+
+They may never be closed, so they are copied periodically, text up to its last complete line. The copy is a normal
+artifact. The original is left alone, because its program is still writing it. A large log becomes a stream instead
+(`node.capture.live`).
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from node.saves.names import stays_open
+from protocol.values import OPEN_MARK, Place
+from storage.archive.layout import Layout
+from storage.archive.tree import Tree
+from storage.blobstore.access import umask_meta
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.claims import Claims
+from storage.blobstore.ingest import Accepted
+from storage.blobstore.safe_paths import open_below, place_of, signature_of
+from storage.errors import FileChangingError, FileGoneError, storage_errors
+from storage.files import FileLayer
+from storage.portable.headers import ZEROS
+from storage.portable.link_targets import LinkTarget
+
+TEXT_ENDINGS = (".log", ".jsonl", ".csv", ".tsv")  # copied up to the last complete line
+LOG_ENDINGS = (".log", ".jsonl", ".wandb")  # programs only ever append to these
+BYTES_PER_SECOND = 1_000_000  # average copy rate per file; a disk sustains dozens, and only new chunks are sent
+SOON_BYTES = 64 << 20  # logs up to this size are copied at every safety check, which takes under a second
+PACED_MAX = 10_000  # beyond this, the oldest files may be copied a little early
+BLOCK_BYTES = 1 << 20
+
+
+Meta = tuple[tuple[str, str], ...]
+META: Meta = (OPEN_MARK,)
+
+
+@dataclass(slots=True)
+class CopyThrottle:
+    """Limits how often each log is copied."""
+
+    _due_seconds: dict[str, float] = field(default_factory=dict)
+
+    def is_due(self, path: str, size_bytes: int, interval_seconds: float) -> bool:
+        """Return whether a file may be copied now. If so, schedule the next copy, later for larger files."""
+        now_seconds = time.monotonic()
+        if now_seconds < self._due_seconds.get(path, now_seconds):
+            return False
+        self._due_seconds.pop(path, None)
+        self._due_seconds[path] = now_seconds + max(interval_seconds, size_bytes / BYTES_PER_SECOND)
+        while len(self._due_seconds) > PACED_MAX:
+            del self._due_seconds[next(iter(self._due_seconds))]
+        return True
+
+
+def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accepted:
+    """Store a copy of an open log's current content. The log itself does not count as a stored copy. Blocks.
+
+    Text is cut after the last complete line. A `final` copy of a `.log` keeps the partial line, such as a progress bar.
+    """
+    whole_lines = path.endswith(TEXT_ENDINGS) and not (final and path.endswith(".log"))
+    files = FileLayer()
+    fd, status = open_below(files, blobstore.store.root, path)
+    try:
+        with storage_errors(f"copy {path}"):
+            end = end_of_lines(fd, status.st_size) if whole_lines else status.st_size
+            if not end:
+                raise FileGoneError(f"{path} has nothing yet")
+            accepted = blobstore.accept_stream(_blocks(fd, end), status.st_mode)
+    finally:
+        files.close(fd)
+    state = signature_of(status)._replace(
+        size=accepted.size
+    )  # so that an omitted partial line still counts as a change
+    meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path)
+    return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
+
+
+def folder_so_far(blobstore: BlobStore, path: str, tree: Tree, take_over: bool = False) -> Accepted:
+    """Copy a directory that is still being written or has symlinks. Raises FileChangingError if a non-log changes."""
+    layout = Layout(tree.listing)
+    Claims(blobstore.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
+    with storage_errors(f"copy {path}"):
+        accepted = blobstore.accept_archive(_archive(blobstore.store.root, path, tree, layout))
+    place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
+    meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path, tree.listing)
+    return replace(accepted, place=place.left_alone(), meta=meta)
+
+
+def _archive(root: Path, path: str, tree: Tree, layout: Layout) -> Iterator[bytes]:
+    for index, entry in enumerate(tree.listing.entries):
+        yield layout.before(index)
+        if entry.type == "file":
+            yield from _listed(root, f"{path}{entry.path}", tree.stamp(index), tree.linked.get(entry.path))
+            yield ZEROS[: -entry.size % len(ZEROS)]
+    yield layout.end
+
+
+def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarget | None) -> Iterator[bytes]:
+    """Yield a file's content as listed in `stamp` (inode, size, mtime). A log may have grown since."""
+    files = FileLayer()
+    try:
+        fd = target.open() if target else open_below(files, root, path)[0]
+    except (FileGoneError, FileNotFoundError) as gone:
+        raise FileChangingError(str(gone)) from gone
+    try:
+        yield from _blocks(fd, stamp[1])
+        now = os.fstat(fd)
+    finally:
+        files.close(fd)
+    is_log = (path.endswith(LOG_ENDINGS) or stays_open(path)) and now.st_size >= stamp[1]
+    if not is_log and stamp != (now.st_ino, now.st_size, now.st_mtime_ns):
+        raise FileChangingError(f"{path[:80]} changed while it was read")
+
+
+def end_of_lines(fd: int, size: int, least: int = 0) -> int:
+    """Return the offset after the last complete line, or `least` if no line ends after that."""
+    while size > least:
+        start = max(least, size - BLOCK_BYTES)
+        found = os.pread(fd, size - start, start).rfind(b"\n")
+        if found >= 0:
+            return start + found + 1
+        size = start
+    return least
+
+
+def _blocks(fd: int, end: int) -> Iterator[bytes]:
+    offset = 0
+    while offset < end and (block := os.pread(fd, min(BLOCK_BYTES, end - offset), offset)):
+        yield block
+        offset += len(block)

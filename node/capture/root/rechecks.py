@@ -1,0 +1,221 @@
+"""Finds the files below the root whose content has changed although their times have not.
+
+That can happen to an open log, to any file in memory (`storage.blobstore.mappings`), and to a file whose program sets
+its time back (`node.capture.root.overwrites`). Such a file gets the current modification time. The rest of the agent
+then sees a changed file, and does not mistake it for a damaged one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from node.capture.root.context import IngestContext
+from node.capture.root.open_logs import SOON_BYTES
+from node.capture.root.overwrites import FACT, is_users_copy
+from node.capture.root.watcher import Watcher
+from node.sqlite.snapshot import close_between_copies
+from protocol.errors import Code, Reason, SporeError
+from protocol.names import OWN_FOLDER, is_folder_path, name_of
+from protocol.values import NO_DIGEST, Place
+from storage.archive.tree import read_tree
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.file_io import hash_file
+from storage.blobstore.mappings import folder_hides_writes
+from storage.blobstore.safe_paths import open_below, same_file, signature_of
+from storage.blobstore.trees import layout_of
+from storage.errors import StoreError
+from storage.files import FileLayer
+
+PLACES_PAGE = 500
+EVENTS_SECONDS_MAX = 0.1  # a later event only costs another comparison
+CHANGED = Reason(Code.FILE_CHANGING, "was written without a change of its modification time; `touch` it")
+
+Revealed = dict[str, bool]  # the changed files, and whether each one's time was updated
+
+
+async def read_events(ingestor: IngestContext) -> None:
+    """Wait briefly for the last writer's event, which would later look like a write after the ingestion."""
+    if ingestor.watcher is not None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EVENTS_SECONDS_MAX):
+                await ingestor.watcher.caught_up()
+
+
+async def reveal_writes(ingestor: IngestContext, path: str = "") -> Revealed:
+    """Compare all doubtful files, or the one at `path`. A check of all files must follow a scan."""
+    watcher, overwrites = ingestor.watcher, ingestor.overwrites
+    if watcher is None:
+        return {}
+    began, began_ns = time.monotonic(), time.time_ns()
+    logs = [each for each in watcher.being_written if each in watcher.logs and path in ("", each)]
+    places = [place for each in logs if (place := _copy_of_log(ingestor, each)) is not None]
+    changed = await asyncio.to_thread(_reveal, ingestor.blobstore, watcher, places) if places else {}
+    if path:
+        places = list(filter(None, map(ingestor.blobstore.place_at, (path, f"{path}/"))))
+        changed |= await _reveal_unreported(ingestor, watcher, places)
+    after = ""
+    while not path and (page := await ingestor.manifest.queries.places(after, PLACES_PAGE)):
+        changed |= await _reveal_unreported(ingestor, watcher, page)
+        after = page[-1].path
+        if after.startswith(f"{OWN_FOLDER}/"):  # no user writes there, and it has the parts of all runs
+            after = f"{OWN_FOLDER}/\U0010ffff"
+    changed |= await reveal_reported_writes(ingestor, path)  # last, for a writer that has closed its file meanwhile
+    if not path and watcher is ingestor.watcher and all(changed.values()):
+        overwrites.note_check(began, began_ns)
+        ingestor.spawn(_save_check(ingestor))
+    return changed
+
+
+async def reveal_reported_writes(ingestor: IngestContext, path: str = "") -> Revealed:
+    """Compare the user's files that a writer has closed since they were read, or only the one at `path`."""
+    watcher, overwrites = ingestor.watcher, ingestor.overwrites
+    if watcher is None:
+        return {}
+    await watcher.caught_up()
+    written = [each for each in (path, f"{path}/") if each in overwrites] if path else overwrites.written()
+    if not written:
+        return {}
+    began = time.monotonic()
+    changed, compared = await asyncio.to_thread(_reveal_at, ingestor.blobstore, watcher, written)
+    for each in compared:
+        overwrites.note_read(each, began)
+    return changed
+
+
+def keeps_as_written(ingestor: IngestContext, place: Place) -> bool:
+    """Decide whether a file with other content is a user's new version and not damaged. If so, update its time."""
+    if not is_users_copy(place):
+        return False
+    overwrites, blobstore = ingestor.overwrites, ingestor.blobstore
+    may_be_written = place.path in overwrites or overwrites.may_have_unreported_write(place)
+    if not (may_be_written or folder_hides_writes(str(blobstore.store.own))):
+        return False
+    with suppress(OSError, StoreError):
+        if path := _changed(blobstore, place):
+            return _touch(blobstore, ingestor.watcher, path)
+    return True  # it has changed visibly meanwhile
+
+
+async def _save_check(ingestor: IngestContext) -> None:
+    with suppress(SporeError):  # with the earlier time, the next start only reads more files
+        await ingestor.manifest.set_fact(FACT, str(ingestor.overwrites.checked_ns))
+
+
+async def _reveal_unreported(ingestor: IngestContext, watcher: Watcher, places: Sequence[Place]) -> Revealed:
+    if watcher.hides_writes:
+        return await asyncio.to_thread(_reveal, ingestor.blobstore, watcher, places)
+    own = list(filter(is_users_copy, places))
+    return await asyncio.to_thread(_reveal_by_ctime, ingestor, watcher, own) if own else {}
+
+
+def _reveal_by_ctime(ingestor: IngestContext, watcher: Watcher, places: Sequence[Place]) -> Revealed:
+    changed = Revealed()
+    for place in filter(ingestor.overwrites.may_have_unreported_write, places):
+        began_ns = time.time_ns()
+        found = _reveal(ingestor.blobstore, watcher, [place])
+        if not found:
+            ingestor.overwrites.note_comparison(place, began_ns)
+        changed |= found
+    return changed
+
+
+def _copy_of_log(ingestor: IngestContext, path: str) -> Place | None:
+    """Return an open log's location with the digest of its last copy. A stream compares its own file."""
+    place = ingestor.blobstore.place_at(path)
+    kind = ingestor.fleet().kind_of_path(path)
+    if place is None or kind is None or place.size > SOON_BYTES or ingestor.live.follows(path):
+        return None
+    versions = ingestor.manifest.versions(name_of(kind.name, path, ingestor.node, kind.namespace == "node"))
+    copy = next((each for each in versions if each.origin == ingestor.node), None)
+    return None if copy is None or copy.size != place.size else replace(place, digest=copy.digest)
+
+
+def _reveal_at(blobstore: BlobStore, watcher: Watcher, paths: Sequence[str]) -> tuple[Revealed, list[str]]:
+    """Compare the files at these paths. Also return the paths that need no further comparison.
+
+    A file with another stat does, because its program may yet set its time back.
+    """
+    changed, compared = Revealed(), []
+    for path in paths:
+        place = blobstore.place_at(path)
+        if place is None:
+            continue  # it may be in the middle of its ingestion
+        if not is_users_copy(place):
+            compared.append(path)
+        elif _has_recorded_stat(blobstore, place):
+            found = _reveal(blobstore, watcher, [place])
+            changed |= found
+            if not found and _has_recorded_stat(blobstore, place):
+                compared.append(path)
+    return changed, compared
+
+
+def _has_recorded_stat(blobstore: BlobStore, place: Place) -> bool:
+    path = blobstore.store.root / place.path
+    try:
+        if is_folder_path(place.path):
+            return read_tree(path).mark == place.inode
+        return same_file(place, signature_of(path.lstat()))
+    except OSError:
+        return False
+
+
+def _reveal(blobstore: BlobStore, watcher: Watcher, places: Sequence[Place]) -> Revealed:
+    changed = {}
+    for place in places:
+        if place.digest == NO_DIGEST or not place.size or place.path.startswith(f"{OWN_FOLDER}/"):
+            continue
+        try:
+            path = _changed(blobstore, place)
+        except (OSError, StoreError):
+            continue  # it was changed or deleted visibly, which a scan reports
+        if path:
+            changed[path] = _touch(blobstore, watcher, path)
+    return changed
+
+
+def _changed(blobstore: BlobStore, place: Place) -> str:
+    return _changed_in_folder(blobstore, place) if is_folder_path(place.path) else _changed_file(blobstore, place)
+
+
+def _changed_file(blobstore: BlobStore, place: Place) -> str:
+    files = FileLayer()
+    fd, status = open_below(files, blobstore.store.root, place.path)
+    try:
+        differs = same_file(place, signature_of(status)) and hash_file(files, fd).digest != place.digest
+        return place.path if differs and same_file(place, signature_of(os.fstat(fd))) else ""
+    finally:
+        close_between_copies(fd, status)
+
+
+def _changed_in_folder(blobstore: BlobStore, place: Place) -> str:
+    """Return the largest file of a directory that has changed. The digest does not tell which file it was."""
+    trees, folder = blobstore.trees, blobstore.store.root / place.path
+    tree = read_tree(folder)
+    if tree.mark != place.inode:
+        return ""
+    layout = layout_of(trees.folder / f"{place.digest.hex()}.json", tree)
+    if trees.hash(folder, tree, layout).digest == place.digest:
+        return ""
+    largest = max(tree.listing.entries, key=lambda entry: entry.size, default=None)
+    return place.path + largest.path if largest is not None else ""
+
+
+def _touch(blobstore: BlobStore, watcher: Watcher | None, path: str) -> bool:
+    """Update a file's time. A barrier that overlaps any part of this call must scan again."""
+    if watcher is not None:
+        watcher.revealed_at = math.inf
+    try:
+        os.utime(blobstore.store.root / path, follow_symlinks=False)
+    except OSError:
+        return False
+    finally:
+        if watcher is not None:
+            watcher.revealed_at = time.monotonic()
+    return True

@@ -1,0 +1,621 @@
+"""Finds the files below the root that match a kind and are no longer being written.
+
+inotify gives low latency, but it has limits and misses mmap writes and other hosts' writes to NFS, so the root is also
+scanned periodically. Both feed one queue. A file is reported when the kernel proves that it has no writer or, failing
+that, when its stat is unchanged for `settle_seconds`. SQLite databases are reported on every change instead.
+
+The watcher keeps little state. It asks `is_known` before each report, and the caller must tolerate repeated reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+from node.base.files.stability import FileIdentity
+from node.capture.root.candidates import Candidate, Candidates
+from node.capture.root.checkpoints.matcher import CheckpointMatcher
+from node.capture.root.found import FolderFound, Found, WatcherFacts, found_at
+from node.capture.root.inotify import Change, FileEvent, Watches
+from node.capture.root.overwrites import Overwrites
+from node.capture.root.patterns import NO_GLOBS, KindPatterns, sidecar_base
+from node.capture.root.provenance import Provenance
+from node.capture.root.renames import Renames
+from node.capture.root.scan import (
+    BATCH_ENTRIES,
+    CheckpointSeen,
+    Entry,
+    FileSeen,
+    FolderSeen,
+    FolderUnread,
+    Gone,
+    InCheckpoint,
+    Refused,
+    State,
+    StatsAt,
+    examine_all,
+    folder_seen,
+    next_batch,
+    read_folder,
+)
+from node.capture.root.unprotected import Unprotected
+from node.saves.growth import GrowingLogs, stays_empty
+from node.sqlite.snapshot import close_between_copies
+from protocol.errors import Code, Reason, reason_of
+from protocol.names import OWN_FOLDER, InvalidNameError, check_path
+from storage.blobstore.leases import OpenState
+from storage.blobstore.mappings import folder_hides_writes, protect_pages
+from storage.blobstore.safe_paths import open_below
+from storage.errors import StoreError
+from storage.files import FileLayer
+
+log = logging.getLogger(__name__)
+
+FOLDERS_MAX = 200_000  # directories queued in one scan, about 40 MB of paths; further ones are skipped
+REFUSALS_MAX = 10_000  # refused paths that are each logged once
+LOG_MARKS_MAX = 10_000  # open databases that are tracked; only scans detect changes to further ones
+CHECKPOINT_FOLDERS_MAX = 1_000  # subdirectories watched per checkpoint; scans cover the rest
+OPEN_MAX = 10_000  # files tracked as being written
+LIMITED_RESCAN_SECONDS_MAX = 10.0  # between scans when the kernel's watch limit is reached
+SCAN_SHARE_MAX = 0.2  # the share of time spent scanning; a slow tree is scanned less often
+STOP_SECONDS_MAX = 2.0  # to wait for a batch in a thread, which takes milliseconds on a healthy disk
+RETRY_SECONDS = 1.0  # after an unexpected failure, to avoid a busy loop
+
+Result = TypeVar("Result")
+Arguments = ParamSpec("Arguments")
+
+
+class Watcher:
+    """Watches the globs of each kind below `root`, from `start` to `stop`. `usual` globs apply if no other matches.
+
+    `is_known` must quickly say whether a file is ingested, being ingested, or a replica. `stats_at` returns recorded
+    stats in bulk, and files that match go to `on_unchanged` instead. These two run in threads too; all other callbacks
+    run on the event loop. `on_gone` reports a deleted or moved path, `on_folder` a changed checkpoint directory,
+    `on_open` a file with a writer, and `on_scanned` the end of a full scan, after which `provenance` is up to date.
+
+    Two callbacks only save work in a burst. `unknown_among` returns files for which `is_known` would return False.
+    `is_queued` says whether the caller is about to ingest a file in this state, and already takes it as live.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        patterns: Mapping[str, Sequence[str]],
+        usual: Mapping[str, Sequence[str]] = NO_GLOBS,
+        *,
+        rescan_seconds: float,
+        settle_seconds: float,
+        on_found: Callable[[Found], None],
+        on_gone: Callable[[Path], None],
+        is_known: Callable[[str, os.stat_result], bool],
+        on_scanned: Callable[[], None] = lambda: None,
+        stats_at: StatsAt = lambda paths: (),
+        on_unchanged: Callable[[str], None] = lambda path: None,
+        unknown_among: Callable[[Mapping[str, os.stat_result]], Collection[str]] = lambda files: (),
+        is_queued: Callable[[FileSeen], bool] = lambda seen: False,
+        is_own_link: Callable[[str], bool] = lambda path: False,
+        snapshot_kinds: frozenset[str] = frozenset(),
+        matcher: CheckpointMatcher | None = None,
+        on_folder: Callable[[FolderFound], None] = lambda found: None,
+        on_open: Callable[[], None] = lambda: None,
+        overwrites: Overwrites | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._root = os.path.realpath(root)
+        replica_folders = matcher.replica_folders if matcher else ()
+        self._patterns = KindPatterns(patterns, usual, replica_folders)
+        self._databases = KindPatterns(
+            {kind: globs for kind, globs in patterns.items() if kind in snapshot_kinds},
+            {kind: globs for kind, globs in usual.items() if kind in snapshot_kinds},
+        )
+        self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
+        self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
+        self._stats_at, self._on_unchanged = stats_at, on_unchanged
+        self._unknown_among, self._is_queued = unknown_among, is_queued
+        self._unknown: Collection[str] = ()  # in the batch that the event loop is handling
+        self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
+        self.matcher, self._on_folder, self._on_open = matcher or CheckpointMatcher(self._root), on_folder, on_open
+        self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
+        self._candidates = Candidates(settle_seconds, clock)
+        self.provenance = Provenance(time.time_ns())
+        self.renames = Renames(self._patterns.kind_of)
+        self.logs = GrowingLogs()
+        self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
+        self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
+        # Whether a file is a replica that the agent itself writes.
+        self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False
+        self.is_replica: Callable[[str], bool] = lambda path: False  # the same by its content; blocks
+        self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
+        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
+        self.unprotected.skip(replica_folders)
+        self._watches = Watches(self._root, is_own_link)
+        self._overwrites = overwrites
+        if overwrites is not None:
+            overwrites.is_watched = self._watches.__contains__
+        self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
+        self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
+        self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
+        self._log_marks: dict[str, FileIdentity] = {}
+        self._reported_seconds: dict[str, float] = {}  # when each database was last reported, within the settle time
+        self._open: dict[str, bool] = {}  # files last seen with a writer, and whether each is a user's log
+        self.empty: set[str] = set()  # those of them that stay empty, and so have nothing to lose
+        self._refused: set[str] = set()
+        self._scans, self._scan_seconds = 0, 0.0
+        self._scan_waiters: list[asyncio.Future[None]] = []
+        self._scan_wanted = asyncio.Event()
+
+    async def start(self) -> None:
+        """Start watching, and start the first scan."""
+        self._watches.open()
+        for step in (self._read_events, self._examine, self._scan_and_wait, self.unprotected.survey):
+            self._tasks.append(asyncio.create_task(self._repeat(step), name=f"watcher {step.__name__}"))
+
+    async def stop(self) -> None:
+        """Stop all work; no callback runs afterwards. A thread that is stuck on a dead mount is abandoned."""
+        self.renames.revoke_all()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._tasks.clear()
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        self.unprotected.close()
+        if running := [*self._running, *self.unprotected.running]:
+            await asyncio.wait([asyncio.wrap_future(work) for work in running], timeout=STOP_SECONDS_MAX)
+        while self._listings:
+            with suppress(ValueError):  # a thread is still blocked in this listing
+                self._listings.pop().close()
+        self._watches.close()
+        for waiter in self._scan_waiters:
+            waiter.cancel()
+
+    async def rescan(self) -> None:
+        """Wait for a full scan that starts after this call. Files that are not ready yet are reported later."""
+        waiter = asyncio.get_running_loop().create_future()
+        self._scan_waiters.append(waiter)
+        self._scan_wanted.set()
+        await waiter
+
+    async def look_at(self, path: str) -> None:
+        """Scan one file or directory now, because its event may not have arrived yet."""
+        seen = await self._in_thread(folder_seen, self._root, path, self.matcher)
+        if isinstance(seen, CheckpointSeen):
+            self._enter_checkpoint(seen, live=False)
+            return
+        kind = self._patterns.kind_of(path)
+        with suppress(OSError):
+            status = await self._in_thread(os.stat, os.path.join(self._root, path))
+            if kind is not None:
+                self._consider(FileSeen(path, kind, status, logged=True), live=False)
+
+    async def caught_up(self) -> None:
+        """Wait until `overwrites` knows of every writer that has closed a file so far."""
+        await self._watches.caught_up()
+
+    def deciding(self) -> Iterator[str]:
+        """Yield the queued files that may be ready to ingest soon. Open files count only if their next check is due."""
+        return (path for path in self._candidates if path not in self._open or self._candidates.is_next(path))
+
+    @property
+    def being_written(self) -> tuple[str, ...]:
+        """The files that were open for writing when they were last examined."""
+        return tuple(self._open)
+
+    def recheck(self, found: Found) -> None:
+        """Queue a file that could not be ingested, to report it again once it has no writer."""
+        self._queue(Candidate(found.path, found.kind, found.live), hurry=True)
+
+    def watches(self, path: str, kind: str) -> bool:
+        """Return whether a scan would assign this kind to the file or directory at `path`."""
+        return (self.matcher.found.get(path[:-1]) if path.endswith("/") else self._patterns.kind_of(path)) == kind
+
+    @property
+    def facts(self) -> WatcherFacts:
+        return WatcherFacts(
+            notified=self._watches.available,
+            limited=self._watches.limited,
+            folders_watched=len(self._watches),
+            candidates=len(self._candidates),
+            scans=self._scans,
+            scan_seconds=self._scan_seconds,
+            refused=len(self._refused),
+        )
+
+    async def _read_events(self) -> None:
+        notices = await self._watches.notices()
+        if self._overwrites is not None:
+            for notice in notices:  # before any await, for `caught_up`
+                self._note_writer(notice, self._overwrites)
+        for notice in notices:
+            self._call_safely(self.renames.on_event, notice)
+            await self._on_event(notice)
+
+    def _note_writer(self, notice: FileEvent, overwrites: Overwrites) -> None:
+        if notice.change is Change.OVERFLOW:
+            overwrites.note_lost_events()
+        elif notice.change is Change.WRITTEN:
+            checkpoint = self.matcher.around(notice.path)
+            overwrites.note_write(notice.path if checkpoint is None else f"{checkpoint}/")
+        elif notice.change is Change.GONE:
+            overwrites.note_read(notice.path, math.inf)
+
+    async def _on_event(self, notice: FileEvent) -> None:
+        path = notice.path
+        if notice.change is not Change.OVERFLOW and (checkpoint := self.matcher.around(path)) is not None:
+            self._on_checkpoint_event(notice, checkpoint)
+            return
+        match notice.change:
+            case Change.OVERFLOW:
+                log.info("the inotify queue overflowed for %s; rescanning", self._root)
+                self._scan_wanted.set()
+            case Change.FOLDER_NEW:
+                if self._may_hold(path) and self._is_valid_name(path):
+                    await self._read_tree(path, live=True)
+            case Change.FOLDER_MOVED:
+                self._watches.forget(path)
+                if self._may_hold(path):
+                    self._call_safely(self._on_gone, Path(path))
+            case change:
+                self._on_file_event(change, path)
+
+    def _on_checkpoint_event(self, notice: FileEvent, checkpoint: str) -> None:
+        """Report any event inside a checkpoint directory as a change of the whole directory."""
+        if notice.change is Change.FOLDER_NEW:
+            self._watches.watch(notice.path, modifications=False)
+        elif notice.change is Change.FOLDER_MOVED:
+            self._watches.forget(notice.path)
+        self._call_safely(self._on_folder, FolderFound(checkpoint, self.matcher.found[checkpoint], live=True))
+
+    def _may_hold(self, folder: str) -> bool:
+        return self._patterns.may_hold(folder) or self.matcher.may_hold(folder)
+
+    def _on_file_event(self, change: Change, path: str) -> None:
+        base = sidecar_base(path)
+        if base is not None and not path.endswith("-wal"):
+            return  # among the sidecars, only the WAL indicates a commit
+        kind = self._patterns.kind_of(base or path)
+        if kind is None or not self._is_valid_name(path):
+            return
+        database = base is not None or path in self._in_use or self._databases.kind_of(path) is not None
+        if change is Change.MODIFIED and not database:
+            return
+        created = change is Change.CREATED and not database
+        self._queue(Candidate(base or path, kind, live=True, created=created), hurry=change is not Change.MODIFIED)
+
+    async def _scan_and_wait(self) -> None:
+        waiters, self._scan_waiters = self._scan_waiters, []
+        self._scan_wanted.clear()
+        try:
+            await self._scan()
+        except BaseException:
+            self._scan_waiters[:0] = waiters  # the next scan resolves them, or `stop` cancels them
+            raise
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+        await self._until_next_scan()
+
+    async def _scan(self) -> None:
+        begun_seconds = self._clock()
+        self.unprotected.begin_scan()
+        try:
+            self.provenance.begin_scan(await self._in_thread(os.stat, self._root))
+        except OSError as error:
+            why = f"the root {self._root!r} cannot be read ({error.strerror}); is it mounted?"
+            self._log_once("", Reason(Code.STORE_UNAVAILABLE, why))
+            return
+        self.hides_writes = await self._in_thread(folder_hides_writes, os.path.join(self._root, OWN_FOLDER))
+        if await self._read_tree("", live=False):
+            self._refused.discard("")
+            self.provenance.end_scan()
+            self.unprotected.scanned()
+            self._scans += 1
+            self._scan_seconds = self._clock() - begun_seconds
+            self._call_safely(self._on_scanned)
+
+    async def _until_next_scan(self) -> None:
+        pause_seconds = self._scan_seconds * (1 / SCAN_SHARE_MAX - 1)
+        wait_seconds = min(self._rescan_seconds, LIMITED_RESCAN_SECONDS_MAX if self._watches.limited else float("inf"))
+        try:
+            async with asyncio.timeout(max(wait_seconds, pause_seconds)):
+                await self._scan_wanted.wait()
+        except TimeoutError:
+            return
+        if not self._scan_waiters:
+            await asyncio.sleep(pause_seconds)  # triggered by lost events, which must not cause continuous scans
+
+    async def _read_tree(self, top: str, *, live: bool) -> bool:
+        """Watch and scan a directory tree. Return False if `top` itself cannot be read."""
+        first = await self._in_thread(folder_seen, self._root, top, self.matcher)
+        if isinstance(first, CheckpointSeen):
+            self._enter_checkpoint(first, live)
+            return True
+        waiting = [top]
+        while waiting:
+            folder = waiting.pop()
+            self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
+            await self._read_folder(folder, waiting, live)
+        return top not in self.provenance.unread
+
+    async def _read_folder(self, folder: str, waiting: list[str], live: bool) -> None:
+        entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.matcher)
+        self._listings.add(entries)
+        try:
+            while True:
+                batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
+                files = (entry for entry in batch if isinstance(entry, FileSeen) and entry.path not in unchanged)
+                with self._looked_up({file.path: file.status for file in files}):
+                    for entry in batch:
+                        if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
+                            self._call_safely(self._enter, entry, waiting, live)
+                await self._candidates.space()
+                if len(batch) < BATCH_ENTRIES:
+                    break
+        except Exception:  # after a cancellation a thread may still be reading it, so `stop` closes it then
+            self._listings.discard(entries)
+            entries.close()
+            raise
+        self._listings.discard(entries)
+
+    @contextmanager
+    def _looked_up(self, files: Mapping[str, os.stat_result]) -> Iterator[None]:
+        """Look up a batch of files with one query. The block must not await, or the result would become stale."""
+        self._unknown = self._unknown_among(files) if len(files) > 1 else ()
+        try:
+            yield
+        finally:
+            self._unknown = ()
+
+    def _knows(self, path: str, status: os.stat_result) -> bool:
+        return path not in self._unknown and self._is_known(path, status)
+
+    def _skip(self, unchanged: FileSeen) -> bool:
+        """Mark an unchanged file as ingested and return True. Return False for a database, whose WAL may have
+        changed.
+        """
+        if unchanged.logged or unchanged.kind in self._snapshot_kinds:
+            return False
+        self.provenance.known(unchanged.path)
+        self.unprotected.known(unchanged.path)
+        self._on_unchanged(unchanged.path)
+        return True
+
+    def _enter(self, entry: Entry, waiting: list[str], live: bool) -> None:
+        match entry:
+            case FileSeen():
+                self._consider(entry, live)
+            case CheckpointSeen():
+                self._enter_checkpoint(entry, live)
+            case FolderSeen(path) if len(waiting) < FOLDERS_MAX:
+                waiting.append(path)
+            case FolderSeen(path):
+                self.provenance.folder_unread(path)
+                why = f"folder {path[:80]!r} was not scanned: over {FOLDERS_MAX} are queued; use fewer directories"
+                self._log_once(path, Reason(Code.LIMIT_EXCEEDED, why))
+            case FolderUnread(path, message):
+                self.provenance.folder_unread(path)
+                self._log_once(path, message)
+            case Refused(path, message):
+                self._log_once(path, message)
+
+    def _enter_checkpoint(self, seen: CheckpointSeen, live: bool) -> None:
+        """Watch and report a checkpoint directory."""
+        path = f"{seen.path}/"
+        self._watches.watch(seen.path, modifications=False)
+        known = self._is_known(path, seen.status)
+        if known:
+            self.provenance.known(path)
+        live = live or self.provenance.scanned(path, seen.status, remember=not known)
+        self._call_safely(self._on_folder, FolderFound(seen.path, self.matcher.found.get(seen.path, ""), live))
+
+    def watch_below(self, checkpoint: str, folders: Iterable[str]) -> None:
+        """Watch the subdirectories of a checkpoint directory."""
+        for folder in islice(folders, CHECKPOINT_FOLDERS_MAX):
+            self._watches.watch(f"{checkpoint}/{folder}", modifications=False)
+
+    def _consider(self, seen: FileSeen, live: bool) -> None:
+        known = self._knows(seen.path, seen.status)
+        if known:
+            self.provenance.known(seen.path)
+            self.unprotected.known(seen.path)
+        if not known or seen.logged or seen.kind in self._snapshot_kinds:
+            live = live or self.provenance.scanned(seen.path, seen.status, remember=not known)
+            was_open = seen.path in self._open  # it may be closed by now
+            if was_open or seen.logged or not self._is_queued(seen):
+                self._queue(Candidate(seen.path, seen.kind, live), hurry=was_open)
+
+    def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
+        if not self._candidates.add(candidate, hurry=hurry):
+            self._scan_wanted.set()
+
+    async def _examine(self) -> None:
+        batch = await self._candidates.due()
+        states = await self._in_thread(self._examine_all, batch)
+        examined = list(zip(batch, states, strict=True))
+        with self._looked_up({each.path: state.status for each, state in examined if isinstance(state, State)}):
+            for candidate, state in examined:
+                self._call_safely(self._decide, candidate, state)
+
+    def _examine_all(self, batch: list[Candidate]) -> list[State | Gone | Refused | InCheckpoint]:
+        """Runs in a thread."""
+        states = examine_all(self._root, [candidate.path for candidate in batch], self.matcher, self.is_assembled)
+        for candidate, state in zip(batch, states, strict=True):
+            if not isinstance(state, State) or state.writer is OpenState.NONE or state.database:
+                self.logs.forget(candidate.path)
+                continue
+            with suppress(StoreError, OSError):  # the next examination reports it
+                fd, status = open_below(FileLayer(), Path(self._root), candidate.path)
+                try:
+                    self.logs.observe(fd, candidate.path, status)
+                    if state.writer is OpenState.UNKNOWN and candidate.identity == FileIdentity.of(status):
+                        protect_pages(fd)  # it is about to count as closed
+                finally:
+                    close_between_copies(fd, status)
+        return list(map(self._marked_if_replica, batch, states))
+
+    def _marked_if_replica(
+        self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint
+    ) -> State | Gone | Refused | InCheckpoint:
+        """Mark an assembled database, whose WAL and stat change although no user edits it. Runs in a thread."""
+        if isinstance(state, State) and state.database and self.is_replica(candidate.path):
+            return replace(state, is_replica=True)
+        return state
+
+    def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
+        was_copied_open = self._open.pop(candidate.path, False)
+        self.empty.discard(candidate.path)
+        if isinstance(state, InCheckpoint):
+            self.provenance.known(candidate.path)
+            self.unprotected.known(candidate.path)
+            self._enter_checkpoint(CheckpointSeen(state.folder, state.status), candidate.live)
+            return
+        if isinstance(state, State) and state.writer is OpenState.PRESENT and not state.database:
+            self._note_open(candidate.path, state.status)
+        self.unprotected.looked_at(candidate.path, state)
+        match state:
+            case Gone():
+                self.provenance.known(candidate.path)
+                self._log_marks.pop(candidate.path, None)
+                self._in_use.discard(candidate.path)
+                self._call_safely(self._on_gone, Path(candidate.path))
+            case Refused(path, message):
+                self.provenance.blocked(path)
+                self._log_once(path, message)
+            case State(database=True):
+                self._decide_database(candidate, state)
+            case State(status) if candidate.kind in self._snapshot_kinds and not status.st_size:
+                self.provenance.blocked(candidate.path)  # not yet a database; its first write is seen
+            case State(status, OpenState.NONE):
+                self._report(candidate, status, was_copied_open)
+            case State(_, writer) if candidate.created:  # its writer may still be active, so wait for the close event
+                if writer is OpenState.PRESENT:  # a new hard link to an open file gets no close event
+                    self._candidates.again(candidate)
+            case State(status, OpenState.PRESENT):
+                self._block_on_writer(candidate, status)
+                self._candidates.again(candidate)
+            case State(status):
+                self._await_settling(candidate, status)
+
+    def _note_open(self, path: str, status: os.stat_result) -> None:
+        if len(self._open) < OPEN_MAX:
+            self._open[path] = path in self.logs and not self.is_assembled(path, status)
+            if stays_empty(path, status):
+                self.empty.add(path)
+            self._on_open()
+
+    def _block_on_writer(self, candidate: Candidate, status: os.stat_result) -> None:
+        """Record that a file has a writer, and report it anyway if it is a log."""
+        self._note_open(candidate.path, status)
+        self.provenance.blocked(candidate.path)
+        if candidate.path in self.logs and not self._is_known(candidate.path, status):
+            found = found_at(candidate.path, candidate.kind, status, live=candidate.live, is_open=True)
+            self._call_safely(self._on_found, found)
+
+    def _await_settling(self, candidate: Candidate, status: os.stat_result) -> None:
+        """Report a file once its stat is unchanged for the settle time. Used if the kernel cannot detect writers."""
+        identity, now_seconds = FileIdentity.of(status), self._clock()
+        if candidate.identity != identity:
+            if candidate.identity is not None:
+                self._block_on_writer(candidate, status)
+            candidate = replace(candidate, identity=identity, looked_at_seconds=now_seconds)
+        elif now_seconds - candidate.looked_at_seconds >= self._settle_seconds:
+            self._report(candidate, status)
+            return
+        self._candidates.again(candidate)
+
+    def _decide_database(self, candidate: Candidate, state: State) -> None:
+        path, mark = candidate.path, state.log_identity
+        self.provenance.blocked(path)  # only its snapshots become known, never the file itself
+        log_changed = mark is not None and self._log_marks.get(path) != mark
+        if state.is_replica or (not log_changed and self._is_known(path, state.status)):
+            self.provenance.known(path)
+            return
+        now_seconds = self._clock()
+        if now_seconds - self._reported_seconds.get(path, float("-inf")) < self._settle_seconds:
+            self._candidates.again(candidate)  # report at most once per settle time
+            return
+        self._remember_report(path, mark, now_seconds)
+        if not state.at_rest:
+            self._watch_commits(path)
+        live = candidate.live and (log_changed or not self.provenance.is_old(path, state.status))
+        found = found_at(path, candidate.kind, state.status, live=live)
+        self._call_safely(self._on_found, replace(found, snapshot=True, at_rest=state.at_rest))
+
+    def _watch_commits(self, path: str) -> None:
+        folder = path.rpartition("/")[0]
+        if path not in self._in_use and len(self._in_use) < LOG_MARKS_MAX:
+            self._in_use |= {path, folder}
+            self._watches.watch(folder, modifications=True)
+
+    def _remember_report(self, path: str, mark: FileIdentity | None, now_seconds: float) -> None:
+        self._reported_seconds.pop(path, None)
+        self._reported_seconds[path] = now_seconds
+        while now_seconds - next(iter(self._reported_seconds.values())) >= self._settle_seconds:
+            del self._reported_seconds[next(iter(self._reported_seconds))]
+        self._log_marks.pop(path, None)
+        if mark is not None and len(self._log_marks) < LOG_MARKS_MAX:
+            self._log_marks[path] = mark
+
+    def _report(self, candidate: Candidate, status: os.stat_result, was_copied_open: bool = False) -> None:
+        """Report a closed file. The stat of a log that was copied while open does not prove that it is unchanged."""
+        if not was_copied_open and self._knows(candidate.path, status):
+            self.provenance.known(candidate.path)
+            was_written = self._overwrites is not None and candidate.path in self._overwrites
+            if candidate.live and (was_written or self.hides_writes):
+                self._call_safely(self.on_hidden_write, candidate.path)
+        else:
+            self._watches.watch_next_save(candidate.path, status.st_size)
+            live = candidate.live and not self.provenance.is_old(candidate.path, status)
+            self._call_safely(self._on_found, found_at(candidate.path, candidate.kind, status, live=live))
+
+    def _is_valid_name(self, path: str) -> bool:
+        try:
+            check_path(path)
+        except InvalidNameError as refusal:
+            self._log_once(path, reason_of(refusal))
+            return False
+        return True
+
+    def _log_once(self, path: str, message: Reason) -> None:
+        self.unprotected.blocked(path, message)
+        if path in self._refused or len(self._refused) >= REFUSALS_MAX:
+            return
+        self._refused.add(path)
+        log.warning("%s", message)
+        if len(self._refused) == REFUSALS_MAX:
+            log.warning("%d paths cannot be replicated; further ones are not logged", REFUSALS_MAX)
+
+    def _call_safely(
+        self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs
+    ) -> None:
+        """Run a callback and log its exceptions, so that one file cannot block the others."""
+        try:
+            callback(*args, **more)
+        except Exception:
+            log.exception("watcher callback %r failed; continuing", callback)
+
+    async def _in_thread(
+        self, work: Callable[Arguments, Result], *args: Arguments.args, **more: Arguments.kwargs
+    ) -> Result:
+        future = self._threads.submit(work, *args, **more)
+        self._running.add(future)
+        future.add_done_callback(self._running.discard)
+        return await asyncio.wrap_future(future)
+
+    async def _repeat(self, step: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Repeat a step until cancelled, logging its failures."""
+        while True:
+            try:
+                await step()
+            except Exception:
+                log.exception("watcher step %s failed; retrying", step.__name__)
+                await asyncio.sleep(RETRY_SECONDS)

@@ -1,0 +1,175 @@
+"""Schedules the updates of the plain files and directories that a node assembles from streams, on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TypeVar
+
+from node.capture.context.context import AgentContext
+from node.sqlite.snapshot import SnapshotStoppedError
+from protocol.composites import retired_epoch
+from protocol.effects import Report
+from protocol.errors import NO_REASON, Reason, SporeError, reason_of
+from protocol.fleet import WATCH_KIND
+from protocol.names import INDEX_KIND, called
+from protocol.replication.lineage import is_database
+from protocol.values import Batch, Record
+
+HELD_SECONDS = 5.0  # between updates on a holder that does not want the replica itself
+TICK_SECONDS = 0.25
+SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, evictions and expired streams
+SHARE_MAX = 0.2  # of the time that one replica may keep a thread busy
+SNAPSHOTS_TRIED = 16  # the newest may still be on their way
+THREADS = 2
+
+T = TypeVar("T")
+
+
+class Assembler(ABC):
+    """Calls `_refresh` for each stream that has a new record, and periodically for all."""
+
+    retries_max = math.inf  # after more consecutive failures, only a new record or a sweep repeats the attempt
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._stale: set[str] = set()
+        self._running: set[str] = set()
+        self._due_at: dict[str, float] = {}
+        self._troubles: dict[str, tuple[Reason, int]] = {}  # the last failure, and how many there were in a row
+        self._wake = asyncio.Event()
+        self._threads = ThreadPoolExecutor(THREADS, "replicas")
+
+    @abstractmethod
+    def _built(self) -> Collection[str]:
+        """Return the streams that have a replica here."""
+
+    def _begun(self) -> Collection[str]:
+        """Return the other streams that a sweep must visit even if they have no snapshot."""
+        return ()
+
+    def _known(self) -> Collection[str]:
+        """Return the streams with snapshots that a sweep visits."""
+        return [stream for kind in self._kinds() for stream in self._context.core.streams.names(kind)]
+
+    def _kinds(self) -> set[str]:
+        """Return the kinds that have snapshots. No node assembles those of runs and watched directories."""
+        return {*self._context.manifest.folders(INDEX_KIND)} - {WATCH_KIND}
+
+    @abstractmethod
+    def _concerns(self, record: Record) -> bool:
+        """Whether a new record may call for a first replica."""
+
+    @abstractmethod
+    async def _refresh(self, stream: str) -> float:
+        """Create, update or remove a stream's replica. Return the seconds until the next attempt."""
+
+    def _awaits_content(self, record: Record) -> bool:
+        """Whether a new record calls for no attempt, because the arrival of its content will start one."""
+        return False
+
+    def start(self, task_name: str) -> None:
+        committer = self._context.committer
+        earlier = committer.on_committed
+
+        def on_committed(batches: list[Batch]) -> None:
+            earlier(batches)
+            self.on_committed(batches)
+
+        committer.on_committed = on_committed
+        self._context.spawn(self._context.persist(self.run), permanent=f"periodic: {task_name}")
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        built = self._built()
+        cleanups = self._context.core.policy.cleanups
+        for batch in batches:
+            for record in batch.rows.records:
+                if not (built or record.name.startswith("spore") or is_database(record)):
+                    continue  # most records, on most nodes
+                if self._awaits_content(record):
+                    continue
+                stream = (retired_epoch(record.name) or (called(record.name),))[0]
+                if stream in built or self._concerns(record):
+                    self.refresh_soon(stream)
+                elif cleaned := cleanups.name_in(record):
+                    self.refresh_soon(cleaned)
+            for key in batch.forget_records:
+                if key.name in built:
+                    self.refresh_soon(key.name)
+
+    def refresh_soon(self, stream: str) -> None:
+        """Schedule an attempt to create, update or remove a replica."""
+        self._stale.add(stream)
+        self._wake.set()
+
+    def trouble_of(self, stream: str) -> Reason:
+        """Return the error of the last attempt, if that failed."""
+        reason, _ = self._troubles.get(stream, (NO_REASON, 0))
+        return reason
+
+    async def run(self) -> None:
+        """Update the replicas as they become due, until cancelled."""
+        loop, sweep_at = self._context.loop, 0.0
+        while True:
+            now = loop.time()
+            if now >= sweep_at:
+                sweep_at = now + (SWEEP_SECONDS if sweep_at else 2 * HELD_SECONDS)  # a new node first catches up
+                self._stale.update(self._built(), self._begun(), self._known())
+                self._due_at = {stream: at for stream, at in self._due_at.items() if at > now}
+            for stream in [each for each in self._stale - self._running if self._due_at.get(each, 0) <= now]:
+                self._stale.remove(stream)
+                self._running.add(stream)
+                self._context.spawn(self._refresh_guarded(stream))
+                await asyncio.sleep(0)
+            self._wake.clear()
+            if self._stale or self._running:
+                await asyncio.sleep(TICK_SECONDS)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(sweep_at):
+                    await self._wake.wait()
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        if self._context.ingestor.stopping:
+            raise SnapshotStoppedError("the agent is stopping")
+        return await self._context.loop.run_in_executor(self._threads, work)
+
+    async def _refresh_guarded(self, stream: str) -> None:
+        loop = self._context.loop
+        began, had_file, seconds = loop.time(), stream in self._built(), HELD_SECONDS
+        try:
+            seconds = await self._refresh(stream)
+            self._troubles.pop(stream, None)
+        except SporeError as error:
+            last, failures = self._troubles.get(stream, (NO_REASON, 0))
+            self._troubles[stream] = reason_of(error), failures + 1
+            if failures < self.retries_max:
+                self._stale.add(stream)
+            if last != str(error) and not self._context.ingestor.stopping:
+                self._context.report(Report("warning", "not_published", f"could not assemble {stream}: {error}"))
+        finally:
+            self._running.discard(stream)
+            busy_seconds = min(HELD_SECONDS, loop.time() - began) if had_file else 0
+            self._due_at[stream] = began + max(seconds, busy_seconds / SHARE_MAX)
+
+    def _is_holder(self, snapshots: list[Record]) -> bool:
+        """Whether this node has or expects the parts of a stream that another store writes."""
+        core, newest = self._context.core, snapshots[0]
+        if core.ctx.excluded or core.policy.was_written_here(newest):
+            return False
+        if core.policy.wants(newest) or core.policy.is_target(newest):
+            return True
+        return any(core.ctx.places(index.digest) for index in snapshots[:SNAPSHOTS_TRIED])
+
+    def held(self, index: Record) -> list[Record] | None:
+        """Return a snapshot's records if this node has the content of all."""
+        core = self._context.core
+        records = core.streams.whole(index) if core.backlog.has_bytes(index.digest) else None
+        return records if records and all(core.backlog.has_bytes(record.digest) for record in records) else None

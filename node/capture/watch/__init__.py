@@ -1,0 +1,15 @@
+"""Protects any directory in place, as a stream of snapshots (`spore watch`). `storage.snapshots` has their format.
+
+- `service` has the watches of an agent, and `registry` persists them.
+- `watch` is the loop of one directory. `inbox`, `events` and `schedule` say when it updates, and `updater` commits.
+- `snapshotter` brings a listing up to date in a thread, in these steps:
+  1. `root` refuses a directory that is unmounted or half restored. `rechecks` and `scan` find the changes.
+  2. `change_reader` groups them into batches. `node.saves`, `readiness` and `file_sets` decide which are whole.
+     For `spore run`, `run_reader` extends it: `saves` groups the files of any format, and `save_gate` admits them.
+     `moment` says up to which size the appended files are read.
+  3. `capture` decides about each file. `file_store`, `databases`, `continuous` and `parts` store the content.
+  4. `staging` enters the batches into the listing. `removals` and `lost_parts` remove entries from it.
+  5. In a flush, `unfinished` stores the files that are still pending as `NAME~incomplete`.
+- `node.base.files.exclusions` and `access` decide which files are read. `protocol.streams` decides which snapshots are
+  kept.
+"""

@@ -1,0 +1,370 @@
+"""Reads the changes that one scan has found: checkpoint directories, databases of several files, and single files.
+
+Whatever cannot be read now keeps its previous entry, and is reported as pending.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+
+from node.base.files.paths import is_within, name_of, parent_of, with_parents
+from node.capture.watch import file_sets
+from node.capture.watch.access import Access
+from node.capture.watch.capture import Capture, Captured
+from node.capture.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred, failure_of
+from node.capture.watch.file_sets import FileSet, FileState
+from node.capture.watch.readiness import QuietTimes, require_abandoned, require_settled
+from node.capture.watch.scan import Changes, FolderChanges, Scanner
+from node.capture.watch.settings import Settings
+from node.capture.watch.staging import Batch, BatchCheckpoint, CheckpointState, Staging
+from node.saves.checkpoint_globs import matches
+from node.saves.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, inspect, mark_of
+from node.saves.frameworks import Framework
+from node.saves.names import is_log
+from protocol.errors import Code, Reason
+from storage.snapshots.listing import joined
+
+MAY_NAME_INCOMPLETE = Reason(Code.CHECKPOINT_INCOMPLETE, "may name a checkpoint that is incomplete")
+
+StoreShare = Callable[[str, Settings], bool]  # see `WatchedShares.store_if_share`
+
+
+class OutOfTime(Exception):
+    """The update has used up its time, or the watch is stopping."""
+
+
+class ChangeReader:
+    """Reads for one update, until the monotonic time `deadline`. Methods raise OutOfTime and SporeError."""
+
+    def __init__(self, access: Access, scanner: Scanner, capture: Capture, staging: Staging, deadline: float) -> None:
+        self._access = access
+        self._scanner = scanner
+        self._capture = capture
+        self._staging = staging
+        self._deadline = deadline
+        self._listing = staging.listing
+        self._settings = staging.settings
+        self._update = staging.update
+        self._longest_read_seconds = 0.0
+        self._staged_saves: list[str] = []
+
+    def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
+        """List the new and changed directories outside checkpoints. This comes first, as entries need their parent."""
+        for folder, found in folders.items():
+            if found.entry is not None and parent_of(folder) in self._listing.folders:
+                self._listing.put(found.entry)
+
+    def finish(self) -> None:
+        """Read the files that must accompany the staged ones, even after the deadline. A plain watch has none."""
+
+    def _read_or_defer(self, path: str, read: Callable[[], None]) -> Deferred | None:
+        """Call `read`. If it fails, report `path` as pending, so that one bad path does not hold back the others.
+
+        A read that fails again does not count against the deadline. Otherwise a large file that changes during each
+        read would use up the time of every update.
+        """
+        pacing = self._capture.pacing
+        pause = pacing.pause_of(path, self._settings)
+        if pause is not None:
+            self._update.defer(path, pause.why, pause.seconds)
+            return pause
+        began = time.monotonic()
+        failure = failure_of(read)
+        read_seconds = time.monotonic() - began
+        if failure is None:
+            pacing.note_read(path)
+            self._longest_read_seconds = max(self._longest_read_seconds, read_seconds)
+            return None
+        other_saves = self._update.checkpoints - self._update.pending.keys() - {path}
+        delays_save = self._settings.urgent and bool(other_saves)  # as after a preemption notice
+        if pacing.has_failed(path) and not delays_save:
+            self._deadline += read_seconds
+        pause_seconds = pacing.note_failed_read(path, failure.why, read_seconds)
+        self._update.defer(path, failure.why, max(failure.seconds, pause_seconds))
+        return failure
+
+    def _time_limit(self) -> float:
+        return self._deadline
+
+    def _check_time(self) -> None:
+        """Raise OutOfTime after the deadline or when the watch stops. The batches that were read are listed first."""
+        if self._settings.stop() or time.monotonic() > self._time_limit():
+            self._staging.flush()
+            raise OutOfTime
+
+    def _check_stop(self) -> None:
+        """Raise OutOfTime when the watch stops. A batch ignores the deadline, or a large one would never be read."""
+        if self._settings.stop():
+            raise OutOfTime
+
+    def _require_listed(self, folder: str) -> None:
+        """Raise Deferred if a directory is not in the listing yet, because no entry can be listed below it.
+
+        In an interrupted save it never will be, so the save's reason applies.
+        """
+        if folder not in self._listing.folders:
+            for why in map(self._update.pending.get, with_parents(folder)):
+                if why and why.code is Code.CHECKPOINT_INCOMPLETE:
+                    raise Deferred(why, 10.0)
+            raise Deferred(CHANGING, 0.05)
+
+    # --- checkpoint directories ---
+
+    def read_checkpoints(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> None:
+        """Read the changed checkpoint directories, newest first, because the update may run out of time."""
+        quiet.keep_only(frameworks)
+        for path in sorted(self._read_alone(frameworks, quiet, store_share), key=self._mtime_ns, reverse=True):
+            self._read_or_defer(path, partial(self._read_checkpoint, path, frameworks[path], quiet, store_share))
+
+    def _read_alone(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> list[str]:
+        """Return the checkpoints that do not depend on files outside them. In a plain watch, none does."""
+        return list(frameworks)
+
+    def _mtime_ns(self, path: str) -> int:
+        """Return the mtime by which a checkpoint is ordered. One that has vanished counts as the oldest."""
+        try:
+            return Path(self._access.root, path).lstat().st_mtime_ns
+        except OSError:
+            return 0
+
+    def _read_checkpoint(self, path: str, framework: Framework, quiet: QuietTimes, store_share: StoreShare) -> None:
+        """Stage a checkpoint directory as one batch, so that it is listed in one consistent state or not at all.
+
+        Raises Deferred if it is not ready, or if it changed between the inspection and the end of the read. A
+        checkpoint that several hosts write is stored as a share instead, and belongs in no snapshot.
+        """
+        if store_share(path, self._settings):
+            self._listing.remove(path)  # its first files may have been listed before it was recognized
+            self._update.withheld.add(path)
+            return
+        self._check_time()
+        self._staging.add(self._checkpoint_batch(path, framework, quiet))
+
+    def _checkpoint_batch(self, path: str, framework: Framework, quiet: QuietTimes) -> Batch:
+        folder = Path(self._access.root, path)
+        before = inspect(folder, framework, self._unchecked_in(path), matches(self._settings.checkpoint_globs, path))
+        changes = self._scan_checkpoint(path)
+        has_new_files = any(found.changed for found in changes.folders.values())
+        quiet_seconds = quiet.observe(path, before.mark, before.changed_ns)
+        before = self._require_ready(path, before, changes, quiet_seconds)
+        if has_new_files and not before.is_results:
+            self._capture.files.next_save.note_save(before.size_bytes)  # so that disk space stays free for the next one
+        batch = Batch(checkpoint=self._classify(path, before, has_new_files), pending_as=[path])
+        for inside, found in changes.folders.items():
+            self._read_checkpoint_folder(inside, found, batch)
+        if mark_of(folder, self._unchecked_in(path)) != before.mark:
+            raise Deferred(CHANGING, 0.1)
+        if has_new_files:
+            self._staged_saves.append(path)
+        return batch
+
+    def _unchecked_in(self, top: str) -> set[str]:
+        """Return the paths in a checkpoint that may be open or changing: the excluded and the continuous ones."""
+        continuous = {path.removeprefix(f"{top}/") for path in self._capture.continuous if is_within(path, top)}
+        return self._scanner.excluded_in(top) | continuous
+
+    def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
+        """Raise Deferred unless a checkpoint directory may be read now. Returns the state in which it is listed."""
+        has_new_files = any(found.changed for found in changes.folders.values())
+        is_listed_whole = path in self._listing.index.checkpoints
+        if state.lacks:
+            require_abandoned(state, quiet_seconds, is_listed_whole, has_new_files, self._settings)
+        else:
+            require_settled(state, quiet_seconds, is_listed_whole, self._settings)
+        return state
+
+    def _scan_checkpoint(self, path: str) -> Changes:
+        """Return all changes in a checkpoint. Raises Deferred if a file was left unclosed, or a path is unreadable.
+
+        Such a checkpoint must not be listed as whole, so it keeps its previous entries.
+        """
+        if torn := self._staging.unclosed.tearing(path):
+            raise Deferred(Reason(UNCLOSED.code, f"is incomplete: its program did not finish writing {torn!a}"), 10.0)
+        changes = self._scanner.scan_tree(path)
+        self._staging.unfinished_copies.keep_listed(changes)  # `NAME~incomplete` is listed but is not on disk
+        if changes.unreadable:
+            first_path, why = next(iter(changes.unreadable.items()))
+            raise Deferred(Reason(why.code, f"{first_path} {why}"), 10.0)
+        self._require_listed(parent_of(path))
+        return changes
+
+    def _classify(self, path: str, state: Inspection, has_new_files: bool) -> BatchCheckpoint:
+        """Return how the index will record a checkpoint directory: as results, as incomplete, or as a whole save.
+
+        Without new files it keeps its save time, because a checkpoint that its trainer is deleting is not a new save.
+        """
+        if state.is_results:
+            return BatchCheckpoint(path, CheckpointState.RESULTS)
+        if state.lacks:
+            return BatchCheckpoint(path, CheckpointState.INCOMPLETE)
+        saved_ns = state.saved_ns or 1
+        if not has_new_files:
+            saved_ns = self._listing.index.checkpoints.get(path, saved_ns)
+        return BatchCheckpoint(path, CheckpointState.WHOLE, saved_ns)
+
+    def _read_checkpoint_folder(self, folder: str, found: FolderChanges, batch: Batch) -> None:
+        """Add the changes in one directory of a checkpoint to the checkpoint's batch.
+
+        Nothing is listed yet, so that a checkpoint which changes during the read can be dropped as a whole.
+        """
+        if found.entry is not None:
+            batch.captured.append(Captured(found.entry))
+        batch.removed += [joined(folder, name) for name in found.removed]
+        with self._access.folder(folder) as fd:
+            for name in found.changed:
+                self._read_checkpoint_file(fd, joined(folder, name), found.databases.get(name, 0), batch)
+
+    def _read_checkpoint_file(self, folder_fd: int, path: str, database_stamp: int, batch: Batch) -> None:
+        """Add one file to a checkpoint's batch. A failure defers the whole checkpoint, except for a log or database.
+
+        Those are written all the time and no trainer resumes from them, so they must not hold back the other files.
+        """
+
+        def read() -> None:
+            batch.captured.append(self._capture.read(folder_fd, path, database_stamp, is_checked=True))
+
+        self._check_stop()
+        if path in self._staging.unclosed.mtimes_ns:  # `_scan_checkpoint` has found that the save does not need it
+            self._update.defer(path, UNCLOSED, 10.0)
+        elif database_stamp or is_log(path) or path in self._capture.continuous:
+            self._read_or_defer(path, read)
+        else:
+            read()
+        self._staging.flush_if_full()
+
+    # --- single files ---
+
+    def read_folders(self, folders: Mapping[str, FolderChanges]) -> list[str]:
+        """Read the changes outside checkpoint directories, and return the deleted paths, which are still listed.
+
+        Call it after `read_checkpoints`, because a file that names the newest checkpoint waits for a pending one.
+        """
+        removed: list[str] = []
+        for folder, found in folders.items():
+            sets, singles = file_sets.split(found, self._listing.folders.get(folder, ()))
+            if singles.changed:
+                self._read_or_defer(folder, partial(self._read_files, folder, singles))
+            for files in sets:
+                self._read_or_defer(joined(folder, files.lock), partial(self._read_set, folder, files))
+                if joined(folder, files.lock) in self._update.pending:
+                    self._update.withheld.update(joined(folder, name) for name in files.among(found.changed))
+            removed += [joined(folder, name) for name in singles.removed]
+        return removed
+
+    def _read_files(self, folder: str, found: FolderChanges) -> None:
+        """Read the changed files of a directory that is not a checkpoint. Each succeeds or is deferred by itself."""
+        self._require_listed(folder)
+        with self._access.folder(folder) as fd:
+            for name in found.changed:
+                path = joined(folder, name)
+                database_stamp = found.databases.get(name, 0)
+                self._read_or_defer(path, partial(self._read_file, fd, path, database_stamp))
+
+    def _read_file(self, folder_fd: int, path: str, database_stamp: int) -> None:
+        """Stage one file as its own batch."""
+        self._check_time()
+        self._staging.add(Batch([self._capture_file(folder_fd, path, database_stamp)]))
+
+    def _capture_file(self, folder_fd: int, path: str, database_stamp: int = 0) -> Captured:
+        """Read a file outside checkpoint directories. Raises Deferred if a killed command left it unclosed."""
+        if path in self._staging.unclosed.mtimes_ns:
+            raise Deferred(UNCLOSED, 10.0)
+        captured = self._capture.read(folder_fd, path, database_stamp)
+        self._require_no_pending_target(captured)
+        return captured
+
+    def _require_no_pending_target(self, captured: Captured) -> None:
+        """Raise Deferred for a symlink or a file such as `latest` that may point to a pending checkpoint beside it."""
+        path = captured.entry.path
+        if captured.entry.type == "l" or name_of(path) in TRACKERS:
+            pending_checkpoints = self._update.checkpoints & self._update.pending.keys()
+            if parent_of(path) in map(parent_of, pending_checkpoints):
+                raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
+
+    # --- databases of several files ---
+
+    def _read_set(self, folder: str, files: FileSet) -> None:
+        """Stage the files of one database as one batch, because they are consistent only together.
+
+        The directory is scanned again after the files' state is noted, so that no change falls between the two.
+        """
+        self._check_time()
+        self._require_listed(folder)
+        with self._access.folder(folder) as fd:
+            before = files.state(fd)
+            if any(joined(folder, name) in self._staging.unclosed.mtimes_ns for name in before):
+                raise Deferred(UNCLOSED, 10.0)
+            changes = self._scanner.scan({folder: False})
+            if folder in changes.unreadable:
+                raise Deferred(changes.unreadable[folder], 10.0)
+            self._staging.unfinished_copies.keep_listed(changes)  # `NAME~incomplete` is listed but is not on disk
+            found = changes.folders.get(folder, FolderChanges())
+            if files.is_open(fd):
+                batch = self._copy_open_set(fd, folder, files, found, before)
+            else:
+                batch = self._read_closed_set(fd, folder, files, found, before)
+        self._staging.add(batch)
+
+    def _copy_open_set(
+        self, fd: int, folder: str, files: FileSet, found: FolderChanges, before: Mapping[str, FileState]
+    ) -> Batch:
+        """Copy an open database periodically, and report it as pending, because the copy may be inconsistent.
+
+        If the listing has a closed state of the database, that state stays complete and the copy is listed beside it.
+        """
+        lock = joined(folder, files.lock)
+        changed_bytes = sum(before[name].size for name in found.changed if name in before)
+        self._capture.require_set_due(lock, changed_bytes)
+        self._update.defer(lock, OPEN, self._settings.live_seconds)
+        is_beside = self._has_closed_state(folder, files)
+        batch = Batch(removed=[joined(folder, name) for name in files.among(found.removed)])
+        if is_beside:
+            batch.removed = [path for path in batch.removed if path.endswith(NEVER_FINISHED)]
+        for name in files.among(found.changed):
+            self._check_stop()
+            batch.captured.append(self._capture.copy_set_member(fd, joined(folder, name), is_beside))
+            self._staging.flush_if_full()
+        return batch
+
+    def _read_closed_set(
+        self, fd: int, folder: str, files: FileSet, found: FolderChanges, before: Mapping[str, FileState]
+    ) -> Batch:
+        """Read a closed database. Raises Deferred if it was opened or changed meanwhile, as its files may not match."""
+        batch = Batch(removed=[joined(folder, name) for name in files.among(found.removed)])
+        for name in files.among(found.changed):
+            self._check_stop()
+            database_stamp = found.databases.get(name, 0)
+            batch.captured.append(self._capture.read(fd, joined(folder, name), database_stamp, is_checked=True))
+            self._staging.flush_if_full()
+        if files.is_open(fd) or files.state(fd) != before:
+            raise Deferred(CHANGING, 0.2)
+        return batch
+
+    def _has_closed_state(self, folder: str, files: FileSet) -> bool:
+        """Whether the listing has a database's files, and none of them was open for writing when it was read."""
+        listed = self._listing.folders[folder]
+        paths = [joined(folder, name) for name in files.among(listed) if not name.endswith(NEVER_FINISHED)]
+        return files.lock in listed and self._listing.index.open_files.isdisjoint(paths)
+
+    # --- parts ---
+
+    def relocate(self, leaving: Collection[int]) -> None:
+        """Read the files that use these parts again, and store them in new parts, so that the old ones are not needed.
+
+        A file that is unreadable or has changed keeps its entry. The next scan reports it.
+        """
+        for folder, entries in groupby(self._listing.using(leaving), lambda entry: parent_of(entry.path)):
+            try:
+                with self._access.folder(folder) as fd:
+                    for entry in entries:
+                        self._check_time()
+                        self._update.opened.add(entry.path)
+                        relocated = self._capture.files.relocate(fd, entry, leaving)
+                        if relocated is not None:
+                            self._staging.add(Batch([Captured(relocated, is_relocated=True)]))
+            except OSError:
+                continue

@@ -1,0 +1,186 @@
+"""Chooses the one moment at which a run's snapshot has all appended files.
+
+A program may append a result to one file, and then note in another that the item is done. The sizes of appended files
+are therefore taken together, and each file is stored only up to that size. The moment precedes the scan, so that the
+snapshot has the files which a log names. It is taken again if the update reads a file that was written after it.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from node.capture.watch import content
+from node.capture.watch.deferral import POSTPONED, Deferred
+from node.capture.watch.file_store import SECOND_NS, SourceFile
+from node.saves.names import is_log
+from node.saves.save_names import resembles_save
+from storage.blobstore.leases import OpenState
+from storage.blobstore.mappings import CLOCK_REALTIME_COARSE, TICK_NS, tick_of
+from storage.mounts import may_be_remote
+from storage.snapshots.entries import Entry
+from storage.snapshots.listing import Listing, joined
+from storage.snapshots.stamps import stamp_of
+
+LOGS_MAX = 256  # closed logs that each update stats, because reopening one and appending to it causes no event
+AGREEMENT_SECONDS = 0.25  # to find an instant without an append; after that, the sizes are one pass of stats apart
+PAUSE_SECONDS = 0.001  # between those tries
+
+
+class Moment:
+    """The moment of one directory's running update. It has no effect in a plain watch, which takes none."""
+
+    def __init__(self, root: str, listing: Listing) -> None:
+        self._root = root
+        self._listing = listing
+        self._former = listing.index.continuous | listing.index.open_files  # the live files of the last attempt
+        self._paths: set[str] = set()
+        self._stats: dict[str, os.stat_result] = {}
+        self._time_ns = 0  # a file with an earlier ctime was written before the moment
+        self._may_postpone = False
+        self._postponed: set[str] = set()
+        self._postponed_before: set[str] = set()  # by the last update
+        self.read_sizes: dict[str, float] = {}  # of this update's files; infinite if one read is enough
+        self.is_after_scan = False  # the update may therefore say that an item is done, and lack its file
+        self.is_repeated = False  # the update scans again for such files, and leaves deletions to the next one
+        self._is_outdated = False  # the update has a change from after the moment
+
+    @cached_property
+    def _logs(self) -> deque[str]:
+        """The logs that were written last, oldest first."""
+        paths = (joined(folder, name) for folder, rows in self._listing.folders.items() for name in rows)
+        entries = filter(None, map(self._listing.get, filter(is_log, paths)))
+        newest = heapq.nlargest(LOGS_MAX, entries, key=lambda entry: entry.mtime_ns)
+        return deque([entry.path for entry in reversed(newest)], LOGS_MAX)
+
+    @cached_property
+    def _has_other_clock(self) -> bool:
+        return may_be_remote(Path(self._root))
+
+    def clear(self, is_repeated: bool = False) -> None:
+        """Forget the update, or the pass of it, that has ended."""
+        self.is_repeated = is_repeated
+        self._stats = {}
+        self._may_postpone = False
+        self._postponed_before = self._postponed
+        self._postponed = set()
+        self.read_sizes = {}
+        self.is_after_scan = False
+
+    def begin(self, live: Collection[str], is_urgent: bool) -> None:
+        """Take the moment of a new update. A snapshot that somebody waits for postpones no file."""
+        self._take(live)
+        self._may_postpone = bool(self.is_repeated or self.unread()) and not (is_urgent or self._has_other_clock)
+
+    def renew(self, live: Collection[str]) -> None:
+        """Take the moment again if the update has a later change, or has found another live file."""
+        if self._is_outdated or not self._paths.issuperset(live):
+            self._take(live)
+            self.is_after_scan = True
+
+    def _take(self, live: Collection[str]) -> None:
+        """Stat the `live` files and the recent logs until two passes agree, which proves that they had those sizes.
+
+        The second pass runs backwards, so that the two stats of the busiest files are closest together. A moment in
+        the clock tick of an append is avoided, because it does not show on which side the files of that tick are.
+        """
+        self._is_outdated = False
+        self._paths = {*live, *self._logs, *self._former}
+        found = self._stat(self._paths)
+        paths = sorted(found, key=lambda path: found[path].st_mtime_ns)
+        deadline = time.monotonic() + AGREEMENT_SECONDS
+        while True:
+            clock_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE)
+            first = self._stat(paths)
+            self._stats = self._stat(paths[::-1])
+            appended_ns = max((status.st_ctime_ns for status in first.values()), default=0)
+            seconds_left = deadline - time.monotonic()
+            awaits_tick = appended_ns >= clock_ns and seconds_left > AGREEMENT_SECONDS - TICK_NS / SECOND_NS
+            if seconds_left < 0 or (_sizes(first) == _sizes(self._stats) and not awaits_tick):
+                break
+            time.sleep(PAUSE_SECONDS)
+        self._time_ns = 0 if self._has_other_clock else max(clock_ns, min(appended_ns, time.time_ns()))
+
+    def _stat(self, paths: Collection[str]) -> dict[str, os.stat_result]:
+        stats = {}
+        for path in paths:
+            with suppress(OSError):
+                stats[path] = os.lstat(f"{self._root}/{path}")
+        return stats
+
+    def unread(self) -> dict[str, int]:
+        """Return the sizes of the files that neither the listing nor this update has as they were at the moment."""
+        sizes = {}
+        for path, status in self._stats.items():
+            entry = self._listing.get(path)
+            is_listed = entry is not None and entry.stamp == stamp_of(status)
+            if not is_listed and status.st_size > self.read_sizes.get(path, -1):
+                sizes[path] = status.st_size
+        return sizes
+
+    def pop_reopened(self) -> set[str]:
+        """Return the last attempt's live files that have grown again, each only once."""
+        sizes = self.unread()
+        grown = {path for path in self._former & sizes.keys() if sizes[path] > self._listing.size_of(path)}
+        self._former -= grown
+        return grown
+
+    def rewound(self, file: SourceFile, old: Entry | None) -> SourceFile:
+        """Return a file as it was at the moment, if it has only been appended to since its entry `old`."""
+        then = self._stats.get(file.path)
+        if then is None or then.st_ino != file.status.st_ino or then.st_size >= file.status.st_size:
+            return file
+        is_appended = old is None or (old.size <= then.st_size and content.has_content(file.fd, old))
+        return file._replace(status=then, writer=OpenState.PRESENT) if is_appended else file
+
+    def postpone_if_later(self, file: SourceFile, old: Entry | None) -> None:
+        """Raise Deferred for a file from after the moment, so that the moment can stay before the scan.
+
+        No file starves, because the first pass postpones only new files, and each only once.
+        """
+        path = file.path
+        is_later = self._may_postpone and not self._is_outdated and file.status.st_ctime_ns >= self._time_ns
+        may_wait = self.is_repeated or not (old or path in self._postponed_before)
+        if not (is_later and may_wait) or resembles_save(path):
+            return
+        is_appended = old is not None and old.size < file.status.st_size and content.has_content(file.fd, old)
+        if not is_appended:
+            self._postponed.add(path)
+            raise Deferred(POSTPONED, 0.05)
+
+    def note_read(self, path: str, written_ns: int) -> None:
+        """Note that the update has read a file in the state of the time `written_ns`."""
+        self.read_sizes.setdefault(path, math.inf)
+        rounding_ns = tick_of(written_ns) - TICK_NS  # of a file system that counts whole seconds
+        self._is_outdated |= written_ns + rounding_ns >= self._time_ns
+
+    def note_tried(self, paths: Iterable[str]) -> None:
+        """Note that another read of these files would fail again, or find no change."""
+        for path in paths:
+            self.read_sizes.setdefault(path, self._stats[path].st_size)
+
+    def note_tail(self, file: SourceFile) -> None:
+        """Note that the update has read a log or a continuous file. A write through a mapping leaves no time."""
+        path = file.path
+        size = file.status.st_size
+        if is_log(path) and path not in self._logs:
+            self._logs.append(path)
+        then = self._stats.get(path)
+        is_rewritten = then is not None and then.st_size != size
+        if is_rewritten and not is_log(path):  # such as a trajectory with a header; no further read would be exact
+            self.read_sizes[path] = math.inf
+            return
+        self.read_sizes[path] = size
+        if then is None or is_rewritten or size <= self._listing.size_of(path):
+            self.note_read(path, time.time_ns() if file.has_writer else file.status.st_ctime_ns)
+
+
+def _sizes(stats: dict[str, os.stat_result]) -> dict[str, int]:
+    return {path: status.st_size for path, status in stats.items()}

@@ -1,0 +1,292 @@
+"""Reads the changes in a run's directory so that each snapshot is one moment of the run.
+
+A save enters the listing whole or not at all. Until then its predecessor stays listed, and no listed file names it. The
+files that the command keeps writing are read last, so none of them is older than another file of the snapshot.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+
+from node.base.files.paths import is_within, name_of, parent_of, with_parents
+from node.capture.watch.capture import Captured
+from node.capture.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader, StoreShare
+from node.capture.watch.deferral import CHANGING, OPEN, Deferred, failure_of
+from node.capture.watch.mixed_saves import MixedSaves
+from node.capture.watch.readiness import QuietTimes
+from node.capture.watch.save_gate import was_written_last
+from node.capture.watch.saves import COUNTER_BYTES_MAX, Save, SaveFinder
+from node.capture.watch.scan import Changes, FolderChanges
+from node.capture.watch.staging import Batch
+from node.saves.checkpoint_globs import matches
+from node.saves.checkpoints import NEVER_FINISHED, Inspection
+from node.saves.formats import DamagedError, read_whole
+from node.saves.frameworks import Framework
+from node.saves.names import is_log, is_log_in_checkpoint
+from node.saves.save_names import is_report, numbers_in, pattern_of, resembles_pointer, resembles_save
+from node.saves.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
+from protocol.errors import Code, Reason
+from storage.snapshots.listing import joined
+
+POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
+_UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
+REOPENED_WAITS = 10  # each lasts NOTICE_SECONDS; a busy `spore run` surveys the open files less often
+TAIL_ROUNDS = 4  # a database or a rewritten log can outdate the moment again, and a read can fail
+
+
+class RunReader(ChangeReader):
+    """The reader for a directory in which `spore run` has started a command."""
+
+    _saves: Sequence[Save] = ()  # all but the checkpoint directories that are read alone
+    _checkpoint_reads: Mapping[str, Callable[[], Batch]]  # of the checkpoint directories in `_saves`
+
+    @cached_property
+    def _finder(self) -> SaveFinder:
+        return SaveFinder(self._access.root, self._listing, self._capture.continuous)
+
+    def _time_limit(self) -> float:
+        """The longest read does not count, because the small files beside a large save belong in its snapshot."""
+        return self._deadline + self._longest_read_seconds
+
+    # --- checkpoint directories ---
+
+    def _read_alone(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> list[str]:
+        """Join the halves of mixed saves. A checkpoint directory that is such a half is read with its save."""
+        mixed = MixedSaves(self._finder, self._listing, self._saves, self._staging.unclosed.mtimes_ns)
+
+        def offer(path: str) -> None:
+            if not store_share(path, self._settings):
+                mixed.offer(self._finder.directory(path, self._scanner.scan_tree(path).folders))
+
+        for path in filter(mixed.may_need_state, frameworks):
+            failure_of(partial(offer, path))  # the read of the checkpoint reports a failure
+        self._saves = mixed.joined()
+        halves = frameworks.keys() & {path for save in self._saves for path in save.paths}
+        self._checkpoint_reads = {
+            path: partial(self._checkpoint_batch, path, frameworks[path], quiet) for path in halves
+        }
+        return [path for path in frameworks if path not in halves]
+
+    def _add_checkpoint(self, step: Save, save: Save, batch: Batch) -> None:
+        """Add a checkpoint directory to the batch of its save. Only the step that was just written holds that back."""
+        failure = failure_of(lambda: batch.directories.append(self._checkpoint_reads[step.folder]()))
+        if failure is None:
+            return
+        is_current = step in (save, *save.halves) and step.mtime > save.mtime - PAUSE_SECONDS
+        if is_current and self._capture.save_gate.may_wait_for(save, step.last_written):
+            raise failure
+        self._update.defer(step.folder, failure.why, failure.seconds)
+
+    def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
+        """Also compare the directory with its predecessor. A framework that only its name suggests decides nothing."""
+        save = self._finder.directory(path, changes.folders)
+        gate = self._capture.save_gate
+        record = self._staging.unclosed
+        is_one_save = resembles_save(path) or matches(self._settings.checkpoint_globs, path)
+        if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
+            gate.require_closed(save, record)
+            gate.require_undoubted(save, self._finder, record, self._settings)
+        if state.is_unconfirmed:
+            state = self._without_framework(save, state)
+        state = super()._require_ready(path, state, changes, quiet_seconds)
+        gate.note_stored(save)
+        return state
+
+    def _without_framework(self, save: Save, state: Inspection) -> Inspection:
+        """Accept a directory that only lacks a framework's last files. A first one is stored, but is not a checkpoint.
+
+        Frameworks pause before they write the optimizer, so a first save without one is in doubt.
+        """
+        is_first = not self._finder.predecessors(save.folder)
+        if is_first and save.files and not state.has_optimizer:
+            was_aborted = was_written_last(save, self._staging.unclosed)
+            self._capture.save_gate.doubt(save, state.lacks, was_aborted, self._settings)
+        return replace(state, lacks="", marked=False, is_results=is_first)
+
+    # --- other saves ---
+
+    def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
+        """Find the saves first, because the directory of a save is listed only with its files."""
+        self._capture.save_gate.begin_update()
+        for folder, found in folders.items():
+            has_deletions = found.removed and not self._capture.moment.is_repeated
+            if has_deletions or folder not in self._listing.folders:  # either may say that an item is done
+                self._capture.moment.note_read(folder, self._mtime_ns(folder))
+        self._saves = self._finder.saves_in(folders, self._update.checkpoints)
+        of_saves = {entry.path for save in self._saves for entry in save.folders}
+        super().list_folders({folder: found for folder, found in folders.items() if folder not in of_saves})
+
+    def read_folders(self, folders: Mapping[str, FolderChanges]) -> list[str]:
+        """Read the saves before the other files, and withhold the deletions that a pending save depends on."""
+        for save in self._saves:
+            self._check_time()
+            first, *others = save.paths
+            failure = self._read_or_defer(first, partial(self._read_save, save))
+            if failure is not None:
+                self._update.pending.update(dict.fromkeys(others, failure.why))
+        of_saves = {path for save in self._saves for path in save.files}
+        remaining = {}
+        for folder, found in folders.items():
+            changed = [name for name in found.changed if joined(folder, name) not in of_saves]
+            remaining[folder] = replace(found, changed=changed)
+        removed = super().read_folders(remaining)
+        self.finish()
+        self._staging.flush()
+        return self._without_predecessors(removed)
+
+    def _read_save(self, save: Save) -> None:
+        """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""
+        gate = self._capture.save_gate
+        self._require_listed(parent_of(save.paths[0]))
+        gate.require_closed(save, self._staging.unclosed)
+        gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)
+        members = save.members or [save]
+        checkpoints = [member for member in members if member.folder in self._checkpoint_reads]
+        plain = [member for member in members if member.folder not in self._checkpoint_reads]
+        batch = Batch([Captured(entry) for member in plain for entry in member.folders], pending_as=save.paths)
+        paths = [path for member in plain for path in member.files]
+        for path in sorted(paths, key=lambda path: (not self._listing.get(path), save.files[path].st_size)):
+            self._check_stop()
+            failure = failure_of(partial(self._read_member, path, save.files[path], batch))
+            if failure is None:
+                continue
+            may_be_heartbeat = is_report(path) or save.files[path].st_size <= POINTER_BYTES_MAX
+            is_unrelated = failure.why is CHANGING and may_be_heartbeat and not save.is_in_new_directory(path)
+            if failure.why.code in _UNFINISHED and not is_unrelated and gate.may_wait_for(save, path):
+                if failure.why.code is Code.PERMISSION_DENIED and save.paths != [path]:
+                    failure.why = Reason(failure.why.code, f"is not stored, because {path} {failure.why}")
+                raise failure
+            self._update.defer(path, failure.why, failure.seconds)
+        for step in checkpoints:
+            self._add_checkpoint(step, save, batch)
+        self._staging.add(batch)
+        self._staged_saves += save.files
+        gate.note_stored(save)
+
+    def _read_member(self, path: str, planned: os.stat_result, batch: Batch) -> None:
+        """Add a file to the batch of its save. Raises Deferred if it has been written since the save was examined."""
+        with self._access.folder(parent_of(path)) as fd:
+            captured = self._capture_file(fd, path)
+        if captured.entry.mtime_ns != planned.st_mtime_ns and not captured.had_writer:
+            raise Deferred(CHANGING, 0.05)
+        batch.captured.append(captured)
+        self._staging.flush_if_full()
+
+    # --- files that depend on a save ---
+
+    def _pending_saves(self) -> list[str]:
+        """Return the files and directories of the saves that the snapshot will lack."""
+        paths = [*self._update.checkpoints, *(path for save in self._saves for path in save.paths)]
+        return [path for path in paths if path in self._update.pending]
+
+    def _require_no_pending_target(self, captured: Captured) -> None:
+        """Compare a symlink or a file such as `latest` with the names and numbers of the pending saves."""
+        entry = captured.entry
+        text = entry.text if entry.type == "l" else ""
+        if entry.type == "f" and entry.size <= POINTER_BYTES_MAX and resembles_pointer(entry.path):
+            with suppress(DamagedError, UnicodeError):
+                text = read_whole(Path(self._access.root, entry.path), POINTER_BYTES_MAX).decode()
+        for path in self._pending_saves() if text else ():
+            name = name_of(path)
+            is_named = name in text or numbers_in(text) == (numbers_in(os.path.splitext(name)[0]) or None)
+            if is_named and self._listing.get(path) is None and is_within(path, parent_of(entry.path)):
+                raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
+
+    def _without_predecessors(self, removed: list[str]) -> list[str]:
+        """Return the deletions to apply. A program may delete its last save before the next one is finished."""
+        pending = self._pending_saves()
+        awaited = [save.missing_half for save in self._saves if save.paths[0] in self._update.pending]
+        patterns = {*map(pattern_of, pending), *(above for half in awaited for above in with_parents(half))}
+        folders = {parent_of(path) for path in pending if resembles_save(path)}
+        finder = SaveFinder(self._access.root, self._listing, ())  # with the saves that this update has listed
+        pointed_until_ns = self._changing_pointers()
+        applied = []
+        for path in removed:
+            may_be_needed = pattern_of(path) in patterns or (parent_of(path) in folders and resembles_save(path))
+            newest = finder.last_in_series(path)[:1] if may_be_needed else []
+            entry = self._listing.get(path) if numbers_in(name_of(path)) else None
+            may_be_named = entry is not None and entry.mtime_ns < pointed_until_ns.get(parent_of(path), 0)
+            is_needed = may_be_named or (newest and newest[0].path == path)
+            if not is_needed or path.endswith(NEVER_FINISHED):
+                applied.append(path)
+        return applied
+
+    def _changing_pointers(self) -> dict[str, float]:
+        """Return, by directory, the time of the last save that the listed text of a pending `latest` may name."""
+        until_ns = {}
+        for path, why in self._update.pending.items():
+            entry = self._listing.get(path) if why is CHANGING and resembles_pointer(path) else None
+            if entry is not None and entry.type != "d" and entry.size <= POINTER_BYTES_MAX:
+                until_ns[parent_of(path)] = entry.mtime_ns + PAUSE_SECONDS * 1e9
+        return until_ns
+
+    def finish(self) -> None:
+        """If the update has read anything, read the logs, databases and continuous files, even if they are not due."""
+        capture = self._capture
+        moment = capture.moment
+        if not moment.read_sizes:
+            return
+        globs = self._settings.checkpoint_globs
+        is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
+        moment.renew(capture.live)
+        self._find_continuous(is_checkpoint)
+        dropped = set(self._pending_saves())
+        for path in capture.live:
+            if not dropped.isdisjoint(("", *with_parents(path))):
+                moment.read_sizes.pop(path, None)
+        deadline = self._deadline
+        self._deadline = float("inf")
+        for _ in range(TAIL_ROUNDS):
+            moment.renew(capture.live)
+            sizes = moment.unread() if is_checkpoint else capture.unread_tails()
+            self._read_now({path for path, size in sizes.items() if not self._may_be_state(path, size)})
+        self._deadline = deadline
+
+    def _may_be_state(self, path: str, size: int) -> bool:
+        """Whether a file that is not live may belong to a save, and must be read only with that."""
+        if path in self._capture.continuous or self._capture.pacing.is_tracked(path):
+            return False
+        if not is_log(path):
+            return True
+        tops = {"", *with_parents(path)}
+        is_in_checkpoint = tops & self._update.checkpoints or tops & self._listing.index.checkpoints.keys()
+        if is_in_checkpoint:
+            return not is_log_in_checkpoint(path)
+        return size <= COUNTER_BYTES_MAX or resembles_pointer(path)
+
+    def _find_continuous(self, is_checkpoint: bool) -> None:
+        """Add the open files that have just turned out to be continuous."""
+        capture = self._capture
+        pending = self._update.pending
+        open_files = {path for path, why in pending.items() if why is OPEN} - capture.continuous
+        if is_checkpoint:  # a new file that belongs to no save displaces nothing
+            capture.continuous |= {
+                path for path in open_files - {*self._pending_saves()} if not self._listing.get(path)
+            }
+        reopened = {path for path in capture.moment.pop_reopened() if not is_log(path)} - capture.live
+        for _ in range(REOPENED_WAITS if reopened else 1):
+            if (reopened or open_files) <= capture.continuous:
+                break
+            time.sleep(NOTICE_SECONDS)  # `spore run` needs this long to record a file as continuous
+            capture.continuous |= UnclosedFiles.read(self._access.root).continuous()
+
+    def _read_now(self, paths: Collection[str]) -> None:
+        """Stage those of some files that differ from the listing. One that changes during its read is tried again."""
+        pending = self._update.pending
+        changes = self._scanner.scan(dict.fromkeys(map(parent_of, paths), False))
+        for folder, found in changes.folders.items():
+            names = [name for name in found.changed if joined(folder, name) in paths]
+            if not names or folder not in self._listing.folders:
+                continue
+            for name in names:
+                path = joined(folder, name)
+                pending.pop(path, None)
+                self._capture.pacing.make_due(path)
+            super().read_folders({folder: replace(found, changed=names)})
+        self._capture.moment.note_tried(path for path in paths if pending.get(path) is not CHANGING)

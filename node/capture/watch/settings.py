@@ -1,0 +1,27 @@
+"""The settings of one update of a watched directory's listing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container
+from dataclasses import dataclass
+
+from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """They depend on the cluster's configuration, and on the requests that wait for the update."""
+
+    settle_seconds: float  # without a lease or a completion marker, this much quiet counts as finished
+    live_seconds: float  # the shortest time between two copies of an open log or a live database
+    copy_max_bytes: int  # a larger file may be stored as a hard link
+    urgent: bool = False  # somebody waits for the snapshot, so nothing is paced
+    stop: Callable[[], bool] = lambda: False  # whether the watch is stopping
+    incomplete_seconds: float = INCOMPLETE_SECONDS  # then a checkpoint that seems incomplete is stored as it is
+    is_supervised: bool = False  # `spore run` is running a command in the directory, and records unclosed files
+    checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
+    is_attempt: bool = False  # `spore run` began the watch, whether or not its command still runs
+    name: str = ""  # of the watch
+    has_backlog: bool = False  # the node still keeps large files for their upload
+    limited_devices: Container[int] = ()  # those on which a write has exceeded a quota
+    unstored: Collection[str] = ()  # a flush has found these paths in no snapshot, so `unfinished` copies the rest

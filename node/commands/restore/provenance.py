@@ -1,0 +1,72 @@
+"""Records which run wrote the files in a directory, so that another run does not take them for its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from dataclasses import asdict, dataclass, field
+from hashlib import sha256
+from pathlib import Path
+
+from node.commands.restore.attempt_label import AttemptLabel
+from node.commands.restore.labels import read_label, write_label
+
+LABEL = "run"
+FINGERPRINTS_MAX = 200  # 3.2 KB, which fit in a label; one file is enough to recognize a run
+NO_END_NS = 2**63
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """The run that last used a directory.
+
+    Its files are those with the `fingerprints`. An attempt that was killed could not list its last ones, so the files
+    that were modified from `began_ns` to `ended_ns` count too.
+    """
+
+    run: str
+    watch: str = ""
+    fingerprints: list[str] = field(default_factory=list)
+    began_ns: int = 0
+    ended_ns: int = 0
+    deleted_ms: int = 0  # the last deletion of the name before this run; after a later one, the name is another run's
+    is_released: bool = False  # the user has restored the run here, so any run may start from its files
+    recorded_ns: int = field(default_factory=time.time_ns)
+
+    @staticmethod
+    def read(folder: Path, data: Path) -> Provenance | None:
+        """Return a directory's record, or None if it has none or a damaged one."""
+        blank = asdict(Provenance(""))
+        try:
+            stored = json.loads(read_label(folder, data, LABEL))
+            return Provenance(**{key: type(default)(stored[key]) for key, default in blank.items()})
+        except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+            return None
+
+    def write(self, folder: Path, data: Path) -> None:
+        write_label(folder, data, LABEL, json.dumps(asdict(self)).encode())
+
+    def claims(self, path: str, status: os.stat_result) -> bool:
+        """Whether a file is still as the run wrote or restored it. `path` is relative to the record's directory."""
+        if self.is_released:
+            return False
+        return self.began_ns <= status.st_mtime_ns < self.ended_ns or fingerprint(path, status) in self.fingerprints
+
+
+def fingerprint(path: str, status: os.stat_result) -> str:
+    """Identify a version of a file. The inode changes with a remount, and the ctime with the agent's hard links."""
+    return sha256(os.fsencode(f"{path} {status.st_size} {status.st_mtime_ns}")).hexdigest()[:12]
+
+
+def release(folder: Path, data: Path, name: str, has_other_files: bool) -> None:
+    """Record that the user has restored `name` into a directory, so that a run with another name may fork from it.
+
+    If the restore has left other files in place, another run's record stays.
+    """
+    run = name.partition("/")[0]
+    earlier = Provenance.read(folder, data)
+    if not has_other_files or earlier is None or earlier.run == run:
+        Provenance(run, is_released=True).write(folder, data)
+    if not has_other_files:
+        AttemptLabel().write(folder, data)

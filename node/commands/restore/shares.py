@@ -1,0 +1,35 @@
+"""Reads a multi-host save like a snapshot of its run, so that `Staging` can assemble its files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from node.commands.restore.source import PARTS_AT_ONCE, READ_ERRORS, UNLISTED, Source
+from storage.snapshots.entries import Entry, InvalidSnapshotError, path_problem
+from storage.snapshots.listing import Listing
+
+
+def listing_of_shares(
+    source: Source, shares: Sequence[str], path: str, is_wanted: Callable[[Entry], bool] = lambda entry: True
+) -> Listing:
+    """Merge the wanted entries of a save's shares below its `path`. Where hosts differ, the first one's is listed."""
+    if problem := path_problem(path):
+        raise InvalidSnapshotError(f"the path of {source.name} {problem}")
+    merged = Listing()
+    merged.index.checkpoints[path] = 0
+    with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
+        downloads = [threads.submit(replace(source, snapshot=share).listing) for share in shares]
+    for host, download in reversed(list(enumerate(downloads))):
+        try:
+            listing = download.result()
+        except READ_ERRORS as error:
+            source.missing[UNLISTED] = f"the index of host {host} in {path} is lost: {source.tolerate(error)}"
+            continue
+        numbers = {number: merged.new_number() for number in listing.index.parts}
+        merged.index.parts |= {numbers[number]: part for number, part in listing.index.parts.items()}
+        for entry in filter(is_wanted, listing.below()):
+            extents = tuple((numbers.get(number, number), offset, length) for number, offset, length in entry.extents)
+            merged.put_with_parents(entry._replace(path=f"{path}/{entry.path}", extents=extents))
+    return merged

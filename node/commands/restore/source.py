@@ -1,0 +1,137 @@
+"""Reads the index and the parts of one snapshot from the local agent, which fetches and verifies them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from node.base.ipc.client import Client
+from node.base.ipc.errors import AgentResponseError
+from node.commands.workflows.progress import Position, ProgressLine
+from protocol.chunks import digest_of
+from protocol.errors import Code
+from storage.portable.destination import Block
+from storage.snapshots.entries import InvalidSnapshotError
+from storage.snapshots.index import Part, parse_index
+from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
+
+PARTS_AT_ONCE = 6  # hides the round trips of small parts; the agent splits a large part among its holders
+UNLISTED = "*"  # among missing paths, it stands for the files whose names are lost
+# Errors of this machine or of the request. An older snapshot or a part of this one would be a wrong answer to them.
+LOCAL_CODES = (
+    *(Code.PERMISSION_DENIED, Code.DISK_FULL, Code.IO_ERROR, Code.STORE_UNAVAILABLE, Code.FORMAT_TOO_NEW),
+    *(Code.INTERNAL_ERROR, Code.AGENT_BUSY, Code.AGENT_STOPPING, Code.UNSUPPORTED_REQUEST),
+)
+READ_ERRORS = (AgentResponseError, InvalidSnapshotError)
+
+
+@dataclass(slots=True)
+class Source:
+    """One snapshot. Each read has its own connection, so that threads may read at once. Raises CommandError."""
+
+    directory: Path
+    name: str
+    snapshot: str
+    is_artifact: bool = False  # `name` is a directory of many files or a live file, and not a watch
+    agent_directories: list[str] = field(default_factory=list)  # known after `listing`
+    superseded_directories: list[str] = field(default_factory=list)  # likewise; the stream has moved on from them
+    # likewise; those that wrote this snapshot or continue it, each with its inode at its last snapshot, or 0
+    continuing_directories: dict[str, int] = field(default_factory=dict)
+    has_ranges: bool = False  # likewise; an older agent sends only whole parts
+    hashes: dict[Part, str] = field(default_factory=dict)  # the BLAKE3 of each part that the agent verifies as it sends
+    salvages: bool = False  # content that cannot be read is noted in `missing`, instead of ending the restore
+    missing: dict[str, str] = field(default_factory=dict)  # why each path could not be read
+
+    def blocks(self, part: Part | None, start: int = 0, end: int = 0) -> Generator[Block, None, None]:
+        """Yield the content of a part, or of the index. A block is valid only until the next one is requested.
+
+        With `end`, which needs `has_ranges`, yield only that range. The caller must verify it, except as in `hashes`.
+        Raises one of `READ_ERRORS` if the content is missing or damaged.
+        """
+        return self._request(part, {"start": start, "end": end} if end else {})
+
+    def remains(self, part: Part) -> Generator[Block, None, None]:
+        """Yield the unverified bytes that are left of a part for which `blocks` has failed. There may be none."""
+        with suppress(AgentResponseError):  # an older agent refuses the request
+            yield from self._request(part, {"damaged": True})
+
+    def tolerate(self, error: AgentResponseError | InvalidSnapshotError) -> str:
+        """Raise the error of a read, unless the restore goes on without that content. Returns its message."""
+        if not self.salvages or error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):  # each read would time out
+            raise error
+        return str(error)
+
+    def _request(self, part: Part | None, request: dict[str, object]) -> Generator[Block, None, None]:
+        request |= {"name": self.name, "snapshot": self.snapshot}
+        request["digest"] = part.digest.hex() if part else ""
+        if self.is_artifact:
+            request["artifact"] = True
+        with Client(self.directory) as client:
+            facts = client.ask("part", **request)
+            self.agent_directories += facts.get("agent_directories", ())
+            self.superseded_directories += facts.get("superseded_directories", ())
+            self.continuing_directories |= facts.get("continuing_directories", {})
+            if part is None:
+                self.has_ranges = facts.get("ranges", False)
+            else:
+                self.hashes[part] = facts.get("blake3", "")
+            yield from client.blocks()
+
+    def listing(self) -> Listing:
+        """Download and validate the listing. Also raises InvalidSnapshotError."""
+        index = parse_index(self._whole(None))
+        pages = [index.parts[number] for layer in index.layers for number in layer]
+        with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
+            contents = dict(zip(pages, threads.map(self._page, pages), strict=True))
+        return Listing.load(index, contents.__getitem__)
+
+    def _page(self, part: Part) -> bytes | None:
+        try:
+            content = self._whole(part)
+            if digest_of(content)[0] != part.digest:
+                raise InvalidSnapshotError("it does not match its hash")
+        except READ_ERRORS as error:
+            self.missing[UNLISTED] = f"a page of the listing, with the names of files, is lost: {self.tolerate(error)}"
+            return None
+        return content
+
+    def _whole(self, part: Part | None) -> bytes:
+        content = bytearray()
+        for block in self.blocks(part):
+            content += block
+            if len(content) > PAGE_BYTES_MAX:
+                raise InvalidSnapshotError("its index or a page of its listing is too large")
+        return bytes(content)
+
+
+@dataclass(slots=True)
+class ShownSource(Source):
+    """A source that can show the progress of a download."""
+
+    _progress: ProgressLine | None = None
+    _total_bytes: int = 0
+    _done_bytes: int = 0
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    @contextmanager
+    def showing(self, total_bytes: int) -> Iterator[None]:
+        progress = ProgressLine(f"get {self.name}")
+        self._progress, self._total_bytes, self._done_bytes = progress, total_bytes, 0
+        try:
+            yield
+        finally:
+            self._progress = None
+            progress.clear()
+
+    def blocks(self, part: Part | None, start: int = 0, end: int = 0) -> Generator[Block, None, None]:
+        with closing(Source.blocks(self, part, start, end)) as blocks:
+            for block in blocks:
+                with self._lock:
+                    if self._progress is not None:
+                        self._done_bytes = min(self._total_bytes, self._done_bytes + len(block))
+                        self._progress.show(Position(self._done_bytes, self._total_bytes))
+                yield block

@@ -1,0 +1,540 @@
+"""Chooses the snapshot to restore, and restores it or as much of it as survives.
+
+A snapshot whose upload never finished is skipped for an older one. One that was stored and has since been damaged is
+restored in part, with an error.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.render.text import counted, moment
+from node.commands.restore.damage import INCOMPLETE, drop_collisions, stage_intact
+from node.commands.restore.local import LocalData
+from node.commands.restore.logs import disguised, update_logs
+from node.commands.restore.plan import Plan, Planner, rename_unfinished
+from node.commands.restore.provenance import release
+from node.commands.restore.publication import Aside, backdate, keep_save_order, private_folder, publish, writable
+from node.commands.restore.refresh import Refresh
+from node.commands.restore.retired import kept_snapshots
+from node.commands.restore.selection import Selection, UnmatchedError
+from node.commands.restore.shares import listing_of_shares
+from node.commands.restore.source import LOCAL_CODES, READ_ERRORS, Source
+from node.commands.restore.staging import FOLDER_MODES, UNFINISHED, Staging
+from node.commands.restore.stored_content import stored_hashes
+from node.saves.checkpoints import checkpoints_in
+from protocol.errors import Code, code_of
+from protocol.runs.restored_files import RestoredState
+from storage.portable.attributes import set_mode, set_mtime
+from storage.portable.spellings import SAME_NAME
+from storage.portable.walk import files_below, ignore_error
+from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
+from storage.snapshots.listing import Listing
+
+ROUNDS_MAX = 3  # a live writer may prune the listed snapshots during the restore
+OLDER_NAMED_MAX = 3
+TREE, SELECTED = "tree", "selected"  # in `.spore-restore`: the staged files of a whole restore, and of a partial one
+SAVES = "saves"  # beside those: the unfinished downloads of multi-host checkpoints
+
+Row = dict[str, Any]
+
+
+@dataclass(slots=True)
+class Restored:
+    """The result of a restore. Paths are relative to the destination, except `aside`."""
+
+    name: str
+    snapshot: str
+    time: float
+    node: str
+    files: int
+    bytes: int
+    checkpoint: str
+    step: int | None
+    fetched_bytes: int = 0
+    fell_back: bool = False
+    set_aside: list[str] = field(default_factory=list)
+    aside: str = ""  # the directory that they were moved to
+    kept: list[str] = field(default_factory=list)  # local data that stays although it differs from the snapshot
+    missing: dict[str, str] = field(default_factory=dict)  # why each of these paths was not restored
+    older: list[str] = field(default_factory=list)  # with `missing`: the older snapshots that have no known damage
+    unreadable: dict[str, str] = field(default_factory=dict)  # why the snapshot's writer could not read these paths
+
+    def require_whole(self, warn: Callable[[str], None]) -> None:
+        """Name each missing path, and raise CommandError if there is one."""
+        for path, why in sorted(self.missing.items()):
+            warn(f"{path} was not restored: {why}")
+        if self.missing:
+            lacking = f"{counted(len(self.missing), 'path')} could not be restored"
+            is_intact = {*self.missing.values()} == {SAME_NAME}
+            advice = "--only restores such a path to another directory" if is_intact else advice_on_damage(self.older)
+            message = f"{self.name} is incomplete: {lacking}; {advice}"
+            raise CommandError(message, code=Code.UNAVAILABLE)
+        if self.unreadable:
+            message = f"{self.name} is incomplete, because the agent on {self.node} could not read all of its files"
+            raise CommandError(f"{message}; only that machine has them", code=Code.UNREADABLE)
+
+
+def advice_on_damage(older: list[str]) -> str:
+    """Say how to get more of a damaged snapshot, and name some of the `older` ones."""
+    advice = "start the nodes that hold it, `spore adopt` a backup, or name other disks with --store"
+    if not older:
+        return advice
+    return f"{advice}; --snapshot restores an older one with no known damage: {', '.join(older[:OLDER_NAMED_MAX])}"
+
+
+def restore(
+    directory: Path,
+    name: str,
+    destination: Path,
+    *,
+    at: float | None = None,
+    node: str = "",
+    snapshot: str = "",
+    keep_newer: bool = False,
+    keep_extra: bool = False,
+    leave: Collection[str] = (),
+    only: Selection | None = None,
+    salvage: bool = False,
+    retired: Row | None = None,
+    records: Path | None = None,
+    follows: bool = False,
+    warn: Callable[[str], None] = lambda message: None,
+) -> Restored:
+    """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
+
+    With the id of a `snapshot`, no other is tried. `retired` is its row if it is in the trash.
+
+    Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
+    `keep_newer`, `protocol.runs.local_files` decides what stays, and torn checkpoints are moved aside. The
+    checkpoints in `leave` stay as they are unless the snapshot has them.
+
+    With the data directory that has the `records` of earlier restores, their unchanged files are replaced or deleted,
+    and logs grow in place. A caller that `follows` will call again: its patterns need not match yet, and it waits for
+    an unfinished upload rather than go back to an earlier state.
+
+    With `only`, other paths are neither downloaded nor changed, and a watch of `destination` does not continue the
+    snapshot.
+
+    With `salvage`, the intact files of a damaged snapshot are restored, and the caller must report the result's
+    `missing`. Local data then stays unless an intact file replaces it. Otherwise only a whole snapshot is restored.
+
+    Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled, and DISK_FULL.
+    """
+    job = _Job(
+        directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn, records, follows
+    )
+    job.is_retired = retired is not None
+    rows = [retired] if retired else job.candidates(at, node, snapshot)
+    try:
+        with job.working_in(destination):
+            for _ in range(ROUNDS_MAX):
+                with suppress(_Pruned):
+                    restored = job.first_of(rows, salvage)
+                    if rows[0].get("command") and not keep_newer:  # the user has asked for a run's files
+                        has_other_files = keep_extra or only is not None or bool(restored.missing)
+                        release(Path(job.root), directory, job.name, has_other_files)
+                    return restored
+                rows = job.candidates(at, node, snapshot)
+    except OSError as error:
+        where = error.filename or destination
+        message = f"{name} cannot be restored to {where}: {error.strerror}; fix that and run the command again"
+        raise CommandError(message, code=code_of(error)) from error
+    raise CommandError(f"{name} changes faster than it can be restored; try again", code=Code.UNAVAILABLE)
+
+
+def salvage_save(
+    directory: Path, save: Row, destination: Path, only: Selection | None, aside: Aside, restored: Restored
+) -> None:
+    """Restore the intact files of a multi-host save, and add them to `restored`. Raises SporeError and OSError."""
+    source = Source(directory, save["name"], save["shares"][0], salvages=True)
+    listing = listing_of_shares(source, save["shares"], save["path"])
+    if only is not None:
+        only.narrow(listing, save["name"], must_match=False)
+        if only.names_only_files_of(listing):
+            source.missing.clear()
+    root = os.path.realpath(destination)
+    staged = f"{root}/{RESTORING}/{SELECTED}"
+    with _locked_staging(root, destination):
+        drop_collisions(f"{root}/{RESTORING}", source, listing)
+        plan = Planner(root, listing, (), aside.is_current).plan()
+        plan.touched.clear()  # the shares do not state the modes of the save's parents
+        stage_intact(staged, source, listing, plan)
+        if source.missing and only is None:
+            Path(root, INCOMPLETE).touch()
+        publish(root, staged, plan, aside)
+    restored.missing |= source.missing
+    restored.files += listing.files
+    restored.bytes += listing.size
+
+
+def stage_newest(directory: Path, name: str, destination: Path) -> None:
+    """Download all of the newest available snapshot into staging, where a later `restore` with `keep_newer` finds it.
+
+    Nothing else in `destination` changes. Raises SporeError and OSError.
+    """
+    job = _Job(directory, name, keep_newer=True, keep_extra=False, leave=(), only=None, warn=lambda message: None)
+    available = [row for row in job.candidates(None, "", "") if row["available"]]
+    if not available:
+        return
+    with job.working_in(destination):
+        source = Source(directory, name, available[0]["snapshot"])
+        listing = source.listing()
+        rename_unfinished(listing)
+        Staging(f"{job.root}/{RESTORING}/{TREE}", source, listing.index).fill(list(listing.below()))
+
+
+def discard_staged(destination: Path, selections_too: bool = False) -> None:
+    """Delete the files that were staged for a restore which will not happen. A failure only leaves them in place.
+
+    They stay if another restore is running, or if one has published only a part of them. `selections_too` includes
+    the files of `--only`, of inputs and of multi-host saves.
+    """
+    if not os.path.isdir(f"{destination}/{RESTORING}"):
+        return
+    root = os.path.realpath(destination)
+    with suppress(OSError, CommandError), _locked_staging(root, destination):
+        if not os.path.exists(f"{root}/{PUBLISHING}"):
+            for tree in (TREE, SELECTED, SAVES) if selections_too else (TREE,):
+                shutil.rmtree(f"{root}/{RESTORING}/{tree}", ignore_errors=True)
+
+
+def matching(name: str, known: list[Row], at: float | None, node: str) -> list[Row]:
+    """Return the snapshots that were taken by Unix time `at`, and on `node` if given. Raises CommandError if none."""
+    rows = [row for row in known if (at is None or row["time"] <= at) and node in ("", row["node"])]
+    if not rows:
+        oldest = moment(min(row["time"] for row in known))
+        message = f"no snapshot of {name} matches; the oldest is from {oldest}, and --list shows all"
+        raise CommandError(message, code=Code.NOT_FOUND)
+    return rows
+
+
+class _Pruned(Exception):
+    """The snapshot was retired during the restore, so there is a newer one."""
+
+
+@dataclass(slots=True)
+class _Job:
+    directory: Path
+    name: str
+    keep_newer: bool
+    keep_extra: bool
+    leave: Collection[str]
+    only: Selection | None
+    warn: Callable[[str], None]
+    records: Path | None = None
+    follows: bool = False
+    root: str = ""
+    is_retired: bool = False
+    lock: BinaryIO = field(init=False)
+    root_mode: ExitStack = field(default_factory=ExitStack)  # closing it makes a read-only root read-only again
+
+    def _ask(self, request: str, **arguments: Any) -> Any:
+        with Client(self.directory) as client:
+            return client.ask(request, name=self.name, **arguments)
+
+    def candidates(self, at: float | None, node: str, snapshot: str) -> list[Row]:
+        """Return the snapshots to try, best first. They all descend from the same directory."""
+        known = self._ask("snapshots")
+        if snapshot:
+            if rows := [row for row in known if row["snapshot"] == snapshot]:
+                return rows
+            message = f"{self.name} has no snapshot {snapshot[:40]!r}; --list --all shows all"
+            raise CommandError(message, code=Code.NOT_FOUND)
+        rows = matching(self.name, known, at, node)
+        if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"] and row["available"]}):
+            self.warn(
+                f"{', '.join(others)} watched another directory as {self.name}; this restores the one of "
+                f"{rows[0]['node']}, and --from NODE selects another"
+            )
+        rows = [row for row in rows if row["line"] == rows[0]["line"]]
+        fullest = max(rows, key=lambda row: row["files"])
+        if at is None and not self.follows and 4 * rows[0]["files"] < fullest["files"]:
+            self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
+        return rows
+
+    @contextmanager
+    def working_in(self, destination: Path) -> Iterator[None]:
+        """Create and lock the staging directory. It stays after a failure if a later attempt can use it."""
+        self.root = os.path.realpath(destination)
+        os.makedirs(self.root, exist_ok=True)
+        with self.root_mode:
+            self.root_mode.enter_context(writable(self.root))  # an earlier restore may have made it read-only
+            with _locked_staging(self.root, destination) as self.lock:
+                yield
+
+    def first_of(self, rows: list[Row], salvage: bool) -> Restored:
+        """Restore the first snapshot that can be assembled. With `salvage`, none that was stored whole is skipped."""
+        troubles: list[str] = []
+        # An older agent does not state `was_stored`.
+        tries = [(row, salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
+        if self.follows and self.records:
+            reached = Refresh(self.root, self.records).record.state.time
+            tries[1:] = [(row, salvages) for row, salvages in tries[1:] if row["time"] >= reached]
+        elif salvage:
+            tries.append((rows[0], True))  # some files of an unfinished upload are better than none
+        for row, salvages in tries:
+            earlier = rows[rows.index(row) + 1 :]
+            why = "no reachable node has some of its parts"
+            try:
+                if row["available"] or salvages:
+                    source = Source(self.directory, self.name, row["snapshot"], salvages=salvages)
+                    restored = self._restore(source, row, earlier)
+                    restored.missing = source.missing
+                    restored.older = self._available(earlier) if source.missing else []
+                    restored.fell_back = row is not rows[0]
+                    if restored.fell_back and not self.follows:
+                        self.warn(f"{troubles[0]}; restored the one from {moment(row['time'])} instead")
+                    return restored
+            except UnmatchedError:
+                if not troubles:
+                    raise
+                if salvage:
+                    return self.first_of([rows[0] | {"was_stored": True}], salvage)
+                break  # the newer snapshot may have that path, so its trouble is the cause
+            except READ_ERRORS as error:
+                if error.code in LOCAL_CODES:
+                    raise CommandError(f"{self.name} cannot be restored: {error}", code=error.code) from error
+                self._require_kept(row["snapshot"])
+                why = str(error)
+            troubles.append(f"the snapshot of {self.name} from {moment(row['time'])} cannot be assembled: {why}")
+            if salvages:
+                break
+        raise CommandError(f"{troubles[0]}; {advice_on_damage(self._available(earlier))}", code=Code.UNAVAILABLE)
+
+    def _require_kept(self, snapshot: str) -> None:
+        if not self.is_retired and snapshot not in {each["snapshot"] for each in self._ask("snapshots")}:
+            raise _Pruned
+
+    def _available(self, rows: list[Row]) -> list[str]:
+        """Return the ids of those snapshots that are available now. A failed read may have revealed damage."""
+        available = {row["snapshot"] for row in kept_snapshots(self.directory, self.name) if row["available"]}
+        return [row["snapshot"] for row in rows if row["snapshot"] in available]
+
+    def _stage(self, top: str, source: Source, listing: Listing, plan: Plan) -> int:
+        """Download a plan's files, and return the bytes read. Remove the missing ones from plan and listing."""
+        fetched_bytes = update_logs(self.root, source, listing.index, plan) if self.records else 0
+        fetched_bytes += stage_intact(top, source, listing, plan)
+        if source.missing:
+            self._require_kept(source.snapshot)
+            self._set_aside_unconfirmed(source, listing)
+        return fetched_bytes
+
+    def _set_aside_unconfirmed(self, source: Source, listing: Listing) -> None:
+        """Restore the files that a lost page of the listing may have outdated, but not to their own paths."""
+        unconfirmed = Listing()
+        replaced = set(source.missing)
+        for entry in listing.unconfirmed:
+            is_replaced = entry.path in replaced or listing.get(entry.path) is not None
+            if not is_replaced and (self.only is None or self.only.has(entry.path)):
+                unconfirmed.put_with_parents(entry._replace(path=disguised(entry.path)))
+                source.missing[entry.path] = "a lost page of the listing may have a later version"
+        if unconfirmed.files:
+            top = tempfile.mkdtemp(prefix="unconfirmed-", dir=private_folder(self.root, ASIDE))
+            source = replace(source, missing={})
+            staging = Staging(top, source, listing.index)
+            staging.fill(list(unconfirmed.below()))
+            staging.discard(source.missing)
+            shutil.rmtree(f"{top}/{UNFINISHED}")
+            self.warn(f"{top} has files that are intact, but may be older than the snapshot")
+
+    def _restore(self, source: Source, row: Row, earlier: list[Row]) -> Restored:
+        if self.only is not None:
+            return self._restore_selection(source, row, self.only)
+        work = f"{self.root}/{RESTORING}"
+        listing = self._listing(source, row)
+        aside = self._aside(row, listing)
+        unfinished = rename_unfinished(listing)
+        drop_collisions(work, source, listing)
+        own = self._own(source, listing)
+        checkpoints = (
+            [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
+        )
+        local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier]) if self.keep_newer else None
+        plan = Planner(self.root, listing, own, aside.is_current, local).plan()
+        plan.related |= not {*plan.extra}.isdisjoint(aside.earlier_paths)
+        plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)
+        # With --to, a temporary node answers, which knows no directory.
+        plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
+        torn = [found.path for found in checkpoints if found.path and not found.whole]
+        plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
+        fetched_bytes = self._stage(f"{work}/{TREE}", source, listing, plan)
+        if source.missing:  # a watch of this directory must not continue the snapshot
+            Path(self.root, INCOMPLETE).touch()
+            self._publish(f"{work}/{TREE}", source, listing, plan, aside)
+            row = row | {"files": listing.files, "bytes": listing.size}
+            return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
+        Path(self.root, PUBLISHING).touch()
+        self._publish(f"{work}/{TREE}", source, listing, plan, aside)
+        later = [each.path for each in checkpoints if each.path in plan.kept and each.path not in plan.backdated]
+        backdate(self.root, plan.backdated, keep_save_order(self.root, listing.index.checkpoints, later), aside)
+        try:
+            self._ask("restored", path=self.root, snapshot=row["snapshot"])
+        except AgentResponseError as error:
+            self.warn(f"a watch of {self.root} cannot continue {self.name}: {error}")
+        self.lock.close()  # NFS cannot remove a directory that has an open file
+        _clear(Path(work), keeps_saves=bool(self.leave) or self.keep_newer)  # those callers restore the saves next
+        self.root_mode.close()
+        if not plan.kept:
+            set_mode(self.root, listing.index.mode & FOLDER_MODES)
+            set_mtime(self.root, listing.index.mtime_ns)
+        return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
+
+    def _restore_selection(self, source: Source, row: Row, only: Selection) -> Restored:
+        """Restore some paths. To a watch of the destination, that is an edit like any other."""
+        staged = f"{self.root}/{RESTORING}/{SELECTED}"
+        listing = self._listing(source, row)
+        aside = self._aside(row, listing)
+        unfinished = rename_unfinished(listing)
+        whole_folders = only.narrow(listing, self.name, must_match=not self.follows)
+        if only.names_only_files_of(listing):
+            source.missing.clear()  # a lost page of the listing has none of them
+        drop_collisions(f"{self.root}/{RESTORING}", source, listing)
+        plan = Planner(self.root, listing, self._own(source, listing), aside.is_current).plan()
+        if not self.keep_extra:
+            plan.aside += [path for path in plan.extra if path.rpartition("/")[0] in whole_folders]
+        fetched_bytes = self._stage(staged, source, listing, plan)
+        self._publish(staged, source, listing, plan, aside)
+        if not source.missing:
+            shutil.rmtree(staged)
+        with suppress(AgentResponseError):  # an older agent, or a directory that it cannot read
+            self._ask("place", path=self.root, snapshot=row["snapshot"])
+        row = row | {"files": listing.files, "bytes": listing.size}
+        if not only.has(row["checkpoint"]):
+            row |= {"checkpoint": "", "step": None}
+        return self._result(row, listing, list(filter(listing.get, unfinished)), fetched_bytes, aside, plan)
+
+    def _listing(self, source: Source, row: Row) -> Listing:
+        """Read a snapshot's listing, and name the paths that its writer could not read."""
+        listing = source.listing()
+        for path, why in listing.index.unreadable.items():
+            self.warn(f"{path or 'the directory'} is missing or outdated in the snapshot: on {row['node']}, it {why}")
+        return listing
+
+    def _aside(self, row: Row, listing: Listing) -> Aside:
+        """Return the handler of local data for the restore of a snapshot."""
+        if self.records is None:
+            return Aside(self.root)
+        available = [self._state(each) for each in kept_snapshots(self.directory, self.name) if each["available"]]
+        refresh = Refresh(self.root, self.records)
+        wanted = (entry.text for entry in listing.below() if row["available"])
+        refresh.keep_lost_checkpoints(
+            chain(wanted, stored_hashes(self.directory, self.name, refresh.record.state.time))
+        )
+        refresh.begin(self._state(row), available)
+        return refresh
+
+    def _state(self, row: Row) -> RestoredState:
+        return RestoredState(self.name, row["line"], row["time"], row["checkpoint"], row["files"])
+
+    def _publish(self, staged: str, source: Source, listing: Listing, plan: Plan, aside: Aside) -> None:
+        """Change the destination, and record the result. Ctrl-C and SIGTERM wait for both."""
+        if not isinstance(aside, Refresh):
+            publish(self.root, staged, plan, aside)
+            return
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM))
+        try:
+            if source.missing:
+                aside.record.written -= {*plan.aside}  # they may belong to the last whole state
+            elif self.follows and self.only and not self.keep_extra:
+                for path in plan.extra:
+                    aside.delete_written(path, self.only.has)
+            publish(self.root, staged, plan, aside)
+            aside.record.saves -= listing.folders.keys()
+            aside.note(listing.below(), [entry.path for entry in plan.staged])
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _own(self, source: Source, listing: Listing) -> set[str]:
+        """Return the local paths that the restore must not touch."""
+        own = {os.path.relpath(os.path.realpath(each), self.root) for each in source.agent_directories}
+        return own | {path for path in self.leave if listing.get(path) is None}
+
+    def _result(
+        self, row: Row, listing: Listing, unfinished: list[str], fetched_bytes: int, aside: Aside, plan: Plan
+    ) -> Restored:
+        """Warn of what may be incomplete, and describe the restore."""
+        for path in unfinished:
+            self.warn(f"{path} is a checkpoint that was never finished")
+        open_files = () if self.keep_newer else listing.index.open_files  # a run's command left them so itself
+        for path in sorted(filter(listing.get, open_files)):
+            self.warn(f"{path} was copied while it was open for writing, so it may be incomplete")
+        if row["partial"]:
+            self.warn("the directory was still being read when this snapshot was taken, so it lacks some changes")
+        unreadable = {
+            path: why
+            for path, why in listing.index.unreadable.items()
+            if self.only is None or self.only.may_match_in(path) or path in listing.folders
+        }
+        facts = {key: row[key] for key in ("snapshot", "time", "node", "files", "bytes", "checkpoint", "step")}
+        return Restored(
+            self.name,
+            **facts,
+            fetched_bytes=fetched_bytes,
+            set_aside=aside.paths,
+            aside=aside.directory,
+            kept=plan.kept,
+            unreadable=unreadable,
+        )
+
+    def _extra(self, plan: Plan) -> list[str]:
+        """Return the local paths to move aside because the snapshot lacks them."""
+        if self.keep_extra or not plan.extra:
+            return []
+        if not plan.related and not self.keep_newer:
+            message = (
+                f"{self.root} has other files, and nothing in common with {self.name}; restore to a new directory, "
+                "or pass --keep-extra"
+            )
+            raise CommandError(message, EXIT_USAGE, code=Code.CONFLICT)
+        return plan.extra
+
+
+@contextmanager
+def _locked_staging(root: str, destination: Path) -> Iterator[BinaryIO]:
+    """Lock `.spore-restore`, and yield the lock's file. Afterwards, delete the directory if it has nothing to reuse."""
+    work = private_folder(root, RESTORING)
+    set_mode(work, 0o711)  # an agent of another user looks for the file that stops its watch
+    with open(f"{work}/lock", "ab") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            message = f"another restore is writing to {destination}; wait for it"
+            raise CommandError(message, code=Code.CONFLICT) from None
+        except OSError:
+            pass  # the file system has no locks
+        try:
+            yield lock
+        finally:
+            lock.close()
+            if (
+                os.path.isdir(work)
+                and not os.path.exists(f"{root}/{PUBLISHING}")
+                and not os.path.exists(f"{root}/{INCOMPLETE}")
+                and not any(_has_files(f"{work}/{tree}") for tree in (TREE, SELECTED, SAVES))
+            ):
+                shutil.rmtree(work, ignore_errors=True)
+
+
+def _clear(work: Path, keeps_saves: bool) -> None:
+    if not (keeps_saves and _has_files(f"{work}/{SAVES}")):
+        shutil.rmtree(work)
+        return
+    for path in set(work.iterdir()) - {work / SAVES}:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def _has_files(folder: str) -> bool:
+    return any(files_below(folder, ignore_error))

@@ -1,0 +1,34 @@
+"""Disaster recovery: imports artifacts from an offline data directory, a root, a bucket or an SSH backup."""
+
+from pathlib import Path
+
+from node.base.ipc.client import Client
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.commands.workflows.adopt.submit import Delivery
+
+
+def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[Delivery, list[str]]:
+    """Import from a directory or a bucket URL. Return the results, and a message for each read error."""
+    if isinstance(source, Path) and source.resolve() == directory.resolve():
+        raise CommandError(f"{source} is this node's own data directory; start its agent instead", EXIT_USAGE)
+    with Client(directory) as client:
+        delivery = Delivery(client)
+        if isinstance(source, str):
+            from node.commands.workflows.adopt.from_bucket import restore
+
+            return delivery, restore(delivery, source, directory)
+        from node.commands.workflows.adopt.from_disk import adopt_disk
+        from node.commands.workflows.adopt.own_root import adopt_unknown_content
+
+        errors = adopt_disk(delivery, source, root)
+        adopt_unknown_content(delivery, source)
+        return delivery, errors
+
+
+def adopt_stream(directory: Path, name: str) -> bool:
+    """Make a stream in the buckets of a node without peers restorable there. No content is downloaded yet.
+
+    Returns False if the buckets were listed and have no such stream. Raises CommandError in any other case.
+    """
+    with Client(directory) as client:
+        return bool(client.ask("adopt_stream", name=name)["found"])

@@ -1,0 +1,224 @@
+"""Finds the agent of a data directory, or starts it in the background."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import struct
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+
+from node.base.host.atomic_files import open_lock
+from node.base.host.process_status import stat_fields
+from node.base.ipc.address import LAPTOP_MARK
+from node.base.ipc.client import Client
+from node.base.ipc.errors import AgentStartingError, CommandError, NoAgentError
+from node.commands.workflows.errors import usage_errors
+from protocol.errors import Code
+
+START_SECONDS = 900.0  # replaying a long WAL takes minutes; the systemd unit allows as long
+ANSWER_SECONDS = 60.0  # an agent that listens and does not answer for this long is hung
+PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
+POLL_SECONDS = 0.05
+LOG, PROCESS = "agent.log", "agent.pid"
+SCRIPT_LOG, SCRIPT_PROCESS = "spot.log", "spot.pid"  # written by deploy/spot/spore-spot.sh
+LOG_BYTES_MAX = 16 << 20  # a larger log becomes agent.log.1 at the next start
+ERROR_BYTES = 4096  # enough for the last line of the log
+# The agent needs no token, and must not report to the service manager of the command that starts it.
+NOT_INHERITED = ("SPORE_TOKEN", "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
+
+
+@dataclass(frozen=True, slots=True)
+class RunningAgent:
+    """An agent that answers on its socket."""
+
+    process: int  # 0 if it runs in another PID namespace, such as a sidecar's
+    started: bool  # whether this call started it
+    child: bool  # whether it is a child of this process, and so neither found nor started by systemd
+
+
+def ensure_agent(
+    directory: Path, peers_seconds: float = 0.0, defaults: Mapping[str, str] | None = None
+) -> RunningAgent:
+    """Find the agent of a data directory or start it in the background, and wait until it answers.
+
+    If a systemd unit is installed for the directory, systemd starts the agent. Otherwise the agent runs in a session of
+    its own, with this process's environment on top of `defaults`; it logs to `agent.log` and outlives the caller.
+    Concurrent callers start one agent. After a start, this waits up to `peers_seconds` for the first peer.
+
+    Raises NoAgentError if the directory holds no node or the agent refuses to start, else CommandError.
+    """
+    with suppress(AgentStartingError):
+        if (process := agent_process(directory)) is not None:
+            return RunningAgent(process, started=False, child=False)
+    if not (directory / "identity").is_dir():
+        raise NoAgentError(
+            f"there is no node at {directory}; pass its data directory, or create one with `spore init` or `spore join`"
+        )
+    with usage_errors(writing=directory), one_starter(directory):
+        found = _start(directory, {**(defaults or {}), **os.environ})
+    if found.started:
+        _await_peer(directory, peers_seconds)
+    return found
+
+
+def agent_process(directory: Path) -> int | None:
+    """Return the PID of the agent that answers, 0 if it is in another PID namespace, or None if no agent listens.
+
+    Raises AgentStartingError, or CommandError if the agent is hung.
+    """
+    try:
+        with Client(directory, ANSWER_SECONDS) as client:
+            client.ask("limit")  # the cheapest request
+            return process_of(client)
+    except AgentStartingError:
+        raise
+    except TimeoutError:
+        message = f"the agent at {directory} does not answer; see `spore logs`, and run `spore restart --now`"
+        raise CommandError(message, code=Code.AGENT_BUSY) from None
+    except CommandError as error:
+        if error.code in (Code.NO_AGENT, Code.AGENT_STOPPING):
+            return None
+        raise
+
+
+def process_of(client: Client) -> int:
+    """Return the PID of the agent, even if it is hung, or 0 if it is in another PID namespace (SO_PEERCRED)."""
+    credentials = client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    return int(struct.unpack("3i", credentials)[0])
+
+
+def script_process(directory: Path) -> int:
+    """Return the PID of the `spore-spot.sh` that supervises this directory's agent and restarts it, or 0."""
+    with suppress(OSError, ValueError):
+        process = int((directory / SCRIPT_PROCESS).read_text())
+        words = Path(f"/proc/{process}/cmdline").read_bytes().split(b"\0")
+        if any(word.endswith(b"spore-spot.sh") and then == b"run" for word, then in pairwise(words)):
+            return process
+    return 0
+
+
+def has_identity(directory: Path) -> bool:
+    """Whether a data directory holds a node. A failed join leaves a key there, but no certificate."""
+    return os.path.exists(directory / "identity/node.pem")
+
+
+def is_locked(directory: Path) -> bool:
+    """Return whether a process holds the agent's lock. An agent holds it until it has exited. Raises OSError."""
+    with open_lock(directory / "lock") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def is_laptop(directory: Path) -> bool:
+    return os.path.exists(directory / LAPTOP_MARK) and directory.stat().st_uid == os.geteuid()
+
+
+def agent_at(directory: Path) -> None:
+    """Check that the agent listens. On a node that joined with `--laptop`, start it if needed. Raises NoAgentError."""
+    if is_laptop(directory):
+        ensure_agent(directory, PEERS_SECONDS)
+    else:
+        Client(directory).close()
+
+
+def start(directory: Path, peers_seconds: float) -> int:
+    """Start an agent, wait up to `peers_seconds` for it to reach a peer, and return its PID. Raises NoAgentError."""
+    return ensure_agent(directory, peers_seconds).process
+
+
+def started_here(directory: Path, process: int) -> bool:
+    """Return whether `process` is an agent that this module started, or the child of that agent's supervisor."""
+    try:
+        parent = stat_fields(process)[1]
+        recorded = (directory / PROCESS).read_bytes().strip()
+    except OSError:
+        return False
+    return recorded == b"%d" % process or (recorded == parent and recorded != b"1")
+
+
+@contextmanager
+def one_starter(directory: Path) -> Iterator[None]:
+    """Lock the directory itself, so that concurrent commands do not start two agents, or join twice."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _start(directory: Path, environment: Mapping[str, str]) -> RunningAgent:
+    """Start the agent as soon as no other one is starting or exiting, and wait until it answers."""
+    from node.commands.workflows import systemctl
+
+    unit, started, child = systemctl.installed_unit(directory), False, 0
+    until = time.monotonic() + START_SECONDS
+    while time.monotonic() < until:
+        with suppress(AgentStartingError):
+            if (process := agent_process(directory)) is not None:
+                return RunningAgent(child or process, started, bool(child))
+            if child and _has_exited(child):
+                raise NoAgentError(_startup_error(directory))
+            if unit and started and not systemctl.main_process(unit):
+                raise NoAgentError(f"the agent exited after it had started; see `{systemctl.journal(unit)}`")
+            if unit and not started:
+                systemctl.control(unit, "start")
+                started = True
+            elif not (started or script_process(directory) or is_locked(directory)):
+                started, child = True, _spawn(directory, environment)
+        time.sleep(POLL_SECONDS)
+    raise AgentStartingError(f"the agent at {directory} is still starting; `spore status` shows its progress")
+
+
+def _spawn(directory: Path, environment: Mapping[str, str]) -> int:
+    import subprocess
+
+    from node.base.host.interpreter import python_running
+
+    path = directory / LOG
+    with suppress(FileNotFoundError):
+        if path.stat().st_size > LOG_BYTES_MAX:
+            path.replace(directory / f"{LOG}.1")
+    command = [*python_running("node.cli"), "agent", str(directory.absolute())]
+    environment = {name: value for name, value in environment.items() if name not in NOT_INHERITED}
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "wb") as log:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
+        )
+    process.returncode = 0  # `_has_exited` reaps it; `Popen` must neither do so nor warn that it still runs
+    (directory / PROCESS).write_text(f"{process.pid}\n")
+    return process.pid
+
+
+def _has_exited(child: int) -> bool:
+    try:
+        return bool(os.waitpid(child, os.WNOHANG)[0])
+    except ChildProcessError:  # the caller reaps all children, as PID 1 does
+        return True
+
+
+def _await_peer(directory: Path, seconds: float) -> None:
+    until = time.monotonic() + seconds
+    with suppress(TimeoutError), Client(directory, ANSWER_SECONDS) as client:
+        while time.monotonic() < until and not any(peer["state"] == "alive" for peer in client.ask("peers")):
+            time.sleep(POLL_SECONDS)
+
+
+def _startup_error(directory: Path) -> str:
+    from node.commands.workflows.systemctl import ERROR_PREFIX
+
+    with (directory / LOG).open("rb") as log:
+        log.seek(max(0, log.seek(0, os.SEEK_END) - ERROR_BYTES))
+        last = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+    if last.startswith(ERROR_PREFIX):
+        return f"the agent does not start: {last.removeprefix(ERROR_PREFIX)}; then run `spore start`"
+    return f"the agent does not start; {directory / LOG} says why"

@@ -1,0 +1,324 @@
+"""Turns an `Examination` into findings. Each warning and each problem says what to do. There is no I/O here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from node.base.render.text import counted, in_bytes, in_time
+from node.commands.workflows.doctor.examination import Examination, Probe, is_missing
+from node.commands.workflows.home_warnings import NEAR_CAP_POINTS
+from node.config.tunnel_routes import is_private
+from node.peers.pki.certificates import DAY_SECONDS, describe_ca, renewal_due
+from protocol.clock import FUTURE_MS_MAX
+from protocol.errors import Code
+from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
+from protocol.scope import GUEST_ROLE
+
+Level = Literal["ok", "warning", "problem"]
+CLOCK_WARNING_SECONDS = 2.0  # any time service does better
+CLOCK_PROBLEM_SECONDS = FUTURE_MS_MAX / 1000  # beyond this, the nodes' logical clocks no longer follow each other
+AUTHORITY_WARNING_SECONDS = 180 * DAY_SECONDS  # twice a node certificate's lifetime
+EXAMPLE_BYTES = 10 << 30  # a typical checkpoint, to illustrate a rate limit
+NAMED_MAX = 5  # node names in one finding
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    level: Level
+    message: str
+    remedy: str = ""
+
+
+def _agent(found: Examination) -> Iterator[Finding]:
+    code = found.no_agent.code if found.no_agent else None
+    if code is Code.NO_AGENT:
+        yield Finding("problem", "the agent is not running, so some checks were skipped", "run `spore start`")
+    elif code is Code.AGENT_BUSY:
+        yield Finding("problem", str(found.no_agent), "see `spore logs`; if it hangs, run `spore restart --now`")
+    elif code:
+        yield Finding("problem", str(found.no_agent), "then run `spore doctor` again")
+    elif stopped := found.status.get("not_running"):
+        yield Finding("problem", f"{', '.join(stopped)} stopped unexpectedly", "run `spore restart`")
+    else:
+        yield Finding("ok", f"{found.status['node']} has been up for {in_time(found.status['uptime_seconds'])}")
+    if found.starts_at_boot is False and not found.status.get("ephemeral"):
+        yield Finding("warning", "the agent does not start after a reboot", "run `spore service install`")
+
+
+def _config(found: Examination) -> Iterator[Finding]:
+    file, status = found.hosts_file, found.status
+    findings = [
+        Finding("problem", f"line {p.line} of {file.filename}: {p.message}", p.suggestion or "correct it")
+        for p in file.errors
+    ]
+    if found.cannot_start and not file.errors and found.cannot_start.code is not Code.CERTIFICATE_INVALID:
+        findings.append(
+            Finding("problem", f"the agent cannot be started: {found.cannot_start}", "then run `spore doctor` again")
+        )
+    findings += [
+        Finding("warning", problem.message, problem.suggestion or "see `spore check`") for problem in file.warnings
+    ]
+    findings += [Finding("warning", message, "run `spore restart`") for message in status.get("not_applied", ())]
+    members = [peer for peer in found.peers if not peer.get("role", "").startswith(GUEST_ROLE)]
+    if differing := [p["node"] for p in members if p["state"] == "alive" and p.get("policy") == "differs"]:
+        message = f"the configuration differs on {_named(differing)}, so no old version is deleted anywhere"
+        findings.append(Finding("problem", message, "run `spore config apply` on an issuer, or site.yml with Ansible"))
+    else:
+        findings += [
+            Finding("warning", a, "see `spore config history`") for a in status.get("config", {}).get("alarms", ())
+        ]
+    yield from findings or [Finding("ok", "the hosts file is valid" + ", and all running nodes agree" * bool(status))]
+
+
+def _certificates(found: Examination) -> Iterator[Finding]:
+    if found.cannot_start and found.cannot_start.code is Code.CERTIFICATE_INVALID:
+        yield Finding("problem", str(found.cannot_start), "`spore start` renews an issuer, or says how to rejoin")
+    if rejected := found.status.get("shut_out"):
+        message, _, remedy = rejected.partition(". ")
+        yield Finding("problem", message, remedy or "see `spore status`")
+    if found.identity is None:
+        return
+    facts = found.identity.facts
+    left = in_time(facts.not_after - found.now)
+    if found.now < facts.not_before:
+        yield Finding("problem", "this node's certificate is not valid yet", "set this machine's clock")
+    elif renewal_due(facts, found.now):
+        remedy = "run `spore renew`, which needs a reachable issuer"
+        yield Finding("warning", f"this node's certificate is overdue for renewal, and expires in {left}", remedy)
+    elif not rejected:
+        yield Finding("ok", f"this node's certificate is valid for {left}")
+    if (seconds := describe_ca(found.identity.authority_pem).not_after - found.now) < AUTHORITY_WARNING_SECONDS:
+        yield Finding("warning", f"the cluster's CA expires in {in_time(seconds)}", "replace it with `spore rotate`")
+    message, _, remedy = found.status.get("issuers", "").partition(". ")
+    if message and all(problem.message != message for problem in found.hosts_file.warnings):
+        yield Finding("warning", message, remedy or "see `spore issuer --help`")
+
+
+def _ports(found: Examination) -> Iterator[Finding]:
+    if found.taken_port:
+        remedy = "stop that program, or give this node another port in its `address`"
+        yield Finding("problem", f"another program uses the agent's port {found.taken_port}", remedy)
+    failed = [probe for probe in found.probes if probe.failure]
+    yield from (_unreachable(found, probe) for probe in failed)
+    probed = {probe.node for probe in found.probes}
+    if away := [p["node"] for p in found.peers if is_missing(p) and p["node"] not in probed]:
+        yield Finding("problem", f"no answer from {_named(away)}", "run `spore doctor` there")
+    reached = {probe.node: probe.address for probe in found.probes if not probe.failure}
+    own_address = reached.pop(found.status.get("node", ""), "")
+    if reached:
+        yield Finding("ok", f"connected to {_named(reached)}")
+    tunnels = found.status.get("ssh_tunnels", ())
+    for tunnel in tunnels:
+        message = f"the SSH tunnel to {tunnel['host']} has been {tunnel['state']} for {in_time(tunnel['seconds'])}"
+        remedy = f"the agent keeps trying; if the machine is gone, run `spore invite --close {tunnel['host']}`"
+        yield Finding("warning", f"{message}: {tunnel['why']}", remedy) if tunnel["why"] else Finding("ok", message)
+    if own_address and not tunnels:
+        yield _own_port(found, own_address)
+
+
+def _own_port(found: Examination, address: str) -> Finding:
+    """Report on this node's port. A connection from this machine passes neither a NAT router nor a firewall."""
+    if is_private(address):
+        message = f"{address} is a private address, which machines outside this network cannot dial"
+    else:
+        message = f"{address} answers on this machine, but a firewall may block other machines"
+    if any(peer["state"] == "alive" for peer in found.peers):
+        return Finding("ok", message)
+    return Finding("warning", message, "connect a machine that cannot dial it with `spore invite --ssh HOST`")
+
+
+def _unreachable(found: Examination, probe: Probe) -> Finding:
+    message = f"{probe.node} cannot be reached at {probe.address}: {probe.failure}"
+    if found.tunnel and probe.address.startswith("127."):
+        return Finding("problem", message, f"`spore status` on {found.tunnel.issuer} shows the SSH tunnel's state")
+    check = f"open TCP port {probe.address.rpartition(':')[2]} in its firewall, or correct its address"
+    if probe.node == found.status.get("node"):  # many NAT routers do not forward a machine's connections to itself
+        return Finding("warning", message, f"run `spore doctor` on another node; if that fails too, {check}")
+    if any(peer["node"] == probe.node and peer["state"] == "alive" for peer in found.peers):
+        return Finding("warning", f"{message}; it is up and dials out", check)
+    return Finding("problem", message, f"start its agent, or {check}; if it is lost, run `spore remove {probe.node}`")
+
+
+def _clocks(found: Examination) -> Iterator[Finding]:
+    own = found.identity.node if found.identity else ""
+    offsets = {
+        p.node: p.clock_ahead_seconds for p in found.probes if p.clock_ahead_seconds is not None and p.node != own
+    }
+    wrong = {node: seconds for node, seconds in offsets.items() if abs(seconds) > CLOCK_WARNING_SECONDS}
+    if not wrong:
+        if offsets:
+            yield Finding("ok", f"this clock agrees with {_named(offsets)}")
+        return
+    worst = max(wrong.values(), key=abs)
+    message = (
+        f"the clock of {_named(wrong)} is up to {in_time(abs(worst))} {'ahead of' if worst > 0 else 'behind'} this one"
+    )
+    where = "there" if len(wrong) < len(offsets) else "on this machine" if len(wrong) > 1 else "on both machines"
+    level: Level = "problem" if abs(worst) >= CLOCK_PROBLEM_SECONDS else "warning"
+    yield Finding(level, message, f"turn on a time service {where}, such as with `timedatectl set-ntp true`")
+
+
+def _disks(found: Examination) -> Iterator[Finding]:
+    if not (status := found.status):
+        return
+    disk, holds = status["disk"], not status.get("excluded")
+    usage = f"the disk is {disk['used_percent']:g}% full, and the cap for replicas is {disk['cap_percent']:g}%"
+    more = "free space (`spore du` shows what uses it), or raise max_disk_usage_percent and lower min_free_disk_percent"
+    if changed := status.get("store", {}).get("changed"):
+        yield Finding("problem" if status["store"]["lacks_data"] else "warning", changed, "see `spore risk --cluster`")
+    if disk.get("trouble") or not status.get("healthy", True):
+        yield Finding("problem", f"the disk fails: {disk.get('trouble') or 'a write failed'}", "see `spore logs`")
+    elif status.get("draining"):
+        yield Finding("warning", "this node is drained and accepts no replicas", "run `spore drain --undo`")
+    elif holds and not disk["accepting"]:
+        yield Finding(
+            "problem", f"this node accepts no replicas: {usage}", f"{more}; check max_bytes and min_free_bytes too"
+        )
+    elif holds and disk["used_percent"] > disk["cap_percent"] - NEAR_CAP_POINTS:
+        yield Finding("warning", usage, more)
+    else:
+        yield Finding("ok", usage if holds else "this node stores no replicas for others")
+    yield from _holders(found)
+
+
+def _holders(found: Examination) -> Iterator[Finding]:
+    """Check that enough other nodes have space for this node's data."""
+    if note := found.status.get("only_copy"):
+        yield Finding("ok", note)
+    if note or found.status.get("external"):
+        return
+    alive = [peer for peer in found.peers if peer["state"] == "alive"]
+    accepting = sum(peer["accepting"] for peer in alive)
+    needed = found.status.get("needed_copies", 1)  # an older agent does not say
+    if accepting < needed:
+        full = [peer["node"] for peer in alive if not (peer["accepting"] or peer["ephemeral"])]
+        remedy = (
+            f"run `spore doctor` on {_named(full)}" if full else "start the other nodes, or add one with `spore invite`"
+        )
+        yield Finding(
+            "problem",
+            f"replicas are accepted by {counted(accepting, 'other node')}, but each artifact needs {needed}",
+            remedy,
+        )
+
+
+def _rate_limits(found: Examination) -> Iterator[Finding]:
+    if not found.limits:
+        return
+    own, node = found.limits[0], found.status["node"]
+    if (rate := own["bytes_per_second"]) is None:
+        yield Finding("ok", "uploads are not limited")
+    else:
+        message = f"uploads are limited to {rate / 1e6:g} MB/s"
+        takes = f"; one copy of {in_bytes(EXAMPLE_BYTES)} takes {in_time(EXAMPLE_BYTES / max(1, rate))}"
+        if own["by"] == "hosts file" and _has_default_limit(found):
+            remedy = (
+                f"if the uplink is faster, set bandwidth_limit in the configuration, or {BANDWIDTH_VARIABLE} on {node}"
+            )
+            yield Finding("warning", f"{message} by default{takes}", remedy)
+        else:
+            yield Finding("ok", message + takes)
+    if temporary := [row["egress"] for row in found.limits if row["by"] == "spore limit"]:
+        message = f"`spore limit` overrides the configured limit ({', '.join(temporary)}) until the agent stops"
+        yield Finding("warning", message, "`spore limit [NODE] default` ends that")
+
+
+def _has_default_limit(found: Examination) -> bool:
+    """Whether the limit is the guess for an unknown uplink, and not a setting or a provider's known rate."""
+    if found.fleet is None or found.limits[0]["bytes_per_second"] != OTHER_BANDWIDTH.bytes_per_second:
+        return False
+    host = found.fleet.host(found.status["node"])
+    return not (host.bandwidth_limit or found.fleet.routing.bandwidth_limit or host.provider in PROVIDER_BANDWIDTH)
+
+
+def _runs(found: Examination) -> Iterator[Finding]:
+    """Check the runs of the whole cluster, and whether their saves fit."""
+    troubled = {run["name"]: run["attention"] for run in found.status.get("runs", ())}
+    for name, attention in troubled.items():
+        yield Finding("problem", attention, f"see `spore runs {name}`")
+    for run in found.runs:
+        saves = f"{run['name']} saves {in_bytes(run['save_bytes'])}"
+        if run["save_interval_seconds"]:
+            saves += f" every {in_time(run['save_interval_seconds'])}"
+        for shortage in run["fit"]["shortages"]:
+            level: Level = "problem" if shortage["resource"] in ("space", "quota") else "warning"
+            yield Finding(level, f"{saves}; {shortage['message']}", shortage["remedy"])
+        if not (run["fit"]["shortages"] or run["name"] in troubled):
+            space = run["fit"]["space_bytes"]
+            yield Finding(
+                "ok", saves + ("" if space is None else f"; the other nodes have space for {in_bytes(space)}")
+            )
+
+
+def _databases(found: Examination) -> Iterator[Finding]:
+    for name, advice in found.status.get("lag_advice", {}).items():
+        yield Finding("warning", f"{name} has a lag of {in_time(found.status['lag_seconds'][name])}", advice)
+
+
+def _delivery(found: Examination) -> Iterator[Finding]:
+    if notice := found.status.get("role_notice"):
+        message, _, remedy = notice.partition(": ")
+        yield Finding("warning", message, remedy)
+    delivery = found.status.get("delivery", {})
+    if not delivery.get("wanted"):
+        return
+    for file in delivery["files"][:NAMED_MAX]:
+        cause, _, remedy = file["why"].rpartition("; ")
+        is_among_replicas = found.fleet is not None and found.fleet.is_for_replicas(file["path"])
+        is_users_choice = file["code"] == Code.CONFLICT and not is_among_replicas
+        level: Level = "warning" if is_users_choice or file["code"] in (Code.IN_PROGRESS, Code.QUEUED) else "problem"
+        yield Finding(level, f"{file['path']} has been {file['state']} for {in_time(file['seconds'])}: {cause}", remedy)
+    if delivery["undelivered"] > NAMED_MAX:
+        yield Finding("warning", f"{delivery['undelivered']} files are missing or behind in all", "see `spore status`")
+    elif not delivery["undelivered"]:
+        yield Finding("ok", f"this node wants {counted(delivery['wanted'], 'file')}, and none is overdue")
+
+
+def _versions(found: Examination) -> Iterator[Finding]:
+    if not found.status:
+        return
+    running = found.status.get("release") or "a release before 0.2.0"
+    if running != found.installed_release:
+        message = f"the agent runs {running}, but this command is {found.installed_release}"
+        yield Finding("warning", message, "if you have upgraded, run `spore restart`")
+    # The hash of a bundle is ignored. A peer's release is unknown until it has had a session with this node.
+    known = {
+        p["node"]: p.get("release", "")
+        for p in found.peers
+        if p["state"] == "alive" and (p.get("release") or p["rtt_ms"] is not None)
+    }
+    if others := {
+        node: release for node, release in known.items() if release.partition("-")[0] != running.partition("-")[0]
+    }:
+        listed = _named(f"{node} ({release or 'before 0.2.0'})" for node, release in others.items())
+        remedy = "upgrade the older nodes one at a time; new features wait until all nodes have them"
+        yield Finding("warning", f"this node runs {running}, unlike {listed}", remedy)
+    elif running == found.installed_release:
+        yield Finding("ok", f"this node{' and its connected peers run' if known else ' runs'} {running}")
+
+
+def _named(nodes: Iterable[str]) -> str:
+    names = list(nodes)
+    return ", ".join(names[:NAMED_MAX]) + f" and {len(names) - NAMED_MAX} more" * (len(names) > NAMED_MAX)
+
+
+CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
+    "agent": _agent,
+    "config": _config,
+    "certificates": _certificates,
+    "ports": _ports,
+    "clocks": _clocks,
+    "disks": _disks,
+    "rate_limits": _rate_limits,
+    "runs": _runs,
+    "databases": _databases,
+    "delivery": _delivery,
+    "versions": _versions,
+}
+
+
+def diagnose(found: Examination) -> list[tuple[str, Finding]]:
+    """Return the findings of all checks, each with the name of its check."""
+    return [(name, finding) for name, check in CHECKS.items() for finding in check(found)]

@@ -1,0 +1,34 @@
+"""Reports the optional features that this host lacks, and what each one costs."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+from node.base.host.features import missing_features
+from node.commands.workflows.doctor.checks import Finding
+from node.commands.workflows.doctor.examination import ANSWER_SECONDS, Examination
+from node.config.local_host import root_of
+from protocol.names import OWN_FOLDER
+
+
+def check_features(found: Examination, volume: Path | None) -> list[Finding]:
+    """Probe `volume`, or else the node's root. A thread does that, because a stalled mount blocks its callers."""
+    if volume is None:
+        if not (found.fleet and found.identity):
+            return []
+        volume = root_of(found.fleet.host(found.identity.node), found.directory) / OWN_FOLDER
+    findings: list[Finding] = []
+    prober = threading.Thread(target=lambda: findings.extend(_probe(volume)), daemon=True)
+    prober.start()
+    prober.join(ANSWER_SECONDS)
+    return findings or [Finding("warning", f"{volume} does not answer", "check its mount")]
+
+
+def _probe(folder: Path) -> list[Finding]:
+    try:
+        missing = missing_features(folder)
+    except OSError as error:  # the agent may be another user's, or may never have run
+        return [Finding("ok", f"not probed, because {folder} cannot be written: {error.strerror}")]
+    findings = [Finding("ok", f"without {each.name}, {each.fallback}; cost: {each.cost}") for each in missing]
+    return findings or [Finding("ok", "no optional feature is missing")]

@@ -1,0 +1,44 @@
+"""Helpers that turn failures and invalid options into a `CommandError` with the right code and exit code."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.responses import why_code
+from protocol.errors import Code, Reason, code_of
+
+
+@contextmanager
+def usage_errors(*kinds: type[Exception], writing: Path | None = None) -> Iterator[None]:
+    """Turn `kinds` into CommandError with exit code 2. With `writing`, report an OSError as a failed write to it."""
+    try:
+        yield
+    except kinds as error:
+        raise CommandError(str(error), EXIT_USAGE, code=code_of(error)) from error
+    except OSError as error:
+        if writing is None:
+            raise
+        message = f"{writing} cannot be written ({error.strerror or error}); check the path, and run this as its owner"
+        raise CommandError(message, EXIT_USAGE, code=code_of(error)) from error
+
+
+def row_code(row: dict[str, Any], default: Code) -> Code:
+    """Return the error code of a response row's reason, or `default` if it has none that this release knows."""
+    why = row.get("why")
+    code = why.code if isinstance(why, Reason) else Code.__members__.get(why_code(row).upper(), default)
+    return default if code is Code.UNSPECIFIED else code
+
+
+def read_limit(text: str | None) -> int | None:
+    """Parse `--limit` into bytes per second, or None for no limit. Raises CommandError."""
+    if text is None:
+        return None
+    from node.config.errors import BadValueError
+    from node.config.values import read_rate
+
+    try:
+        return read_rate(text).bytes_per_second
+    except BadValueError as error:
+        raise CommandError(f"--limit: {error.message}; write 50, or '400 Mbit/s'", EXIT_USAGE) from None

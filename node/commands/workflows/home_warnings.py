@@ -1,0 +1,87 @@
+"""The warnings of `spore init` and `spore invite` about faults that would otherwise show only on a rented machine."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from node.base.ipc.client import Client
+from node.base.ipc.errors import NoAgentError
+from node.base.render.text import in_bytes
+from node.capture.watch.registry import FILE_NAME, read_registrations
+from node.config import apply_environment, load_fleet
+from node.config.local_host import root_of
+from protocol.errors import SporeError
+from protocol.fleet import Fleet
+from protocol.scope import Access, GuestScope
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
+from storage.files import FileLayer
+
+NEAR_CAP_POINTS = 5.0
+NEAR_QUOTA_SHARE = 0.9
+CAP_PERCENT_MAX = 99
+CANDIDATES_MAX = 1_000  # one page of `browse`
+
+
+def disk_warnings(directory: Path, node: str, dir_option: str) -> Iterator[str]:
+    """Yield a warning for each limit on replicas that this node has reached or is close to. The agent need not run."""
+    with suppress(SporeError, OSError):
+        fleet = load_fleet(directory)
+        if fleet.host(node).excluded:
+            return
+        try:
+            with Client(directory) as client:
+                disk = client.ask("status")["disk"]
+            setting = f"run `spore config set{dir_option} hosts.{node}."
+        except NoAgentError:
+            disk = _measure(directory, fleet, node)
+            setting = f"start the agent and run `spore config set{dir_option} hosts.{node}."
+        used = disk["used_percent"]
+        cap = disk["cap_percent"]
+        if used > cap - NEAR_CAP_POINTS:
+            room = in_bytes(int(disk["capacity_bytes"] * max(0, cap - used) / 100))
+            stores = f"only {room} more" if disk["accepting"] else "nothing"
+            raised = min(math.ceil(max(90, used + 2 * NEAR_CAP_POINTS)), CAP_PERCENT_MAX)
+            change = f", or {setting}max_disk_usage_percent {raised}`" if raised > max(cap, used) else ""
+            yield (
+                f"warning: the disk of {node} is {used:.0f}% full and its cap is {cap:g}%, so it will store {stores} "
+                f"for other machines; free space{change}"
+            )
+        elif disk["max_bytes"] and disk["held_bytes"] > disk["max_bytes"] * NEAR_QUOTA_SHARE:
+            held = f"{in_bytes(disk['held_bytes'])} of at most {in_bytes(disk['max_bytes'])}"
+            yield f"warning: {node} stores {held} for other machines; {setting}max_bytes {2 * disk['held_bytes']}`"
+        elif not disk["accepting"]:
+            yield f"warning: {node} stores nothing for other machines; see `spore doctor{dir_option}`"
+
+
+def _measure(directory: Path, fleet: Fleet, node: str) -> dict[str, Any]:
+    root = root_of(fleet.host(node), directory)
+    existing = next(filter(os.path.exists, (root, *root.parents)))
+    limits = DiskLimits.of(apply_environment(fleet.routing_for(node), os.environ))
+    return asdict(DiskSpace(limits, lambda: disk_usage(FileLayer(), existing)).state())
+
+
+def read_warnings(directory: Path, patterns: Sequence[str]) -> Iterator[str]:
+    """Yield a warning for each pattern of a guest's read scope that matches no artifact and no watched directory."""
+    with suppress(SporeError, OSError):
+        fleet = load_fleet(directory)
+        watched = [f"watch/{each.name}" for each in read_registrations(directory / FILE_NAME) if each.active]
+        for pattern in patterns:
+            access = Access("", GuestScope((pattern,)), fleet)
+            if any(map(access.may_read, watched)):  # its first snapshot may not exist yet
+                continue
+            warning = f"warning: --read {pattern.removeprefix('*/')} matches"
+            superset = pattern.removesuffix("/*").replace("/", "/*", 1) + "*"
+            try:
+                with Client(directory) as client:
+                    rows = client.ask("browse", glob=superset, limit=CANDIDATES_MAX)
+            except NoAgentError:
+                yield f"{warning} nothing that is watched here; the agent is stopped, so no other name was checked"
+                continue
+            if len(rows) < CANDIDATES_MAX and not any(access.may_read(row["name"]) for row in rows):
+                yield f"{warning} nothing yet; `spore ls` lists the names, and `spore watch DIR --name NAME` adds one"

@@ -1,0 +1,66 @@
+"""The progress and the notes of `spore transfer`, on stderr."""
+
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+
+from node.base.render.text import counted, in_bytes, in_time, plain
+from node.commands.workflows.progress import LOGGED_SECONDS, Display, RateMeter
+from node.external.bucket_jobs.jobs import FAILED, MOVING, State
+from node.external.bucket_jobs.reports import totals
+
+
+def note(message: str) -> None:
+    print(f"spore: {plain(message)}", file=sys.stderr)
+
+
+class Progress:
+    """Shows the total, and a line for each node."""
+
+    def __init__(self, quiet: bool) -> None:
+        self._quiet = quiet
+        self._display = Display(logged_seconds=LOGGED_SECONDS, delay=True)
+        self._meters: dict[str, RateMeter] = defaultdict(RateMeter)
+
+    def show(self, states: Mapping[str, State], alive: Collection[str]) -> None:
+        now = time.monotonic()
+        rates = {node: self._meters[node].add(now, _moved_bytes(state))[0] for node, state in states.items()}
+        if not self._quiet:
+            self._display.draw(lambda: progress_lines(states, alive, rates))
+
+    def close(self) -> None:
+        self._display.clear()
+
+
+def progress_lines(states: Mapping[str, State], alive: Collection[str], rates: Mapping[str, float]) -> list[str]:
+    chunks = [chunk for state in states.values() for chunk in state.chunks]
+    # A repartition resets the counters, so never show less than the bytes already copied.
+    shares = sum(state.done_bytes + state.flying_bytes for node, state in states.items() if node in alive)
+    done = max(shares, sum(map(_moved_bytes, states.values())))
+    total, rate, failed = totals(states), sum(rates.values()), sum(state.failed for state in states.values())
+    words = [in_bytes(done)]
+    if total is not None and total[1]:
+        done = min(done, total[1])
+        words = [f"{100 * done // total[1]}%", f"{in_bytes(done)} of {in_bytes(total[1])}"]
+    words += [f"{counted(sum(chunk.files for chunk in chunks), 'file')} moved", f"{in_bytes(rate)}/s"]
+    words += [f"{in_time((total[1] - done) / rate)} left"] if total is not None and rate else []
+    words += [f"{failed:,} failed"] if failed else []
+    if len(states) == 1:
+        return [", ".join(words + [state.trouble for state in states.values() if state.trouble])]
+    width = max(map(len, states), default=0)
+    return [", ".join(words)] + [
+        f"  {node:{width}}  {in_bytes(_moved_bytes(state)):>10}  "
+        f"{in_bytes(rates.get(node, 0)):>10}/s  {_doing(state, node in alive)}".rstrip()
+        for node, state in sorted(states.items())
+    ]
+
+
+def _moved_bytes(state: State) -> int:
+    return sum(chunk.size_bytes for chunk in state.chunks) + state.flying_bytes
+
+
+def _doing(state: State, alive: bool) -> str:
+    if state.phase == FAILED or not alive:
+        return state.trouble if state.phase == FAILED else "unreachable"
+    return state.trouble if state.phase == MOVING else "waiting for other nodes"

@@ -1,0 +1,243 @@
+"""Brings one stream up to date in one backup target: uploads the snapshots that it lacks and deletes retired ones."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from node.external.backup.contents import NoBytesError, with_content
+from node.external.backup.streams import planning
+from node.external.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inventory, StreamArchive
+from node.external.backup.streams.space import space_of
+from node.external.backup.streams.targets import SshTarget, Target
+from node.external.objectstore.values import BucketError, Source
+from node.reader.backups.layout import Snapshot, folder_of, part_key
+from protocol.collector.buckets import BackupSpace
+from protocol.retention import backup_controls, backup_retention
+from protocol.retention.erasure import is_erased
+from protocol.streams.save_order import series_name
+from protocol.values import Digest, Record
+from storage.errors import BlobChangedError
+
+if TYPE_CHECKING:
+    from node.capture.context.context import AgentContext
+
+UPLOADS_AT_ONCE = 4
+COMMIT_POLL_SECONDS = 0.02  # while pruning waits for a retirement or a hold to reach the disk
+SNAPSHOTS_MIN = 2  # per pass, before it ends for a newer one: the history advances although the writer never rests
+
+T = TypeVar("T")
+InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+class StreamCopier:
+    """Copies one stream. Methods raise the target's errors and StoreError, and must not overlap each other."""
+
+    def __init__(self, context: AgentContext, stream: str, target: Target, in_thread: InThread) -> None:
+        self._context, self._view, self._in_thread = context, context.core.streams, in_thread
+        self.stream, self.archive = stream, StreamArchive(target, folder_of(stream))
+        self.files = self.size_bytes = 0  # the snapshots and the bytes that were uploaded
+        self._uploaded: set[str] = set()  # parts that no document lists yet
+        self._unread: list[Record] = []  # the indexes whose content the last upload could not read
+        self._cleared = False  # the checkpoints that this one replaces were deleted
+
+    async def survey(self) -> Inventory:
+        inventory: Inventory = await self._in_thread(self.archive.survey)
+        return inventory
+
+    async def upload(self, stored: Callable[[], None] = lambda: None) -> bool:
+        """Upload the snapshots that the last survey lacks, calling `stored` after each. Returns whether all are there.
+
+        A snapshot whose content is out of reach is skipped, since it may have been retired meanwhile.
+        """
+        await self._store_controls()
+        epochs, done = self._view.epochs(self.stream), 0
+        self._unread = []
+        # A retirement from during the upload may cover the snapshot itself, and a restore would then skip it.
+        retirements = planning.retirements_of(self._view, self.stream, epochs)
+        known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
+        for records in planning.lacking(epochs, self.archive.inventory, self._is_reachable):
+            if done >= SNAPSHOTS_MIN and any(index.key not in known for index in self._view.snapshots(self.stream)[:1]):
+                return False
+            if not self._is_wanted(records[-1]):
+                continue
+            try:
+                bundles = await self.store(records)
+            except (NoBytesError, BlobChangedError):
+                self._unread.append(records[-1])
+                continue
+            snapshot = Snapshot(tuple(records), bundles, planning.ancestry(retirements, epochs, records[-1]))
+            await self._in_thread(partial(self.archive.add_snapshot, snapshot))
+            await self._store_controls()
+            self._uploaded.difference_update(map(snapshot.key_of, records))
+            self.files, done = self.files + 1, done + 1
+            stored()
+        return not self._unread
+
+    def has_skipped_snapshot(self) -> bool:
+        """Whether the last upload left out a kept snapshot, because a read failed or its holders are down for now."""
+        epochs = self._view.epochs(self.stream)
+        inventory = self.archive.inventory
+        skipped = [*self._unread]
+        for records in planning.lacking(epochs, inventory, lambda record: self._view.backlog.may_return(record.digest)):
+            if not all(inventory.locate(record) or self._is_reachable(record) for record in records):
+                skipped.append(records[-1])
+        return any(map(self._is_wanted, skipped))
+
+    def _is_wanted(self, index: Record) -> bool:
+        """Whether to upload a snapshot. A deleted one that is in the backup already would lose its mark."""
+        stored = (each.index for each in self.archive.inventory.complete.values())
+        is_kept = self._context.core.ctx.knows_record(index) and not self._view.retirements.covers(index)
+        return is_kept and not (self._view.trash.hides(index) and index in stored)
+
+    async def _store_controls(self) -> None:
+        if known := backup_controls.known_controls(self._view, self.stream):
+            await self._in_thread(partial(self.archive.add_controls, known))
+
+    def _is_reachable(self, record: Record) -> bool:
+        return self._view.is_reachable(record.digest)
+
+    async def store(self, records: Sequence[Record], bundle: bool = True) -> dict[Digest, str]:
+        """Upload the contents that the target lacks. Returns the key of the bundle for those that are in one."""
+        inventory = self.archive.inventory
+        located = {record.digest: inventory.locate(record) for record in records}
+        absent = list({record.digest: record for record in records if located[record.digest] is None}.values())
+        small = [record for record in absent if record.size <= BUNDLED_BYTES_MAX]
+        small = small if bundle and len(small) > 1 else []
+        digests = set(located)
+        self._context.backup_uploads.append(digests)  # the node keeps these files, even if the trainer deletes them
+        try:
+            for group in _groups(small):
+                contents = await _each(partial(with_content, self._context, self._in_thread, use=_read), group)
+                packed = dict(zip((record.digest for record in group), contents, strict=True))
+                key = await self._in_thread(partial(self.archive.add_bundle, packed))
+                located |= dict.fromkeys(packed, key)
+                self._count(key, sum(record.size for record in group))
+            await _each(self._store_alone, [record for record in absent if located[record.digest] is None])
+        except BucketError as error:
+            if getattr(error.__context__, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
+                await self.prune(is_full=True)
+            raise
+        finally:
+            self._context.backup_uploads.remove(digests)
+        return {digest: key for digest, key in located.items() if key and key != part_key(digest)}
+
+    async def _store_alone(self, record: Record) -> None:
+        key, target = part_key(record.digest), self.archive.target
+
+        def write(source: Source) -> None:
+            path = self._context.blobstore.path_of(record.digest) if isinstance(target, SshTarget) else None
+            target.write(self.archive.folder + key, source, path)
+
+        await with_content(self._context, self._in_thread, record, write)
+        self._count(key, record.size)
+
+    def _count(self, key: str, size_bytes: int) -> None:
+        self._uploaded.add(key)
+        self.size_bytes += size_bytes
+
+    async def prune(self, has_successor: bool = False, has_grace: bool = True, is_full: bool = False) -> bool:
+        """Mark or delete retired snapshots. A deleted stream keeps its last snapshot, marked as removed.
+
+        Returns False if that mark must wait, because this node may still lack newer records of the stream.
+        """
+        space = await self._in_thread(
+            partial(space_of, self.archive.target, self._context.blobstore.trash.reserves, is_full)
+        )
+        while backup_controls.is_committing(self._view, self.stream):  # noqa: ASYNC110 - the core has no event for this
+            await asyncio.sleep(COMMIT_POLL_SECONDS)
+        epochs, backup = self._view.epochs(self.stream), self.archive.inventory.backup
+        known = backup_controls.known_controls(self._view, self.stream)
+        held = backup_controls.held_documents(backup, known, self._context.now_ms())
+        kept = held | backup_controls.result_documents(backup)
+        if erased := self._erased():
+            self._uploaded.update(self.archive.inventory.objects)
+        surplus = {*backup_retention.surplus_documents(epochs, backup, has_successor, kept), *erased}
+        spared = backup_retention.spared_documents(self._view, backup, surplus, space) if has_grace else []
+        documents = sorted(surplus - {each.key for each in spared})
+        retiring = [each.key for each in spared if not each.retired_ms]
+        parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
+        await self._in_thread(partial(self.archive.prune, documents, parts, retiring))
+        self._uploaded.difference_update(parts)
+        for key in backup_retention.unmarked_orphans(epochs, backup, time.time()).difference(parts):
+            await self._in_thread(partial(self.archive.mark_removed, key))
+        removed = [key for key in backup_retention.removed_documents(epochs, backup) if key not in held]
+        deleted = [each.key for each in backup.verified if self._view.trash.hides(each.index)]
+        for key in dict.fromkeys([*removed, *deleted]):
+            if key in surplus:
+                continue
+            if self._context.core.anti_entropy.is_catching_up():
+                return False
+            await self._in_thread(partial(self.archive.mark_removed, key))
+        current = backup_retention.current_documents(epochs, backup)
+        save = backup_retention.whole_save(current)
+        if not has_successor and ((is_full and self._view.saves(self.stream)) or (save and not self._cleared)):
+            await self._prune_predecessors(space, sum(record.size for share in save for record in share.records))
+        return True
+
+    def _erased(self) -> list[str]:
+        return [key for key, each in self.archive.inventory.snapshots.items() if is_erased(self._view, each.index)]
+
+    async def erase(self) -> None:
+        """Delete the erased snapshots, and the parts of unfinished uploads. Raises BucketError if any stay."""
+        self._uploaded.update((await self.survey()).objects)
+        if not self._uploaded:
+            return
+        await self._store_controls()  # the ends of its protections
+        await self.prune()
+        if (await self.survey()).unreadable or self._erased():
+            raise BucketError(f"a hold or a damaged object keeps {self.archive.folder}; delete that prefix yourself")
+
+    async def _prune_predecessors(self, space: BackupSpace, save_bytes: int) -> None:
+        """Thin the retired steps of a multi-host checkpoint's series. `save_bytes` is 0 until this one is whole."""
+        series = backup_retention.retired_series(self._view, self.stream.rpartition("/")[0])
+        times = series.get(series_name(self.stream), {})
+        times.pop(self.stream, None)
+        count = space.budget_bytes(self._view.ctx.routing.trash_percent, save_bytes, 0) / max(1, save_bytes)
+        for name, has_grace in backup_retention.steps_to_prune(times, int(count)).items():
+            earlier = StreamCopier(self._context, name, self.archive.target, self._in_thread)
+            earlier._cleared = True
+            if (await earlier.survey()).objects:
+                await earlier.prune(has_successor=save_bytes > 0, has_grace=has_grace)
+        self._cleared = save_bytes > 0
+
+
+async def _each(work: Callable[[Record], Awaitable[T]], records: Sequence[Record]) -> list[T]:
+    """Run `work` for a few records at a time. After an error, wait for the running ones and raise it."""
+    results: dict[int, T] = {}
+    errors: list[Exception] = []
+    waiting = iter(enumerate(records))
+
+    async def worker() -> None:
+        while not errors and (entry := next(waiting, None)):
+            try:
+                results[entry[0]] = await work(entry[1])
+            except Exception as error:
+                errors.append(error)
+
+    await asyncio.gather(*(worker() for _ in range(min(UPLOADS_AT_ONCE, len(records)))))
+    if errors:
+        raise errors[0]
+    return [results[at] for at in range(len(records))]
+
+
+def _groups(records: Sequence[Record]) -> Iterator[list[Record]]:
+    group, size_bytes = list[Record](), 0
+    for record in records:
+        if group and size_bytes + record.size > BUNDLE_BYTES_MAX:
+            yield group
+            group, size_bytes = [], 0
+        group.append(record)
+        size_bytes += record.size + 1024  # with its tar header and padding
+    if group:
+        yield group
+
+
+def _read(source: Source) -> bytes:
+    content = bytearray(source.size)
+    source.read_into(memoryview(content), 0)
+    return bytes(content)

@@ -1,0 +1,26 @@
+"""Measures a backup target for the budget of its retired snapshots."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from pathlib import Path
+
+from node.external.backup.streams.targets import BucketTarget, Target
+from node.external.objectstore.directory import Directory
+from protocol.collector.buckets import BackupSpace
+from storage.blobstore.held_space import UNKNOWN_USAGE
+from storage.blobstore.quotas import hides_free_space
+
+
+def space_of(target: Target, reserves: Counter[int], is_full: bool) -> BackupSpace:
+    """`reserves` has the room that trainers need on each device. Blocks, and raises OSError."""
+    if not isinstance(target, BucketTarget):
+        return BackupSpace(UNKNOWN_USAGE.available_bytes, may_hide_quota=True)
+    if not isinstance(target.bucket, Directory):
+        return BackupSpace()
+    path = Path(target.bucket.location.bucket)
+    device = path.stat().st_dev
+    usage = shutil.disk_usage(path)
+    free_bytes = usage.free if usage.total else UNKNOWN_USAGE.available_bytes
+    return BackupSpace(free_bytes - reserves[device], hides_free_space(path, device), is_full)

@@ -1,0 +1,229 @@
+"""Keeps a directory and a bucket alike in both directions, in place of the FUSE mount of a SkyPilot task.
+
+A file that a job wrote is uploaded once it is closed. An object is downloaded if its file is missing or unmodified.
+Nothing is deleted. If both have changed, the later version gets the name, and `.spore/versions/` keeps the other.
+
+A backup's `folder` cannot serve as a mount: it stores a checkpoint directory as a tar, and would replicate and upload
+again whatever was downloaded into it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from hashlib import blake2b
+from itertools import groupby
+from typing import Protocol
+
+from node.base.render.text import in_bytes
+from node.external.bucket_jobs.directions import ToFolder
+from node.external.bucket_jobs.download_dir import problem_of, stamp_ns
+from node.external.bucket_jobs.jobs import State, TransferError, TransferJob
+from node.external.bucket_jobs.local import run
+from node.external.bucket_jobs.markers import without_markers
+from node.external.bucket_jobs.partition import Entry
+from node.external.bucket_jobs.unfinished_files import UnfinishedFiles, unfinished_elsewhere
+from node.external.bucket_jobs.upload_dir import FileSource
+from node.external.mirror.endpoint.access import Access, is_ours, is_within
+from node.external.mirror.endpoint.channel import Head, reason
+from node.external.mirror.endpoint.folder import ABSENT, Folder, descend
+from node.external.mirror.endpoint.mount_point import MountedFile
+from node.external.mirror.endpoint.sender import CHANGED, NEW, Outcome
+from node.external.mirror.endpoint.source_file import SourceFile
+from node.external.objectstore.bucket import Bucket
+from node.external.objectstore.comparison import is_same
+from node.external.objectstore.copies import preserve
+from node.external.objectstore.locations import OWN_FOLDER
+from node.external.objectstore.uploads import WHOLE_BYTES_MAX, upload
+from node.external.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, BucketUnusableError, Info
+
+SCAN_SECONDS, SCAN_SHARE = 2.0, 20  # between scans: at least this long, and this multiple of a scan's CPU time
+BATCH_BYTES_MAX = 1 << 30  # bounds the temporary files of a mount over SSH
+BATCH_FILES_MAX = 2_000  # bounds the work that is repeated after an interruption
+THREADS = 8
+REPLACED = "another writer has replaced its object; `spore mirror --task` downloads that version"
+A_LINK = "it is a symlink, which a bucket cannot store"
+
+Files = Mapping[str, MountedFile]
+
+
+class MountDirectory(Protocol):
+    """A `MountPoint` on this machine or behind SSH. The copying methods add their failures to `left`."""
+
+    def scan(self, everything: bool) -> Head: ...
+
+    def record(self, files: Files, downloaded: bool) -> Head: ...
+
+    def upload(self, bucket: Bucket, files: Files, left: dict[str, str]) -> Files: ...
+
+    def download(self, bucket: Bucket, objects: Mapping[str, Info], left: dict[str, str]) -> None: ...
+
+
+class MountPass:
+    """Compares a directory with its bucket once, and collects the results in `outcome`. Raises TRANSFER_ERRORS."""
+
+    def __init__(self, directory: MountDirectory, bucket: Bucket, everything: bool) -> None:
+        self._directory = directory
+        self._bucket = bucket
+        self._scan = directory.scan(everything)
+        self._files = {name: MountedFile(*fields) for name, fields in self._scan["files"].items()}
+        self._was_used = any(file.etag for file in self._files.values())
+        self._warnings = dict.fromkeys(self._scan["links"], A_LINK)
+        self.outcome = Outcome({}, {}, self._scan["left"])
+
+    def result(self) -> Head:
+        return {"outcome": self.outcome, "warnings": self._warnings, "count": self._scan["count"]}
+
+    def push(self, unfinished: UnfinishedFiles) -> None:
+        pending = {name: file.etag for name, file in self._files.items() if file.written}
+        unfinished.store(self._bucket, self._scan["writer"], pending)
+        self._upload({name: file for name, file in self._files.items() if file.touched})
+        pending = {name: etag for name, etag in pending.items() if self._files[name].touched}
+        unfinished.store(self._bucket, self._scan["writer"], pending)
+
+    def confirm(self) -> None:
+        """After `push`, check that the bucket has each file now, and upload those that it has lost."""
+        expected = {name: file for name, file in self._files.items() if file.etag and not file.touched}
+        for name, info in objects_in(self._bucket):
+            file = expected.pop(name, None)
+            if file and file.etag != info.etag:
+                self.outcome.left[name] = REPLACED
+        self._upload(expected)
+
+    def pull(self, but: Sequence[str]) -> dict[str, str]:
+        """After `push`, download the new objects, and return the failures.
+
+        A file that a job has deleted returns only to an emptied directory.
+        """
+        left: dict[str, str] = {}
+        deleted = self._scan["deleted"] if self._was_used else {}
+        objects = {}
+        etags = {}
+        needed_bytes = 0
+        for name, info in objects_in(self._bucket):
+            etags[name] = info.etag
+            file = self._files.get(name)
+            known = file.etag if file else deleted.get(name)
+            if known == info.etag or (file and file.touched) or any(is_within(name, path) for path in but):
+                continue
+            if problem := problem_of(name):
+                left[name] = problem
+                continue
+            objects[name] = info
+            needed_bytes += info.size - (file.size if file else 0)
+            if needed_bytes > self._scan["room"]:
+                return {"": too_large(self._bucket, self._scan["room"])}
+        self._warnings = unfinished_elsewhere(self._bucket, self._scan["writer"], etags) | self._warnings
+        wanted = {name: MountedFile(info.size, stamp_ns(info), etag=info.etag) for name, info in objects.items()}
+        for batch in _batches(wanted):
+            for name in self._directory.record(batch, True)["names"]:  # from an interrupted pass, or from a mirror
+                del batch[name]
+            self._directory.download(self._bucket, {name: objects[name] for name in batch}, left)
+            for name in self._directory.record(batch, True)["names"]:
+                self._scan["count"] += name not in self._files
+                self.outcome.changes[name] = CHANGED if name in self._files else NEW, batch[name].size
+        return left
+
+    def _upload(self, files: Files) -> None:
+        for batch in _batches(files):
+            stored = self._directory.upload(self._bucket, batch, self.outcome.left)
+            self._directory.record(stored, False)
+            for name, file in stored.items():
+                self._files[name] = file._replace(touched=False)
+                if file.etag != batch[name].etag:
+                    self.outcome.changes[name] = CHANGED if batch[name].etag else NEW, file.size
+
+
+def too_large(bucket: Bucket, room_bytes: int) -> str:
+    return (
+        f"{bucket.location} is not downloaded, because it needs more than the {in_bytes(room_bytes)} that the disk "
+        "has room for; free space, delete old objects, or name a subdirectory of the bucket as the `source`"
+    )
+
+
+def _batches(files: Files) -> Iterator[dict[str, MountedFile]]:
+    """Split the files into batches, oldest first."""
+    batch: dict[str, MountedFile] = {}
+    size = 0
+    for name in sorted(files, key=lambda name: files[name].mtime_ns):
+        batch[name] = files[name]
+        size += files[name].size
+        if size >= BATCH_BYTES_MAX or len(batch) == BATCH_FILES_MAX:
+            yield batch
+            batch, size = {}, 0
+    if batch:
+        yield batch
+
+
+def objects_in(bucket: Bucket) -> Iterator[tuple[str, Info]]:
+    """Yield the user's objects with their relative names."""
+    folder = bucket.location.folder
+    for info in without_markers(bucket.objects(folder)):
+        name = info.key.removeprefix(folder)
+        if not any(map(is_ours, name.split("/"))):
+            yield name, info
+
+
+def upload_files(bucket: Bucket, path_of: Callable[[str], str], files: Files, left: dict[str, str]) -> Files:
+    """Upload closed files, and return them with their new ETags. No symlink in a path is followed.
+
+    Small files wait for the large ones before them, so that a marker does not overtake its checkpoint.
+    """
+    stored = {}
+
+    def attempt(name: str) -> None:
+        above, base = os.path.split(path_of(name))
+        try:
+            with Folder(descend(None, above)) as folder, SourceFile(folder, base, growing=False) as opened:
+                stored[name] = files[name]._replace(etag=_store(bucket, name, opened, files[name]))
+        except (BucketUnavailableError, BucketUnusableError):
+            raise
+        except (BucketError, TransferError, OSError) as error:
+            if getattr(error, "errno", None) not in ABSENT:
+                left[name] = reason(error)
+
+    with ThreadPoolExecutor(THREADS, "mount") as threads:
+        for is_large, names in groupby(files, lambda name: files[name].size > WHOLE_BYTES_MAX):
+            apply = map if is_large else threads.map
+            list(apply(attempt, names))
+    return stored
+
+
+def _store(bucket: Bucket, name: str, opened: SourceFile, file: MountedFile) -> str:
+    """Upload a file unless the bucket has it. Return the ETag of the object that the file is equal to."""
+    source = FileSource(opened.descriptor, name)
+    version = source.version if opened.entry.mark else os.urandom(16).hex()  # without a mark, its stat proves nothing
+    key = bucket.location.key(name)
+    there = bucket.stat(key)
+    if there and is_same(bucket, there, source, version):
+        return there.etag
+    if there and there.etag != file.etag:
+        if not file.written:  # a `chown` must not bring back an old version
+            return file.etag
+        if there.modified * 10**9 > file.mtime_ns:  # nor must a machine that returns after the job has moved on
+            return upload(bucket, _version_key(bucket, name, version), source, version, ANYTHING).etag
+        if not preserve(bucket, there, _version_key(bucket, name, there.etag)):
+            raise TransferError(f"another writer's {bucket.named(key)} cannot be kept; rename the file")
+    return upload(bucket, key, source, version, there).etag
+
+
+def _version_key(bucket: Bucket, name: str, version: str) -> str:
+    mark = blake2b(version.encode(), digest_size=8).hexdigest()
+    return bucket.location.key(f"{OWN_FOLDER}/versions/{name}/found-{mark}")
+
+
+def download_objects(bucket: Bucket, root: str, objects: Mapping[str, Info], access: Access) -> dict[str, str]:
+    """Download objects as `spore transfer` does, without listing them again. Return the failures."""
+
+    class Listed(ToFolder):
+        def _one_object(self) -> None:
+            return None
+
+        def _all(self) -> Iterator[Entry]:
+            return (Entry(name, info.size, info) for name, info in objects.items())
+
+    state = State()
+    if error := run(Listed(TransferJob(str(bucket.location), root), bucket, access), "", state):
+        raise error
+    return {failure.name: failure.error for failure in state.failures}

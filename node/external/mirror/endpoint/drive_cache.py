@@ -1,0 +1,1 @@
+../../../../storage/portable/drive_cache.py

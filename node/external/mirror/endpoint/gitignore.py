@@ -1,0 +1,1 @@
+../../../base/files/gitignore.py

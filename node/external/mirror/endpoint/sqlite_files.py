@@ -1,0 +1,1 @@
+../../../../storage/portable/sqlite_files.py

@@ -1,0 +1,46 @@
+"""Compares an object with a source by content. Equal sizes or times are never sufficient."""
+
+from __future__ import annotations
+
+import hashlib
+
+from node.external.objectstore.bucket import Bucket
+from node.external.objectstore.s3 import COMMON_PARTS_MAX
+from node.external.objectstore.session import PIECE_BYTES, Body
+from node.external.objectstore.uploads import VERSION, part_bytes
+from node.external.objectstore.values import Info, Source
+
+# The part sizes of other tools. Only the sizes that give the object's part count are tried.
+USUAL_PART_MIB = (8, 5, 16, 50, 64, 100, 15, 10, 32, 128)
+
+
+def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:
+    """Return True only if object and source provably match. Hashes a large source only if `version` differs."""
+    if listed.size != source.size:
+        return False
+    if source.size <= PIECE_BYTES and has_md5(source, listed.md5):
+        return True
+    there = bucket.stat(listed.key)
+    if there is None or there.size != source.size:
+        return False
+    return there.metadata.get(VERSION) == version or has_md5(source, there.md5)
+
+
+def has_md5(source: Source, md5: str) -> bool:
+    """Return whether the source has this MD5. For a multipart `MD5-N`, the part size is inferred from N."""
+    _, dash, count = md5.partition("-")
+    if not dash:
+        return bool(md5) and Body(source, 0, source.size).md5().hex() == md5
+    steps = dict.fromkeys(
+        (part_bytes(source.size), part_bytes(source.size, COMMON_PARTS_MAX), *(mib << 20 for mib in USUAL_PART_MIB))
+    )
+    fitting = [step for step in steps if str(-(-source.size // step)) == count]
+    return any(md5_of_parts(source, step) == md5 for step in fitting[:2])
+
+
+def md5_of_parts(source: Source, step: int) -> str:
+    return summed([Body(source, at, min(step, source.size - at)).md5() for at in range(0, source.size, step)])
+
+
+def summed(md5s: list[bytes]) -> str:
+    return f"{hashlib.md5(b''.join(md5s), usedforsecurity=False).hexdigest()}-{len(md5s)}"

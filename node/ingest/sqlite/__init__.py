@@ -1,1 +1,0 @@
-"""Consistent snapshots of SQLite databases that other programs are writing. Start at `scheduler`."""

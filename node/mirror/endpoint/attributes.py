@@ -1,1 +1,0 @@
-../../../storage/portable/attributes.py

@@ -1,1 +1,0 @@
-../../../storage/portable/drive_cache.py

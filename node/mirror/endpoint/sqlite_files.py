@@ -1,1 +1,0 @@
-../../../storage/portable/sqlite_files.py

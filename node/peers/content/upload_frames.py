@@ -1,0 +1,220 @@
+"""Reads and writes the body of an upload: a flat sequence of frames that carries many artifacts in one stream.
+
+All numbers are little endian. Each frame starts with one byte for its kind.
+
+| kind | frame | fields | followed by |
+|---|---|---|---|
+| 0 | end | | nothing |
+| 1 | small | digest 32, size u32 | the bytes of an artifact of at most one chunk |
+| 2 | large | digest 32, size u64 | its list pages and chunks, then `close` (or `gone`) |
+| 3 | list | count u32 | that many chunk digests of the open large artifact, in order |
+| 4 | chunk | index u64, length u32 | the bytes of one chunk of the open large artifact |
+| 5 | close | | nothing; all requested chunks of the open large artifact were sent |
+| 6 | gone | digest 32, length u16 | a message that says why this artifact is not sent |
+
+The receiver knows the expected artifacts from the offer. It trusts nothing in a frame, including sizes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from node.peers.content.compression import Compressor
+from node.peers.content.http1 import ChunkedBody
+from node.peers.content.stream import Stream, StreamBrokenError, sentence_of
+from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, split_leaves
+from protocol.values import DIGEST_BYTES, Digest
+
+_END, _SMALL, _LARGE, _LIST, _CHUNK, _CLOSE, _GONE = range(7)
+_SMALL_HEAD = struct.Struct("<32sI")
+_LARGE_HEAD = struct.Struct("<32sQ")
+_LIST_HEAD = struct.Struct("<I")
+_CHUNK_HEAD = struct.Struct("<QI")
+_GONE_HEAD = struct.Struct("<32sH")
+MESSAGE_BYTES_MAX = 500  # the same limit as for messages in the control protocol
+_GATHER_BYTES = 256 << 10  # small artifacts are buffered up to this size and sent together
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """The end of the upload."""
+
+
+@dataclass(frozen=True, slots=True)
+class Small:
+    """A whole artifact, whose `size` bytes follow."""
+
+    digest: Digest
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class Large:
+    """The frame that starts an artifact of several chunks."""
+
+    digest: Digest
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class ListPage:
+    """A frame with some of the chunk hashes of the artifact being sent."""
+
+    leaves: Sequence[Digest]
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """The frame header of one chunk of the artifact being sent. `length` bytes follow."""
+
+    index: int
+    length: int
+
+
+@dataclass(frozen=True, slots=True)
+class Close:
+    """The frame that ends an artifact of several chunks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """The frame that says the sender cannot send this artifact, and why. It ends a partly sent artifact."""
+
+    digest: Digest
+    why: str
+
+
+Frame = End | Small | Large | ListPage | Chunk | Close | Gone
+
+
+class FrameReader:
+    """Reads frames. After `Small` and `Chunk`, the caller must read the whole payload with `read_into`."""
+
+    def __init__(self, body: ChunkedBody, peer: str) -> None:
+        self._body = body
+        self._peer = peer
+        self._head = memoryview(bytearray(64))
+        self.read_into: Callable[[memoryview], None] = body.read_into
+
+    def next(self) -> Frame:
+        kind = self._read(1)[0]
+        if kind == _SMALL:
+            return Small(*_SMALL_HEAD.unpack(self._read(_SMALL_HEAD.size)))
+        if kind == _CHUNK:
+            return Chunk(*_CHUNK_HEAD.unpack(self._read(_CHUNK_HEAD.size)))
+        if kind == _LARGE:
+            return Large(*_LARGE_HEAD.unpack(self._read(_LARGE_HEAD.size)))
+        if kind == _LIST:
+            return self._list_page(*_LIST_HEAD.unpack(self._read(_LIST_HEAD.size)))
+        if kind == _CLOSE:
+            return Close()
+        if kind == _GONE:
+            return self._gone(*_GONE_HEAD.unpack(self._read(_GONE_HEAD.size)))
+        if kind == _END:
+            self._body.finish()
+            return End()
+        raise StreamBrokenError(f"{self._peer} sent a frame of the unknown kind {kind}: closed")
+
+    def _list_page(self, count: int) -> ListPage:
+        if not 0 < count <= LIST_PAGE_CHUNKS:
+            raise StreamBrokenError(f"{self._peer} sent an invalid number of chunk hashes ({count}): closed")
+        packed = bytearray(count * DIGEST_BYTES)
+        self._body.read_into(memoryview(packed))
+        return ListPage(split_leaves(bytes(packed)))
+
+    def _gone(self, digest: Digest, length: int) -> Gone:
+        if length > MESSAGE_BYTES_MAX:
+            raise StreamBrokenError(f"{self._peer} sent a reason of {length} bytes: closed")
+        why = bytearray(length)
+        self._body.read_into(memoryview(why))
+        return Gone(digest, sentence_of(why.decode(errors="replace") or "it is gone"))
+
+    def _read(self, count: int) -> memoryview:
+        view = self._head[:count]
+        self._body.read_into(view)
+        return view
+
+
+class FrameWriter:
+    """Writes frames as a chunked body. One buffer holds the HTTP chunk's size line, the frames and the final CRLF."""
+
+    _SIZE_LINE_BYTES = 10  # eight hexadecimal digits and CRLF
+    _SPACE_BYTES = CHUNK_BYTES + _GATHER_BYTES + 1024
+    _FIRST_BYTES = 80 << 10  # initial size: many uploads are one small file, and new memory is zeroed
+
+    def __init__(
+        self, stream: Stream, pace: Callable[[int], int] | None = None, compressor: Compressor | None = None
+    ) -> None:
+        self._stream = stream
+        self._compressor = compressor
+        self._pace = pace
+        self._buffer = memoryview(bytearray(self._FIRST_BYTES))
+        self._end = self._SIZE_LINE_BYTES
+
+    def small(self, digest: Digest, size: int) -> memoryview:
+        """Start a small artifact and return the view for its bytes. Call `keep` after filling it."""
+        self._put(bytes([_SMALL]) + _SMALL_HEAD.pack(digest, size), size)
+        return self._buffer[self._end : self._end + size]
+
+    def large(self, digest: Digest, size: int, leaves: Sequence[Digest]) -> None:
+        self._put(bytes([_LARGE]) + _LARGE_HEAD.pack(digest, size))
+        for at in range(0, len(leaves), LIST_PAGE_CHUNKS):
+            page = leaves[at : at + LIST_PAGE_CHUNKS]
+            self._put(bytes([_LIST]) + _LIST_HEAD.pack(len(page)) + b"".join(page))
+            self._flush_from(_GATHER_BYTES)
+
+    def chunk(self, index: int, length: int) -> memoryview:
+        """Start a chunk frame and return the view for its bytes. Call `keep` after filling it."""
+        self._put(bytes([_CHUNK]) + _CHUNK_HEAD.pack(index, length), length)
+        return self._buffer[self._end : self._end + length]
+
+    def keep(self, length: int) -> None:
+        """Add the payload just written to the view from `small` or `chunk`, and send the buffer if it is full."""
+        self._end += length
+        self._flush_from(_GATHER_BYTES)
+
+    def drop_small(self) -> None:
+        """Discard the frame header that `small` wrote, because the artifact's bytes could not be read."""
+        self._end -= 1 + _SMALL_HEAD.size
+
+    def drop_chunk(self) -> None:
+        self._end -= 1 + _CHUNK_HEAD.size
+
+    def close(self) -> None:
+        self._put(bytes([_CLOSE]))
+
+    def gone(self, digest: Digest, why: str) -> None:
+        sentence = why.encode()[:MESSAGE_BYTES_MAX]
+        self._put(bytes([_GONE]) + _GONE_HEAD.pack(digest, len(sentence)) + sentence)
+        self._flush_from(_GATHER_BYTES)
+
+    def end(self) -> None:
+        self._put(bytes([_END]))
+        self._flush_from(0)
+        self._stream.send(b"0\r\n\r\n")
+
+    def free(self) -> None:
+        """Release the buffer now, instead of at the next cyclic garbage collection."""
+        self._buffer = memoryview(b"")
+
+    def _put(self, frame: bytes, following_bytes: int = 0) -> None:
+        if self._end + len(frame) + following_bytes + 2 > len(self._buffer):
+            gathered = self._buffer[: self._end]
+            self._buffer = memoryview(bytearray(self._SIZE_LINE_BYTES + self._SPACE_BYTES + 2))
+            self._buffer[: self._end] = gathered
+        self._buffer[self._end : self._end + len(frame)] = frame
+        self._end += len(frame)
+
+    def _flush_from(self, fill_bytes: int) -> None:
+        """Send the buffer if it holds more than `fill_bytes`. Space for one more chunk always remains."""
+        length = self._end - self._SIZE_LINE_BYTES
+        if length <= fill_bytes:
+            return
+        block = self._buffer[self._SIZE_LINE_BYTES : self._end]
+        if not (self._compressor and self._compressor.send(block, self._pace)):
+            self._buffer[: self._SIZE_LINE_BYTES] = b"%08x\r\n" % length
+            self._buffer[self._end : self._end + 2] = b"\r\n"
+            self._stream.send(self._buffer[: self._end + 2], self._pace)
+        self._end = self._SIZE_LINE_BYTES

@@ -1,0 +1,20 @@
+"""The default transport: spore's bulk protocol over mutual TLS (`node.peers.content.fetcher`).
+
+It needs only the peer's port.
+"""
+
+from __future__ import annotations
+
+from node.peers.transports.base import FetchRequest, TransportContext
+from protocol.values import NodeId
+
+
+class P2pHttp:
+    def __init__(self, context: TransportContext) -> None:
+        self._context = context
+
+    def missing(self) -> str:
+        return ""
+
+    def fetch(self, request: FetchRequest, nodes: tuple[NodeId, ...]) -> str:
+        return self._context.fetcher(request, nodes).run()

@@ -1,5 +1,0 @@
-"""Detects that the provider is about to reclaim this machine.
-
-Each source (`aws`, `gcp`, `azure`, `hooks`) has a blocking `poll`. `monitor` runs the sources in threads, and
-`schedule` decides when to shut down. `node.daemon` handles signals. The provider is never detected over the network.
-"""

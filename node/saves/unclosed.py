@@ -1,0 +1,173 @@
+"""The record in which `spore run` tells the agent and the next restore how its command has written some files.
+
+Only `spore run` sees the command's processes and the order of their writes. It appends to the record, which outlasts
+both `spore run` and the agent. The last line about a path counts.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+
+from node.base.files.paths import is_within, name_of
+from node.saves.formats import DamagedError, opened
+from node.saves.names import may_be_save
+from node.saves.private_directory import private_directory
+from protocol.steps import step_of
+from storage.snapshots.entries import ASIDE, path_problem
+
+NAME = "unclosed.jsonl"  # in the private directory
+RECORD = f"{ASIDE}/{NAME}"  # in the run's directory, for an agent of 0.4.0
+READ_BYTES_MAX = 1 << 20  # the last 10,000 lines or so; earlier ones are about attempts long past
+NOTICE_SECONDS = 0.15  # the time that `spore run` gets to record a file after the kernel has closed it
+PAUSE_SECONDS = 10.0  # between two files of one save, or between an exception and the command's exit
+SIZE_RATIO_MIN = 0.95  # compression varies the size of a save by less
+
+_data_directories: set[Path] = set()  # a process has only one, except in tests
+
+
+def search_data_directory(data: Path) -> None:
+    """Let this process find the records in a data directory, which has those of mount points."""
+    _data_directories.add(data)
+
+
+def use_former_location(root: str) -> None:
+    """Keep this attempt's record in the run's directory, because its agent reads no other."""
+    with suppress(OSError):
+        Path(root, ASIDE).mkdir(exist_ok=True)
+        Path(root, RECORD).touch()
+
+
+def _record_of(root: str) -> Path:
+    """Return the record in the run's directory if there is one, and otherwise that in the private directory."""
+    former = Path(root, RECORD)
+    if os.path.lexists(former):
+        return former
+    places = (private_directory(root, data) for data in tuple(_data_directories) or [Path(root)])
+    return next((place / NAME for place in places if not place.is_relative_to(root)), former)
+
+
+class Mark(StrEnum):
+    """The statement of one line. CONTINUOUS lasts as long as the inode, and the others until the next write."""
+
+    UNCLOSED = ""  # it belongs to an interrupted save; release 0.4.0 writes and reads only these lines
+    CONTINUOUS = "continuous"  # the command appends to it, maps it or keeps it open, so each of its states counts
+    ORDINARY = "ordinary"  # revokes an earlier line
+    LAST = "last"  # the command was aborted soon after it wrote this path, so more files may have been due
+    UNWOUND = "unwound"  # likewise, and an exception may have closed it before its end
+    SUSPECT = "suspect"  # counts as UNCLOSED, but the kill is a guess
+
+
+@dataclass(frozen=True, slots=True)
+class UnclosedFiles:
+    """The lines that still apply. `mtimes_ns` has the UNCLOSED and SUSPECT paths, and `marks` all but the UNCLOSED."""
+
+    mtimes_ns: dict[str, int] = field(default_factory=dict)
+    marks: dict[str, Mark] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, root: str) -> UnclosedFiles:
+        """Read a directory's record. It is untrusted, so malformed lines are ignored."""
+        found = cls()
+        for path, (mark, recorded) in _last_lines(root).items():
+            with suppress(OSError):
+                signature = _signature(root, path)
+                compared = _compared(mark, os.lstat(f"{root}/{path}"))
+                if signature[compared] != recorded[compared]:
+                    continue
+                if mark in (Mark.UNCLOSED, Mark.SUSPECT):
+                    found.mtimes_ns[path] = signature[-1]
+                if mark is not Mark.UNCLOSED:
+                    found.marks[path] = mark
+        return found
+
+    def continuous(self) -> set[str]:
+        """Return the files that a snapshot copies as they are, with each save."""
+        return {path for path, mark in self.marks.items() if mark is Mark.CONTINUOUS}
+
+    def within(self, top: str) -> list[str]:
+        """Return the unclosed files at or below a path."""
+        return [path for path in self.mtimes_ns if is_within(path, top)]
+
+    def was_aborted_in(self, top: str) -> bool:
+        """Whether the command was aborted while it wrote at or below a path, or just afterwards."""
+        last = (path for path, mark in self.marks.items() if mark in (Mark.LAST, Mark.UNWOUND))
+        return any(is_within(path, top) for path in (*self.mtimes_ns, *last))
+
+    def tearing(self, checkpoint: str) -> str:
+        """Return an unclosed file that makes a checkpoint incomplete, or "".
+
+        A directory without a step in its name may be a whole run's, so only the saves in it count.
+        """
+        is_one_save = step_of(name_of(checkpoint)) is not None
+        for path in self.within(checkpoint):
+            if is_one_save or path == checkpoint or may_be_save(path):
+                return path
+        return ""
+
+
+def _compared(mark: Mark, status: os.stat_result) -> slice:
+    """Select the numbers of a signature that must match. A remount may change the inode of a torn file.
+
+    The inode is needed only if a restore may have brought a file of the same size from the same whole second.
+    """
+    if mark is Mark.CONTINUOUS:
+        return slice(1)
+    is_time_enough = status.st_mtime_ns % 10**9 or status.st_mtime_ns == status.st_ctime_ns
+    return slice(1 if is_time_enough else 0, None)
+
+
+def _last_lines(root: str) -> dict[str, tuple[Mark, list[int]]]:
+    """Return the mark and the signature that were recorded last for each path."""
+    lines: list[bytes] = []
+    with suppress(DamagedError), opened(_record_of(root)) as file:
+        start = max(0, os.fstat(file.fileno()).st_size - READ_BYTES_MAX)
+        lines = os.pread(file.fileno(), READ_BYTES_MAX, start).splitlines()
+    last = {}
+    for line in lines:
+        with suppress(ValueError, TypeError, RecursionError):
+            path, inode, size, time_ns, *rest = json.loads(line)
+            if isinstance(path, str) and not path_problem(path):
+                last[path] = (Mark(rest[0]) if rest else Mark.UNCLOSED, [inode, size, time_ns])
+    return last
+
+
+def record_unclosed(root: str, paths: Iterable[str], mark: Mark = Mark.UNCLOSED) -> None:
+    """Add paths to a directory's record. A failure is ignored, because the checks of the formats still apply."""
+    lines = []
+    for path in paths:
+        with suppress(OSError):
+            fields = [path, *_signature(root, path)]
+            lines.append(json.dumps(fields if mark is Mark.UNCLOSED else [*fields, mark]))
+    if not lines:
+        return
+    record = _record_of(root)
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+    with suppress(OSError):
+        record.parent.mkdir(exist_ok=True)
+        with open(os.open(record, flags, 0o644), "w") as file:
+            file.write("".join(f"\n{line}" for line in lines))  # the last line of the record may be cut off
+
+
+def delete_record(root: str) -> None:
+    """Delete a directory's record, if it has one."""
+    record = _record_of(root)
+    with suppress(OSError):
+        record.unlink()
+        Path(root, ASIDE).rmdir()
+
+
+def _signature(root: str, path: str) -> list[int]:
+    """Return the inode, size and time, which tell whether a path was written after it was recorded.
+
+    A restore that repairs a directory resets its mtime, so a directory has its ctime here.
+    """
+    status = os.lstat(f"{root}/{path}")
+    time_ns = status.st_ctime_ns if stat.S_ISDIR(status.st_mode) else status.st_mtime_ns
+    return [status.st_ino, status.st_size, time_ns]

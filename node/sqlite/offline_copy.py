@@ -1,0 +1,176 @@
+"""Copies a database that SQLite cannot open, because another host may be using it or its program keeps it locked.
+
+The files are copied without locks or shared memory. The copies are consistent if no file changed meanwhile. That is
+certain only if the files were also idle for a while before, because writes from another host can take a minute to
+become visible. SQLite then recovers the private copy from its log, as it does after a crash.
+
+With `journal_mode=MEMORY` or `OFF` there is no log, so a locked file may contain half a transaction and is not copied.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from node.sqlite import journal, locks
+from node.sqlite.checks import execute
+from node.sqlite.header import HEADER_BYTES, is_wal_mode
+from node.sqlite.pages import PageSet
+from node.sqlite.snapshot import (
+    BUSY_SECONDS,
+    SnapshotError,
+    SnapshotFacts,
+    SourceBusyError,
+    SourceDamagedError,
+    snapshot_database,
+    state_of,
+)
+from protocol.errors import Code
+from storage.blobstore.leases import OpenState, writer_of
+from storage.portable.sqlite_files import DatabaseFiles, remove_database
+
+QUIET_SECONDS = 120.0  # NFS clients cache file attributes for up to a minute
+LOCAL_QUIET_SECONDS = 1.0  # well above the resolution of file timestamps
+
+
+class InUseElsewhereError(SnapshotError):
+    """No local process is known to use the database, but it was modified recently."""
+
+    code = Code.FILE_IN_USE
+
+
+def copy_in_use(
+    source: Path,
+    temp_file: Path,
+    destination: Path,
+    *,
+    busy_seconds: float = BUSY_SECONDS,
+    stop: Callable[[], bool] = lambda: False,
+) -> SnapshotFacts:
+    """Snapshot a database through SQLite. If it stays locked but is not being modified, copy its files directly.
+
+    The second way serves a program in exclusive locking mode, which never releases its lock.
+    """
+    try:
+        return snapshot_database(source, destination, busy_seconds=busy_seconds, stop=stop)
+    except SourceBusyError as locked:
+        try:
+            return copy_quiet(source, temp_file, destination, quiet_seconds=LOCAL_QUIET_SECONDS, stop=stop)
+        except InUseElsewhereError:
+            raise locked from None
+
+
+def copy_quiet(
+    source: Path,
+    temp_file: Path,
+    destination: Path,
+    *,
+    quiet_seconds: float = QUIET_SECONDS,
+    stop: Callable[[], bool] = lambda: False,
+) -> SnapshotFacts:
+    """Take a snapshot like `snapshot_database`, without opening `source` in SQLite.
+
+    `temp_file` holds the raw copy and is deleted afterwards. Raises InUseElsewhereError if a file was modified within
+    `quiet_seconds` or during the copy: without locks, only files that are not being written give a consistent copy.
+    """
+    begun_seconds = time.monotonic()
+    source = Path(os.path.realpath(source))
+    files = DatabaseFiles(str(source))
+    before = files.stat()
+    state = state_of(source)
+    if any(time.time() - status.st_mtime < quiet_seconds for status in before.values()):
+        raise InUseElsewhereError(
+            f"{source} is in use, but not by a known process on this host, and SQLite cannot share a database between "
+            "hosts; set snapshot_host in the hosts file to the host that writes it"
+        )
+    try:
+        copy_files(files, before, temp_file)
+        facts = snapshot_database(temp_file, destination, stop=stop)
+        return replace(facts, source=state, seconds=time.monotonic() - begun_seconds)
+    finally:
+        remove_database(temp_file)
+
+
+def copy_files(
+    files: DatabaseFiles, before: dict[str, os.stat_result], copy: Path, *, wal_may_grow: bool = False
+) -> None:
+    """Copy a database's files as `DatabaseFiles.copy` does, and recover its last commit in the main file of the copy.
+
+    The copy is refused if the recovery could not give a committed state, or would touch a file outside the copy.
+    `before` has the files' stats by suffix. Raises SnapshotError and OSError. The caller removes the copy in any case.
+    """
+    if _is_locked(files) and not _has_own_log(files, before):
+        raise SourceBusyError(
+            f"{files.path} is locked and has no journal, so it may contain half a transaction; it is copied once it "
+            "is unlocked, and `PRAGMA journal_mode=WAL` avoids the wait"
+        )
+    if _would_lose_unsalted_commit(files):
+        raise SourceBusyError(
+            f"{files.path} has a commit without checksums in its WAL, which SQLite can write after `ROLLBACK TO`; it "
+            "is copied once its program runs `PRAGMA wal_checkpoint(TRUNCATE)` or closes it"
+        )
+    if not files.copy(copy, before, wal_may_grow=wal_may_grow):
+        raise InUseElsewhereError(f"{files.path} changed while it was copied; it can be copied once it is idle")
+    if journal.names_super_journal(f"{copy}-journal"):
+        raise SourceBusyError(
+            f"{files.path} is in a transaction of several databases; if its program has crashed, run that again"
+        )
+    _recover(files.path, copy)
+
+
+def _is_locked(files: DatabaseFiles) -> bool:
+    """Whether a writer has the exclusive lock under which it may have written half a transaction to the main file."""
+    with open(files.open(""), "rb") as file:
+        return locks.is_known_exclusive(file.fileno(), locks.SHARED)
+
+
+def _has_own_log(files: DatabaseFiles, found: dict[str, os.stat_result]) -> bool:
+    """Whether the writer that has locked a database keeps a log on disk, from which a copy can be recovered.
+
+    An inactive journal may be left over from an earlier writer, while this one keeps its journal in memory. It counts
+    only if it was written no earlier than the database, and a process may still have it open for writing.
+    """
+    with open(files.open(""), "rb") as database:
+        if "-wal" in found and is_wal_mode(database.read(HEADER_BYTES)):
+            return True
+    with suppress(FileNotFoundError), open(files.open("-journal"), "rb") as file:
+        journal_fd = file.fileno()
+        was_written_last = os.fstat(journal_fd).st_mtime_ns >= found[""].st_mtime_ns
+        if journal.is_active(journal_fd):
+            return True
+        return was_written_last and writer_of(journal_fd) is not OpenState.NONE
+    return False
+
+
+def _would_lose_unsalted_commit(files: DatabaseFiles) -> bool:
+    """Whether a running program may see a commit that the recovery of a copy would discard. `wal` explains why."""
+    with open(files.open(""), "rb") as database:
+        if not locks.is_known_locked(database.fileno(), locks.SHARED):
+            return False
+    from node.sqlite.wal import WalFollower  # numpy is not needed before the first live database
+
+    with closing(WalFollower(files.path, PageSet())) as wal:
+        try:
+            wal.open(files.open("-wal"))
+        except FileNotFoundError:
+            return False
+        wal.poll(deleted=True)  # ignores the wal-index, as the recovery does
+        return wal.has_unsalted_commit
+
+
+def _recover(source: str, temp_file: Path) -> None:
+    """Bring a private copy's main file to its last commit. SQLite applies the WAL, or rolls back the journal.
+
+    The caller then reads only the main file, which could otherwise lack commits or have half a transaction.
+    """
+    try:
+        with closing(sqlite3.connect(temp_file)) as copy:
+            copy.execute("PRAGMA locking_mode=EXCLUSIVE")
+            execute(copy, "PRAGMA journal_mode=DELETE").fetchall()
+    except sqlite3.Error as error:
+        raise SourceDamagedError(f"{source} is damaged ({error}); restore it from an earlier version") from error

@@ -1,0 +1,160 @@
+"""Detects that a database was deleted and recreated, and keeps its earlier versions under separate names.
+
+Retention drops old versions because newer ones contain their rows, which is false after a reset. Each record therefore
+carries a row sample (`row_sample`), because the old content may be elsewhere. An earlier version whose sampled rows
+the new one lacks is kept as `NAME~<its time>`. The record also lists the versions already compared.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from node.sqlite.row_sample import Sample, continues, sample
+from protocol.clock import utc_label
+from protocol.composites import Meta
+from protocol.names import name_apart
+from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
+from protocol.values import Digest, Record, State
+
+COMPARED_MAX = 16  # compared versions listed in a record; older ones are compared again
+RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
+RESETS_SECONDS = 3600.0
+
+
+@dataclass(frozen=True, slots=True)
+class ResetCheck:
+    """The result of checking whether a database was recreated."""
+
+    note: Meta = ()  # for the new version's record: "<row sample>/<the versions that it was compared with>"
+    apart: tuple[tuple[Record, str], ...] = ()  # the earlier versions to keep, each with the suffix of its new name
+    message: str = ""  # for the log, if there are such versions
+
+    @property
+    def has_sample(self) -> bool:
+        """Whether the note has a row sample before its slash. A database without rows has none."""
+        return any(not str(text).startswith("/") for _, text in self.note)
+
+
+@dataclass(slots=True)
+class ResetDetector:
+    """Detects that one database was deleted and recreated. `check` runs in a thread, one call at a time."""
+
+    private_path: Callable[[Digest], Path]  # returns the path that a version's private copy would have
+    clock: Callable[[], float] = time.monotonic
+    _reset_times: list[float] = field(default_factory=list)  # of the consecutive resets
+    _rewrites_rows: bool = False  # the application replaces all its rows as a matter of routine
+
+    def check(
+        self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False, *, is_live: bool = False
+    ) -> ResetCheck:
+        """Compare a snapshot's rows with `versions` (newest first), and return those to keep under separate names.
+
+        After RESETS_MAX resets in a row, no more are kept until a snapshot continues its predecessors again. Otherwise
+        an application that always rewrites its rows would fill the disks.
+
+        A failed query of a copy counts as a reset, because the database may be damaged. With `is_live`, this raises the
+        sqlite3.Error instead, because any checkpoint can fail a query of the file that a program is writing.
+        """
+        live = [version for version in versions if version.state is State.LIVE]
+        rows = _try_sample(copy, stop)  # first, because a live file may be reset between the two queries
+        discontinued = self._discontinued(copy, live, stop, is_live)
+        if live and not discontinued:
+            rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
+            self._reset_times = []
+            self._rewrites_rows = False
+        note = _note_for(rows, live)
+        if self._rewrites_rows or not discontinued:
+            return ResetCheck(note)
+        self._count_reset()
+        apart = tuple((version, label_of(version)) for version in discontinued)
+        newest, label = apart[0]
+        message = f"{newest.name} was recreated; its previous content is kept as {name_apart(newest.name, label)}"
+        if self._rewrites_rows:
+            message += f"; after {RESETS_MAX} resets in an hour, its rows are being rewritten"
+            message += ", so no more such copies are kept"
+        return ResetCheck(note, apart, message)
+
+    def _count_reset(self) -> None:
+        """Note a reset. RESETS_MAX consecutive ones within an hour mean that the application rewrites its rows."""
+        now = self.clock()
+        self._reset_times = [at for at in self._reset_times if now - at < RESETS_SECONDS]
+        self._reset_times.append(now)
+        self._rewrites_rows = len(self._reset_times) >= RESETS_MAX
+
+    def _discontinued(
+        self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool], is_live: bool
+    ) -> list[Record]:
+        """Return the versions whose rows the snapshot lacks. Skip those that a later one was compared with.
+
+        Retention must keep these versions, because no newer one has their rows. A skipped version was already kept, or
+        found to be continued, by that earlier comparison.
+        """
+        discontinued = []
+        already_compared: set[str] = set()
+        for version in versions:
+            is_newest = version is versions[0]
+            is_unchecked = _short_digest(version) not in already_compared
+            try:
+                if is_unchecked and self._is_discontinued(version, is_newest, copy, stop):
+                    discontinued.append(version)
+            except sqlite3.Error:
+                if is_live:
+                    raise
+                discontinued.append(version)
+            already_compared.update(compared_with(version))
+        return discontinued
+
+    def _is_discontinued(self, version: Record, is_newest: bool, copy: Path, stop: Callable[[], bool]) -> bool:
+        """Whether the snapshot `copy` may lack an earlier version's rows, so that the version must be kept.
+
+        The rows to look for come from the version's record, or else from its local content.
+        """
+        private_copy = self.private_path(version.digest)
+        rows = noted_sample(version) or _try_sample(private_copy, stop)
+        if rows is not None:
+            return not continues(copy, rows, scan=not self._rewrites_rows, stop=stop)
+        # A version from an older release that is stored elsewhere cannot be compared, and may be the only data.
+        return is_newest and not _has_note(version) and not private_copy.exists()
+
+
+def _try_sample(copy: Path, stop: Callable[[], bool]) -> Sample | None:
+    """Sample the rows of a copy. Return None if it has no rows, is missing, or is not a database."""
+    try:
+        return sample(copy, stop)
+    except sqlite3.Error:
+        return None
+
+
+def _note_for(rows: Sample | None, compared: Sequence[Record]) -> Meta:
+    """Return the metadata with which a later check finds a version's rows, and skips the versions already compared."""
+    rows_text = rows.text() if rows else ""
+    digests = ",".join(map(_short_digest, compared[:COMPARED_MAX]))
+    return ((NOTE, f"{rows_text}/{digests}"),)
+
+
+def noted_sample(version: Record) -> Sample | None:
+    """Return the row sample in a version's record. None if it had no rows, or an older release recorded it."""
+    for key, note in version.meta:
+        if key == NOTE and isinstance(note, str):
+            rows_text, _, _ = note.partition("/")
+            return Sample.read(rows_text)
+    return None
+
+
+def _has_note(version: Record) -> bool:
+    """Whether a version was recorded by a release that checks for resets, even if it had no rows to sample."""
+    return any(key == NOTE for key, _ in version.meta)
+
+
+def _short_digest(version: Record) -> str:
+    """Return the prefix of a version's digest by which a note lists it as compared."""
+    return version.digest.hex()[:KNOWN_HEX]
+
+
+def label_of(version: Record) -> str:
+    """Return the UTC time of a version, as the suffix of the name under which it is kept after a reset."""
+    return utc_label(version.hlc)
