@@ -92,7 +92,7 @@ test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the other tests of CI (root); 
 	$(PYTEST) --tier system --deadlines
 
 test-rollout: $(SYSTEM) ## install three nodes with Ansible, in namespaces with systemd and sshd (root)
-	$(BIN)/python -m tests.fleet short
+	$(BIN)/python -m tests.stress.fleet short
 
 test-seeds: $(DEV) ## simulate 100 new seeds, derived from the commit
 	$(BIN)/python tests/tools/seeds.py --of-commit --count 100

@@ -17,8 +17,9 @@ from node.cli.demo import local_fleet
 from node.cli.demo.local_fleet import LocalFleet
 from node.external.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
 from tests import tiers
-from tests.support import agents, forkserver, released, temp_disk
-from tests.support.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
+from tests.support.clusters import agents, forkserver, released
+from tests.support.clusters.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
+from tests.support.disks import temp_disk
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -134,6 +135,7 @@ def pytest_collection_modifyitems(config, items):
     others = {item for item in items if not is_selected(item, config)}
     config.hook.pytest_deselected(items=[*others])
     items[:] = [item for item in items if item not in others]
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/stress/"))  # the longest tests start first
 
 
 def pytest_collection_finish():

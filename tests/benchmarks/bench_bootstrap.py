@@ -23,8 +23,8 @@ from pathlib import Path
 
 from deploy.standalone import build
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.netns import Machines, machines, spread
-from tests.support.sshd import sshd_in
+from tests.support.clusters.netns import Machines, machines, spread
+from tests.support.servers.sshd import sshd_in
 
 USER = 1000
 HOME = "/home/user"

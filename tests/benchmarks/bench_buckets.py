@@ -29,8 +29,8 @@ from pathlib import Path
 from node.cli.demo.local_fleet import LocalFleet
 from node.external.objectstore.locations import read_location
 from node.external.objectstore.opening import open_bucket
-from tests.support.minio import Minio, minio
-from tests.support.netns import Machines
+from tests.support.clusters.netns import Machines
+from tests.support.servers.minio import Minio, minio
 
 MIB = 1 << 20
 SPORE = [sys.executable, "-m", "node.cli", "transfer"]

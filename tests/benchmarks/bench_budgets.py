@@ -17,8 +17,8 @@ from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
 from protocol.links.egress import WEIGHTS
-from tests.support.agents import GENEROUS_SECONDS, ROUTING, started, written
-from tests.support.netns import Machines, machines, spread
+from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, started, written
+from tests.support.clusters.netns import Machines, machines, spread
 
 PORT = 7946
 RATE = 25_000_000  # 200 Mbit/s

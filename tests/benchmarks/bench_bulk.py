@@ -23,8 +23,8 @@ from node.peers.pki.tls import IdentityContexts
 from protocol.effects import Fetch, PrivateCopy, Publication, Upload
 from protocol.events import Arrived
 from protocol.values import OfferItem, Record
-from tests.support.blobstores import Bench
-from tests.support.bulk_world import MIB, Port, content_of, leaves_of, record_of
+from tests.support.components.bulk_world import MIB, Port, content_of, leaves_of, record_of
+from tests.support.disks.blobstores import Bench
 
 GENEROUS_SECONDS = 300
 

@@ -38,12 +38,12 @@ import psutil
 
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.peers import cpu_of, ssh_command
-from tests.support import busy_fleet as busy
-from tests.support.agents import process_id
+from tests.support.clusters import busy_fleet as busy
+from tests.support.clusters.agents import process_id
+from tests.support.clusters.released import unpacked
 from tests.support.paths import ROOT
-from tests.support.programs import WITH_ONLY_LOOPBACK
-from tests.support.released import unpacked
-from tests.support.sshd import sshd_in
+from tests.support.programs.third_party import WITH_ONLY_LOOPBACK
+from tests.support.servers.sshd import sshd_in
 
 RELEASE = "4bfd2900"
 CONTENDERS = ("checkout", RELEASE, "rsync")

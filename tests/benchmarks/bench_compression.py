@@ -27,8 +27,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from tests.benchmarks import peers
 from tests.benchmarks.bench_peers import Table, agents, pids, scratch
 from tests.benchmarks.peers import Link, cpu_of, fresh, run_checked, synced
-from tests.support.sshd import Sshd
-from tests.support.weights import weights
+from tests.support.programs.weights import weights
+from tests.support.servers.sshd import Sshd
 
 OURS, RAW = "spore put: bf16 weights", "spore put: random bytes"
 THEIRS, PLAIN = "rsync -z with zstd: bf16 weights", "rsync: bf16 weights"

@@ -26,8 +26,8 @@ from protocol.maintenance.sweep import FIRST_MS
 from protocol.values import Member
 from storage.manifest.rows import MEMBER_COLUMNS, member_row
 from tests.benchmarks.bench_million import RECORDS, fill, processor_seconds, resident_mib, start
-from tests.support.agents import running, started
-from tests.support.browser import Browser, Tab, browser
+from tests.support.clusters.agents import running, started
+from tests.support.programs.browser import Browser, Tab, browser
 
 ROUNDS, DEATHS, WATCH_SECONDS = 7, 3, 20.0
 DRAWN = """new MutationObserver((_, observer) => {

@@ -23,10 +23,10 @@ from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.bench_race import AGENT_PORT, SSH_PORT, Track, large_file
-from tests.support.delays import distant
-from tests.support.guests import enrol, scope_of
-from tests.support.netns import Machines, spread
-from tests.support.sshd import sshd_in
+from tests.support.clusters.delays import distant
+from tests.support.clusters.guests import enrol, scope_of
+from tests.support.clusters.netns import Machines, spread
+from tests.support.servers.sshd import sshd_in
 
 HOLDERS = "bc"
 

@@ -35,8 +35,8 @@ import psutil
 from node.base.ipc.client import Client
 from node.cli.demo.local_fleet import free_ports
 from tests.benchmarks import reconnecting
-from tests.support.agents import ROUTING, process_id, running, stopped
-from tests.support.self_play import create
+from tests.support.clusters.agents import ROUTING, process_id, running, stopped
+from tests.support.programs.self_play import create
 
 PATH, NAME = "games/play.db", "game/a/games/play.db"
 MIB = 1 << 20

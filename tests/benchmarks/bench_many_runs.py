@@ -2,8 +2,8 @@
 
     python -m tests.benchmarks.bench_many_runs [--runs 30 3000] [--days 365] [--idle-seconds 60]
 
-A member and a guest each finish one real run, which `tests.support.many_runs` multiplies and spreads over the days. A
-third of the runs are those of guests. Commands are timed as whole processes, with `--json`, three times each.
+A member and a guest each finish one real run, which `tests.support.clusters.many_runs` multiplies and spreads over the
+days. A third of the runs are those of guests. Commands are timed as whole processes, with `--json`, three times each.
 "First" is the first call after the agent's start. The clusters idle side by side, and are timed in turns.
 """
 
@@ -23,9 +23,9 @@ from hashlib import sha256
 import psutil
 
 from protocol.maintenance.sweep import FIRST_MS
-from tests.support.agents import ROUTING, running
-from tests.support.many_runs import HOUR_MS, multiply
-from tests.support.rented import Machine
+from tests.support.clusters.agents import ROUTING, running
+from tests.support.clusters.many_runs import HOUR_MS, multiply
+from tests.support.clusters.rented import Machine
 
 HOSTS = {"home": {"provider": "one"}, "gpu": {"provider": "two"}}
 DEFAULTS = dict.fromkeys(ROUTING)

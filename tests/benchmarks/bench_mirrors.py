@@ -25,9 +25,9 @@ from statistics import median, quantiles
 import psutil
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import process_id, running
-from tests.support.mirrors import live, read, ssh_command, workspace, write
-from tests.support.sshd import Sshd, sshd_in
+from tests.support.clusters.agents import process_id, running
+from tests.support.components.mirrors import live, read, ssh_command, workspace, write
+from tests.support.servers.sshd import Sshd, sshd_in
 
 NODES = [f"gpu-{number}" for number in range(1, 9)]
 LOGIN = f"{getpass.getuser()}@127.0.0.1"

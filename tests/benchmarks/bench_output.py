@@ -21,8 +21,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.agents import running
-from tests.support.rented import KEEPERS, ROOT, SPORE
+from tests.support.clusters.agents import running
+from tests.support.clusters.rented import KEEPERS, ROOT, SPORE
 
 PRINT = """
 import os, sys, time

@@ -11,7 +11,7 @@ from protocol.maintenance.sweep import FIRST_MS, PAGE
 from protocol.placement.ranking import eligible, pool, targets
 from protocol.values import Holding, Member, Record
 from storage.manifest.manifest import Manifest
-from tests.support.cores import NOW, Bench, store_of
+from tests.support.core.cores import NOW, Bench, store_of
 
 NODES = [f"n{number:02}" for number in range(50)]
 RECORDS = 100_000

@@ -36,9 +36,9 @@ from typing import NamedTuple
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks import bench_watch, peers
 from tests.benchmarks.peers import PATIENCE, succeeds
-from tests.support.agents import process_id
-from tests.support.netns import Machines, spread
-from tests.support.sshd import Sshd, sshd_in
+from tests.support.clusters.agents import process_id
+from tests.support.clusters.netns import Machines, spread
+from tests.support.servers.sshd import Sshd, sshd_in
 
 LARGE_BYTES, SHARDS, FILES = 1 << 30, 8, 20_000
 AGENT_PORT, SSH_PORT = 7946, 7947  # in a namespace

@@ -24,10 +24,10 @@ from node.cli.demo import local_fleet
 from node.cli.demo.local_fleet import LocalFleet
 from simulations.compat.history import sources
 from tests.benchmarks.bench_buckets import MIB, create_files
-from tests.support.buckets import Store
+from tests.support.clusters.released import PACKAGES
 from tests.support.paths import ROOT
-from tests.support.released import PACKAGES
-from tests.support.s3_servers import SERVERS, real_store
+from tests.support.servers.buckets import Store
+from tests.support.servers.s3_servers import SERVERS, real_store
 
 Trial = Callable[[Path], dict[str, float]]  # takes the directory with the code, and returns seconds by step
 

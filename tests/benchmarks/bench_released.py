@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
-from tests.support.released import unpacked  # noqa: E402
+from tests.support.clusters.released import unpacked  # noqa: E402
 
 FIGURES = {"watched, p50 ms": r"p50 (\d+)", "accepted/s": r"accepted (\d+)/s", "two receipts/s": r"receipts (\d+)/s"}
 

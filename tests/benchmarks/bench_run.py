@@ -23,9 +23,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.agents import running
-from tests.support.rented import KEEPERS, Machine, token_of
-from tests.support.sshd import sshd_in
+from tests.support.clusters.agents import running
+from tests.support.clusters.rented import KEEPERS, Machine, token_of
+from tests.support.servers.sshd import sshd_in
 
 SAVE = """
 import os, pathlib, shutil, sys

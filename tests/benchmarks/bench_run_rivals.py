@@ -42,9 +42,9 @@ import psutil
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.bench_race import cache
 from tests.benchmarks.peers import run_checked, wait_until
-from tests.support.netns import Machines
-from tests.support.rented import Machine
-from tests.support.tls import new_certificate
+from tests.support.clusters.netns import Machines
+from tests.support.clusters.rented import Machine
+from tests.support.servers.tls import new_certificate
 
 CORES = sorted(os.sched_getaffinity(0))
 HOME_CORES, TRAINER_CORES = CORES[: len(CORES) // 2], CORES[len(CORES) // 2 :]

@@ -15,7 +15,7 @@ import time
 
 import psutil
 
-from tests.support.agents import process_id, running
+from tests.support.clusters.agents import process_id, running
 
 PER_DIRECTORY = 1_000
 

@@ -29,9 +29,9 @@ from functools import partial
 from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support import self_play_programs as programs
-from tests.support.example_fleet import example, example_routing, without_metadata_service
-from tests.support.netns import Machines, machines, spread
+from tests.support.clusters.example_fleet import example, example_routing, without_metadata_service
+from tests.support.clusters.netns import Machines, machines, spread
+from tests.support.programs import self_play_programs as programs
 
 TRAINERS = ("trainer-1", "trainer-2")
 PLAYERS = ("player-1", "player-2", "vast-1")

@@ -26,7 +26,7 @@ import psutil
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks import peers
 from tests.benchmarks.bench_race import cache, large_file, until_idle
-from tests.support.agents import process_id
+from tests.support.clusters.agents import process_id
 
 HOSTS = {name: {"provider": name} for name in "abc"}
 COUNTERS = struct.Struct("=QQ")  # of gil_sampler.c

@@ -35,9 +35,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "client"))
 
 import spore
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.guests import enrol, scope_of
-from tests.support.netns import Machines, spread
-from tests.support.resharding import Ranks, ranks_of
+from tests.support.clusters.guests import enrol, scope_of
+from tests.support.clusters.netns import Machines, spread
+from tests.support.programs.resharding import Ranks, ranks_of
 
 HOSTS, HOLDERS, READERS = ([f"{word}{n}" for n in range(count)] for word, count in (("h", 4), ("s", 8), ("r", 4)))
 LAYERS, ROW_BYTES = 85, 12_000  # see `ranks_of`

@@ -18,7 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import holders, running
+from tests.support.clusters.agents import holders, running
 
 MIB = 1 << 20
 KINDS = ("checkpoint", "model")

@@ -23,9 +23,9 @@ from pathlib import Path
 
 from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import running
+from tests.support.clusters.agents import running
+from tests.support.clusters.released import BEFORE_STREAMS, PACKAGES, unpacked
 from tests.support.paths import ROOT
-from tests.support.released import BEFORE_STREAMS, PACKAGES, unpacked
 
 SPORE = [sys.executable, "-m", "node.cli"]
 

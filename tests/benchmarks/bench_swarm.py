@@ -31,7 +31,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.netns import Machines
+from tests.support.clusters.netns import Machines
 
 SIZE = 256 << 20  # default; `--mib` and `--mbit` make the run smaller for busy machines
 UPLINK_BITS = 200_000_000

@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from protocol.swim.claims import Message, Standing
 from simulations.world import gc_disabled
-from tests.support.swim_cluster import World, names
+from tests.support.core.swim_cluster import World, names
 
 FRAME_BYTES = 22 + 52 + 4  # a TLS record, IPv4 and TCP with time stamps, a WebSocket header
 TCP_ACK_BYTES = 52

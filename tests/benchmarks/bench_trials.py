@@ -20,7 +20,7 @@ from pathlib import Path
 import psutil
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.rented import Machine
+from tests.support.clusters.rented import Machine
 
 TRIAL = """
 import json, os, sys, time

@@ -20,10 +20,10 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.agents import running
+from tests.support.clusters.agents import running
+from tests.support.clusters.released import keep_released, unpacked
+from tests.support.clusters.rented import Machine, token_of
 from tests.support.paths import ROOT
-from tests.support.released import keep_released, unpacked
-from tests.support.rented import Machine, token_of
 
 WITHOUT_VERIFIER = "66611251"
 NOTICE_SECONDS = 5

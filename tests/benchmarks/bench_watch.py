@@ -25,7 +25,7 @@ from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks import peers
-from tests.support.agents import process_id
+from tests.support.clusters.agents import process_id
 
 HOSTS = {name: {"provider": name} for name in "abc"} | {"d": {"excluded": True}}
 ROUTING = {"max_disk_usage_percent": 99, "min_free_disk_percent": 1, "bandwidth_limit": "none"}

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from tests.benchmarks import peers
 from tests.benchmarks.bench_peers import Table, Target, agents, moved_in, scratch
 from tests.benchmarks.peers import Link, LinkedFleet, run_checked, synced
-from tests.support.weights import trained, weights
+from tests.support.programs.weights import trained, weights
 
 OURS, THEIRS = "1% changed: spore agents", "1% changed: rsync over ssh"
 ALL_CHANGED, FIRST = "all changed: spore agents", "first save: spore agents"

@@ -21,7 +21,7 @@ import psutil
 
 from node.cli.demo.local_fleet import LocalFleet, Node
 from tests.support.paths import ROOT
-from tests.support.sshd import Sshd, sshd_in
+from tests.support.servers.sshd import Sshd, sshd_in
 
 PACKAGES = {
     "rsync": "rsync",

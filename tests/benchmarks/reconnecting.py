@@ -26,8 +26,8 @@ from functools import partial
 from pathlib import Path
 
 from node.base.ipc.errors import CommandError
-from tests.support.agents import ROUTING, running, started
-from tests.support.self_play import Workers, create, marks_in
+from tests.support.clusters.agents import ROUTING, running, started
+from tests.support.programs.self_play import Workers, create, marks_in
 
 PATH, NAME = "games/play.db", "game/a/games/play.db"
 GAME_SECONDS = 0.2

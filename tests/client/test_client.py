@@ -19,12 +19,12 @@ import spore
 from node.cli.demo.local_fleet import LocalFleet
 from spore.connection import ask
 from spore.hooks.filesystem import SporeFileSystem
-from tests.support.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, stopped, written
-from tests.support.buckets import s3_store
-from tests.support.checkpoints import COMPLETE
+from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, stopped, written
+from tests.support.disks.folders import write_folder
 from tests.support.error_codes import raises_code
-from tests.support.folders import write_folder
 from tests.support.paths import ROOT
+from tests.support.programs.checkpoints import COMPLETE
+from tests.support.servers.buckets import s3_store
 
 pytestmark = pytest.mark.processes
 CHECKPOINT = COMPLETE["Hugging Face Trainer"][1]

@@ -19,10 +19,18 @@ import spore
 from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from spore import connection
 from spore.hooks import Run
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, announce_no_more_writes, running, started, stopped
-from tests.support.folders import write_folder
+from tests.support.clusters.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    ROUTING,
+    announce_no_more_writes,
+    running,
+    started,
+    stopped,
+)
+from tests.support.clusters.released import keep_released
+from tests.support.disks.folders import write_folder
 from tests.support.paths import ROOT
-from tests.support.released import keep_released
 
 pytestmark = pytest.mark.processes
 NOBODY = 65534

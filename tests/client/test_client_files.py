@@ -31,8 +31,8 @@ from spore.queries import _fits
 from storage.archive import layout
 from storage.archive.tree import read_tree
 from storage.blobstore.folder_blob import FolderBlob
+from tests.support.disks.folders import write_folder
 from tests.support.error_codes import raises_code
-from tests.support.folders import write_folder
 
 NAMES = ["a", "a.b", "a b", "é", "x" * 99, "y" * 101, os.fsdecode(b"\xff"), "new\nline", ".hidden", "-"]
 SIZES = [0, 1, 511, 512, 513, 70_000]

@@ -22,8 +22,8 @@ from node.cli.demo.local_fleet import LocalFleet
 from spore import api
 from spore.hooks import Run, runs, slime
 from spore.hooks.vllm import SporeClient
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running
-from tests.support.folders import write_folder
+from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running
+from tests.support.disks.folders import write_folder
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes

@@ -9,9 +9,9 @@ from node.external.bucket_jobs.download_dir import DownloadPath, DownloadState
 from node.external.bucket_jobs.jobs import TransferError
 from node.external.mirror.endpoint.access import Access
 from node.external.objectstore.values import Info
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
+from tests.support.components.mirrors import mirrored
 from tests.support.error_codes import raises_code
-from tests.support.mirrors import mirrored
 
 DATABASE = b"SQLite format 3\0" + bytes(4080)
 

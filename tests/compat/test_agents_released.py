@@ -16,7 +16,7 @@ from node.cli.demo.local_fleet import LocalFleet
 from node.config import load_fleet
 from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
-from tests.support.agents import (
+from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
     HOSTS,
     copies_below,
@@ -28,11 +28,7 @@ from tests.support.agents import (
     started,
     written,
 )
-from tests.support.checkpoints import COMPLETE
-from tests.support.clusters.versions import runs
-from tests.support.folders import write_folder
-from tests.support.paths import ROOT
-from tests.support.released import (
+from tests.support.clusters.released import (
     BEFORE_CATALOG,
     BEFORE_HOLDS,
     WITH_DIRECTORIES,
@@ -42,6 +38,10 @@ from tests.support.released import (
     unpacked,
     upgrade,
 )
+from tests.support.clusters.versions import runs
+from tests.support.disks.folders import write_folder
+from tests.support.paths import ROOT
+from tests.support.programs.checkpoints import COMPLETE
 
 pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 FOUR = {**HOSTS, "d": {"provider": "four"}}

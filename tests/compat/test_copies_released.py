@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import released
-from tests.support.agents import running, started
-from tests.support.buckets import s3_store
-from tests.support.transfers import MIB, Command, contents_of, fill, some_files
+from tests.support.clusters import released
+from tests.support.clusters.agents import running, started
+from tests.support.clusters.transfers import MIB, Command, contents_of, fill, some_files
+from tests.support.servers.buckets import s3_store
 
 pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 

@@ -8,7 +8,7 @@ import pytest
 
 from node.peers.pki.certificates import create_ca, create_csr, issue
 from protocol.scope import GuestScope
-from tests.support.released import python, unpacked
+from tests.support.clusters.released import python, unpacked
 
 pytestmark = pytest.mark.system
 

@@ -13,9 +13,9 @@ from protocol.messages import TableRows
 from protocol.values import Batch
 from storage.manifest.rows import holding_row
 from storage.manifest.snapshot_pages import sift
-from tests.support.cores import holding, rows_of
+from tests.support.core.cores import holding, rows_of
+from tests.support.core.table_readers import manifest_of
 from tests.support.paths import ROOT
-from tests.support.table_readers import manifest_of
 
 pytestmark = pytest.mark.system
 

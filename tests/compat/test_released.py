@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, started
+from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, started
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

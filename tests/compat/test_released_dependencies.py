@@ -6,7 +6,7 @@ import tomllib
 import pytest
 
 from simulations.compat.history import sources
-from tests.support import released
+from tests.support.clusters import released
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

@@ -18,9 +18,9 @@ import yaml
 
 from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
-from tests.support.agents import GENEROUS_SECONDS, running, started, written
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, started, written
+from tests.support.clusters.released import keep_released, python, released_spore
 from tests.support.paths import ROOT
-from tests.support.released import keep_released, python, released_spore
 
 pytestmark = pytest.mark.system
 

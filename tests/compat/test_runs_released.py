@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support import released
-from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.clusters import released
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
 from tests.support.clusters.versions import runs
 from tests.support.paths import ROOT
 

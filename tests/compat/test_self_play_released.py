@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet, LocalFleetError, free_ports
-from tests.support import released
-from tests.support.agents import GENEROUS_SECONDS, ROUTING, lines, started
+from tests.support.clusters import released
+from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, lines, started
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.release("self-play")]
 PLAYERS = ("old-player", "new-player")

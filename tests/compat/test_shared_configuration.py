@@ -10,9 +10,9 @@ import pytest
 from node.agent.enrollment.installed_config import SKEW_SECONDS
 from node.cli.demo.local_fleet import LocalFleet, Node
 from node.config import HOSTS_FILE_NAME, load_fleet
-from tests.support import released
-from tests.support.agents import GENEROUS_SECONDS, ROUTING, logged, signalled, started
-from tests.support.command_line import spore
+from tests.support.clusters import released
+from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, logged, signalled, started
+from tests.support.components.command_line import spore
 
 pytestmark = [pytest.mark.system, pytest.mark.release("upgrades")]
 

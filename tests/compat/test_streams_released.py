@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from node.commands.restore import restore
-from tests.support import released
-from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.clusters import live_databases as live
 from tests.support.clusters import many_files as many
+from tests.support.clusters import released
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
 from tests.support.clusters.versions import runs
-from tests.support.folders import write_folder
-from tests.support.live_files import dump_of, program
+from tests.support.components.live_files import dump_of, program
+from tests.support.disks.folders import write_folder
+from tests.support.disks.trees import contents
 from tests.support.paths import ROOT
-from tests.support.trees import contents
 
 pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 

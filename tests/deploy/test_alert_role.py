@@ -12,7 +12,7 @@ import pytest
 
 from node.agent.alerts.settings import FILE_NAME, load_settings
 from tests.support.paths import ROOT
-from tests.support.webhooks import SECRET
+from tests.support.servers.webhooks import SECRET
 
 pytestmark = pytest.mark.system
 

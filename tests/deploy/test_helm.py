@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.command_line import until
-from tests.support.netns import Machines, machines
+from tests.support.clusters.netns import Machines, machines
+from tests.support.clusters.recipes import installed, only_child, validator
+from tests.support.components.command_line import until
 from tests.support.paths import ROOT
-from tests.support.recipes import installed, only_child, validator
 
 pytestmark = pytest.mark.system
 

@@ -16,11 +16,11 @@ import psutil
 import pytest
 
 from node.base.ipc.client import Client
-from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
-from tests.support.netns import Machines, machines
+from tests.support.clusters.bare_machines import BareMachine, add_bundle, bare_machine
+from tests.support.clusters.netns import Machines, machines
+from tests.support.clusters.rented import Machine
 from tests.support.paths import ROOT
-from tests.support.rented import Machine
-from tests.support.sshd import Sshd, sshd_in
+from tests.support.servers.sshd import Sshd, sshd_in
 
 pytestmark = pytest.mark.root
 until = Machine.until

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import logged, running, tool
-from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
-from tests.support.sshd import closed_port
+from tests.support.clusters.agents import logged, running, tool
+from tests.support.clusters.bare_machines import BareMachine, add_bundle, bare_machine
+from tests.support.servers.sshd import closed_port
 
 pytestmark = pytest.mark.processes
 GUEST = ("--guest", "--write", "run7/*")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pip
 import pytest
 
-from tests.support.agents import tool
+from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

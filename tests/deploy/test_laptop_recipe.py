@@ -15,12 +15,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.agents import GENEROUS_SECONDS
-from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
-from tests.support.netns import Machines, machines
+from tests.support.clusters.agents import GENEROUS_SECONDS
+from tests.support.clusters.bare_machines import BareMachine, add_bundle, bare_machine
+from tests.support.clusters.netns import Machines, machines
+from tests.support.clusters.rented import Machine
 from tests.support.paths import ROOT
-from tests.support.rented import Machine
-from tests.support.sshd import sshd_in
+from tests.support.servers.sshd import sshd_in
 
 pytestmark = [pytest.mark.root, pytest.mark.soak]
 until = Machine.until

@@ -11,7 +11,7 @@ import yaml
 
 from node.agent.metrics import GAUGES, RUN_GAUGES, UNDELIVERED
 from node.config import parse_fleet
-from tests.support.agents import tool
+from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

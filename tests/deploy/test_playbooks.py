@@ -1,4 +1,5 @@
-"""The collection and its playbooks, with ordinary inventories, on hosts without systemd. tests/fleet covers systemd.
+"""The collection and its playbooks, with ordinary inventories, on hosts without systemd. tests/stress/fleet covers
+systemd.
 
 All hosts share one throw-away overlay of this system, without a network. Each has its own prefix and data directory.
 """

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from node.base.ipc.address import substitute_folders
-from tests.support.agents import tool
-from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
-from tests.support.netns import machines
-from tests.support.rented import Machine
+from tests.support.clusters.agents import tool
+from tests.support.clusters.bare_machines import BareMachine, add_bundle, bare_machine
+from tests.support.clusters.netns import machines
+from tests.support.clusters.rented import Machine
 
 pytestmark = pytest.mark.root
 PASSWORD = "hunter2"

@@ -16,10 +16,10 @@ import pytest
 import yaml
 
 from node.cli.app import spore
-from tests.support.agents import GENEROUS_SECONDS, running, tool
-from tests.support.bare_machines import add_bundle, bare_machine
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, tool
+from tests.support.clusters.bare_machines import add_bundle, bare_machine
+from tests.support.clusters.recipes import TRAINER, validator
 from tests.support.paths import ROOT
-from tests.support.recipes import TRAINER, validator
 from tests.tools.built_bundle import built_bundle
 
 pytestmark = pytest.mark.system

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
-from tests.support.agents import GENEROUS_SECONDS, ROUTING, started, tool
-from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
-from tests.support.netns import Machines, machines
+from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, started, tool
+from tests.support.clusters.final_flushes import AMPLE_FLUSH_SECONDS
+from tests.support.clusters.netns import Machines, machines
+from tests.support.clusters.recipes import guest_token, installed
 from tests.support.paths import ROOT
-from tests.support.recipes import guest_token, installed
 
 pytestmark = pytest.mark.root
 SCRIPT = ROOT / "deploy/spot/slurm.sbatch"

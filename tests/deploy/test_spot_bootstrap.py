@@ -20,9 +20,9 @@ import pytest
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
-from tests.fleet import base
-from tests.support.agents import tool
-from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
+from tests.stress.fleet import base
+from tests.support.clusters.agents import tool
+from tests.support.clusters.final_flushes import AMPLE_FLUSH_SECONDS
 from tests.support.paths import ROOT
 from tests.tools.built_bundle import built_bundle
 

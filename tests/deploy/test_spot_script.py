@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents import tool
-from tests.support.metadata_servers import AwsService, serving
+from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT
+from tests.support.servers.metadata_servers import AwsService, serving
 
 pytestmark = pytest.mark.system
 

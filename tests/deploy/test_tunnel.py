@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents import GENEROUS_SECONDS
+from tests.support.clusters.agents import GENEROUS_SECONDS
 from tests.support.paths import ROOT
-from tests.support.sshd import sshd_in
+from tests.support.servers.sshd import sshd_in
 
 pytestmark = pytest.mark.processes
 

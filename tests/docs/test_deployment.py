@@ -1,11 +1,11 @@
-"""The deployment test (tests/fleet) runs every console command of the deployment guide."""
+"""The deployment test (tests/stress/fleet) runs every console command of the deployment guide."""
 
 import ast
 import inspect
 import re
 
-from tests.fleet import page, sequence
-from tests.fleet.forms import FORMS
+from tests.stress.fleet import page, sequence
+from tests.stress.fleet.forms import FORMS
 from tests.support.paths import ROOT
 
 PLAYBOOKS = ROOT / "deploy" / "ansible"

@@ -9,7 +9,7 @@ README = ROOT / "README.md"
 
 
 def test_the_quick_start_has_lines_for_three_machines() -> None:
-    """tests/e2e/test_quick_start.py runs these lines, but CI does not run that test."""
+    """tests/e2e/runs/test_quick_start.py runs these lines, but CI does not run that test."""
     section = README.read_text().partition("## Quick start")[2].partition("\n## ")[0]
     assert set(re.findall(r"^(\w)\$ spore ", section, re.MULTILINE)) == {"a", "b", "c"}
 

@@ -16,7 +16,7 @@ import yaml
 
 from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from tests.docs.pages import read
-from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.clusters.agents import GENEROUS_SECONDS, running
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes

@@ -17,7 +17,7 @@ from node.agent.api.server import CONNECTIONS_MAX
 from node.base.ipc.address import INLINE_BYTES_MAX
 from node.cli.demo.local_fleet import LocalFleet
 from tests.docs.pages import read, rows
-from tests.support.agents import running
+from tests.support.clusters.agents import running
 from tests.tools.reference.json_output import outputs
 from tests.tools.reference.json_types import SCALARS, alternatives, object_type, short_name
 from tests.tools.reference.socket_commands import response_type

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fleet.enclosure import ENCLOSED, PREFIX, cgroups, sweep
+from tests.stress.fleet.enclosure import ENCLOSED, PREFIX, cgroups, sweep
 
 pytestmark = [
     pytest.mark.root,
@@ -34,7 +34,7 @@ eval "$2"
 OUTSIDE = """
 import sys
 from pathlib import Path
-from tests.fleet.enclosure import cgroups, run_enclosed
+from tests.stress.fleet.enclosure import cgroups, run_enclosed
 with cgroups() as top:
     sys.exit(run_enclosed(["sh", "-c", sys.argv[1], "inside", str(top), sys.argv[2]], Path(sys.argv[3])))
 """

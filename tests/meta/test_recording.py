@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.recording import CrashState, FailingFiles, RecordingFiles, crash_states
+from tests.support.disks.recording import CrashState, FailingFiles, RecordingFiles, crash_states
 
 
 def write(files: RecordingFiles, path: Path, content: bytes, sync: bool = True) -> None:

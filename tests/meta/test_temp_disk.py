@@ -6,7 +6,7 @@ import pytest
 
 from storage.blobstore.disk_space import DiskUsage
 from tests import conftest
-from tests.support import temp_disk
+from tests.support.disks import temp_disk
 
 GIB = 1 << 30
 

@@ -31,3 +31,10 @@ def test_no_module_imports_a_test() -> None:
 )
 def test_every_form_of_import_is_found(source: str) -> None:
     assert imports_of_tests(source)
+
+
+@pytest.mark.parametrize("tree", ["node", "protocol", "simulations", "storage"])
+def test_each_directory_of_tests_is_named_after_a_package_or_a_module(tree: str) -> None:
+    sources = {ROOT / path.parent.relative_to(TESTS) for path in (TESTS / tree).rglob("test_*.py")}
+    modules = {source for source in sources if not (source / "__init__.py").exists()}
+    assert {module for module in modules if not module.with_suffix(".py").exists()} == set()

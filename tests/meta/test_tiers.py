@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 TESTS = ROOT / "tests"
 
 
-@pytest.mark.parametrize("directory", ["chaos", "compat", "deploy", "e2e"])
+@pytest.mark.parametrize("directory", ["compat", "deploy", "e2e", "stress"])
 def test_the_quick_tier_imports_no_file_of_the_system_directories(directory: str) -> None:
     """Each of these files needs `system`, `processes` or `root` in its `pytestmark`."""
     paths = list((TESTS / directory).rglob("test_*.py"))

@@ -19,7 +19,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/rumors.py",
         "        if holding.node == self.ctx.node:\n            self._correct(holding)",
         "        if False:\n            self._correct(holding)",
-        "-x tests/protocol/core/test_spreading.py",
+        "-x tests/protocol/gossip/test_spreading.py",
     ),
     Mutant(
         LOSING,
@@ -27,6 +27,6 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/rumors.py",
         "        return own or not self.members.is_ephemeral(tombstone.origin)",
         "        return True",
-        "-x tests/protocol/core/test_spreading.py",
+        "-x tests/protocol/gossip/test_spreading.py",
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import CORRUPTING, LOSING, Mutant
 
 INJECTED = "node/run/checkpoint/injected/spore_auto_resume/"
-QUICK, REAL = "-x tests/node/cli/test_run_auto_resume.py", "-x tests/e2e/test_auto_resume.py -k own_checkpoint"
+QUICK, REAL = "-x tests/node/run/test_run_auto_resume.py", "-x tests/e2e/runs/test_auto_resume.py -k own_checkpoint"
 
 AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -46,7 +46,7 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
         INJECTED + "choice.py",
         " or _missing(saved, limit, checkpoints)",
         "",
-        "-x tests/e2e/test_auto_resume.py -k short",
+        "-x tests/e2e/runs/test_auto_resume.py -k short",
     ),
     Mutant(
         CORRUPTING,
@@ -54,7 +54,7 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
         INJECTED + "check.py",
         "self._stop(reason)",
         "pass",
-        "-x tests/e2e/test_auto_resume.py -k short",
+        "-x tests/e2e/runs/test_auto_resume.py -k short",
     ),
     Mutant(
         CORRUPTING,
@@ -62,7 +62,7 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
         INJECTED + "seeds.py",
         "roles.union(_RANKS)",
         "()",
-        "-x tests/node/cli/test_run_seeds.py",
+        "-x tests/node/run/test_run_seeds.py",
     ),
     Mutant(
         LOSING,

@@ -8,7 +8,7 @@ HEADING = "The collector"
 
 
 def _mutant(what: str, module: str, right: str, wrong: str, test: str) -> Mutant:
-    tests = f"-x tests/storage/test_retired_snapshots.py -k {test}"
+    tests = f"-x tests/storage/blobstore/test_retired_snapshots.py -k {test}"
     return Mutant(HEADING, what, f"protocol/collector/{module}.py", right, wrong, tests)
 
 
@@ -57,7 +57,7 @@ COLLECTOR_MUTANTS: tuple[Mutant, ...] = (
 
 SCOPE_MUTANTS = caught_by(
     HEADING,
-    'tests/storage/test_retired_snapshots.py -k "not 1000"',
+    'tests/storage/blobstore/test_retired_snapshots.py -k "not 1000"',
     "protocol/collector",
     ("expires a snapshot after a day", "collector", "age_ms >= kept_ms(reason)", "age_ms >= margins.DELETED_KEPT_MS"),
     ("trusts the clock at a start", "collector", "jump_ms = margins.START_PAUSE_MS if", "jump_ms = 0 if"),
@@ -76,7 +76,7 @@ SCOPE_MUTANTS = caught_by(
 
 VERSION_MUTANTS = caught_by(
     HEADING,
-    'tests/storage/test_trash.py -k "restored or shrank or as_needed"',
+    'tests/storage/blobstore/test_trash.py -k "restored or shrank or as_needed"',
     "protocol/collector",
     ("removes a version during a restore", "collector", " and entry.digest not in self.readers", ""),
     ("thins a database that has shrunk", "collector", " and earlier.disk_bytes <= later.disk_bytes", ""),
@@ -85,7 +85,7 @@ VERSION_MUTANTS = caught_by(
 
 BUCKET_MUTANTS = caught_by(
     HEADING,
-    "tests/protocol/test_bucket_grace.py",
+    "tests/protocol/collector/test_bucket_grace.py",
     "protocol/collector",
     ("gives a backup's retired saves no grace", "buckets", "now_ms - retired_ms < KEPT_MS", "False"),
     (

@@ -19,8 +19,8 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/destinations.py",
         "        return known if known.published or known.digest in (item.record.digest, item.over) else None",
         "        return known",
-        "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
-        " tests/storage/test_published_files.py",
+        "-x tests/storage/blobstore/test_publication.py tests/storage/blobstore/test_publication_together.py"
+        " tests/storage/blobstore/test_published_files.py",
     ),
     Mutant(
         LOSING,
@@ -28,7 +28,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "        if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:",
         "        if version.origin:",
-        "-x tests/protocol/core/test_conflicts.py seeds crash",
+        "-x tests/protocol/replication/test_conflicts.py seeds crash",
     ),
     Mutant(
         LOSING,
@@ -36,7 +36,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "        rows = Rows((*conflict_copies, record), held + self._withdrawals(replaced))",
         "        rows = Rows((record,), held + self._withdrawals(replaced))",
-        "-x tests/protocol/core/test_conflicts.py",
+        "-x tests/protocol/replication/test_conflicts.py",
     ),
     Mutant(
         LOSING,
@@ -44,7 +44,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/conflicts.py",
         "        ours = [copy for copy in missing if copy.digest not in lost and self._is_our_turn(copy)]",
         "        ours = list[Record]()",
-        "-x tests/protocol/core/test_conflicts.py",
+        "-x tests/protocol/replication/test_conflicts.py",
     ),
     Mutant(
         LOSING,
@@ -52,7 +52,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "        restarted = [set_apart(version, label) for version, label in put.apart]",
         "        restarted = list[Record]()",
-        "-x tests/protocol/core/test_conflicts.py",
+        "-x tests/protocol/replication/test_conflicts.py",
     ),
     Mutant(
         LOSING,
@@ -60,7 +60,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "here and (unreplicated or self._lacks_copies(conflict_copy))",
         "conflict_copy.digest != record.digest",
-        "-x tests/protocol/core/test_conflicts.py",
+        "-x tests/protocol/replication/test_conflicts.py",
     ),
     Mutant(
         CORRUPTING,
@@ -68,7 +68,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/fleet.py",
         "        is_allowed = origin == node or not is_hidden(path)",
         "        is_allowed = True",
-        "-x tests/protocol/core/test_own_files.py",
+        "-x tests/protocol/replication/test_own_files.py",
     ),
     Mutant(
         LOSING,
@@ -76,7 +76,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/reset_detection.py",
         "return not continues(copy, rows, scan=not self._rewrites_rows, stop=stop)",
         "return False",
-        "-x tests/node/ingest/test_reset_detection.py",
+        "-x tests/node/sqlite/test_reset_detection.py",
     ),
     Mutant(
         CORRUPTING,
@@ -84,7 +84,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "node/base/files/stability.py",
         "writer, is_database(descriptor)",
         "writer, False",
-        "-x tests/node/ingest/test_databases.py",
+        "-x tests/node/capture/root/test_databases.py",
     ),
     Mutant(
         CORRUPTING,
@@ -92,7 +92,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/databases/shared_root.py",
         "return opened_here(source)",
         "return True",
-        "-x tests/node/ingest/test_databases.py -k 'shared_root_is or changes_that_a'",
+        "-x tests/node/capture/root/test_databases.py -k 'shared_root_is or changes_that_a'",
     ),
     Mutant(
         LOSING,
@@ -100,7 +100,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "(d.receipts), d.record.hlc)",
         "(d.receipts), -d.record.hlc)",
-        "-x tests/protocol/core/test_full_disk.py",
+        "-x tests/protocol/replication/test_full_disk.py",
     ),
     Mutant(
         LOSING,
@@ -108,6 +108,6 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/preexisting.py",
         "        if complete:",
         "        if complete and not self.files and not unread:",
-        "-x tests/node/ingest/test_preexisting.py",
+        "-x tests/node/capture/root/test_preexisting.py",
     ),
 )

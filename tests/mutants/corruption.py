@@ -11,7 +11,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
-        "-x tests/storage/test_staging.py",
+        "-x tests/storage/blobstore/test_staging.py",
     ),
     Mutant(
         CORRUPTING,
@@ -19,7 +19,8 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/blobs.py",
         "        if now != self.stamp:",
         "        if False:",
-        "-x tests/storage/test_published_files.py tests/storage/test_acceptance.py tests/node/bulk/test_bulk.py",
+        "-x tests/storage/blobstore/test_published_files.py tests/storage/blobstore/test_acceptance.py"
+        " tests/node/peers/content/test_bulk.py",
     ),
     Mutant(
         CORRUPTING,
@@ -27,7 +28,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/publication.py",
         "        self._files.fsync_dir(self._store.root / parent)\n",
         "",
-        "-x tests/storage/test_power_loss_store.py",
+        "-x tests/storage/blobstore/test_power_loss_store.py",
     ),
     Mutant(
         CORRUPTING,
@@ -35,7 +36,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/policy.py",
         "if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):",
         "if kind is None:",
-        "-x tests/protocol/core/test_paths.py seeds partition",
+        "-x tests/protocol/transfers/test_paths.py seeds partition",
     ),
     Mutant(
         CORRUPTING,
@@ -51,7 +52,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/ingest.py",
         "        if not same or signature_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:",
         "        if False:",
-        "-x tests/storage/test_acceptance.py",
+        "-x tests/storage/blobstore/test_acceptance.py",
     ),
     Mutant(
         CORRUPTING,
@@ -59,6 +60,6 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/destinations.py",
         "            if possible and entry_status(self._files, parent_dir.folder.path / other):",
         "            if False:",
-        "-x tests/storage/test_publication.py",
+        "-x tests/storage/blobstore/test_publication.py",
     ),
 )

@@ -11,7 +11,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "        if replaced is not None:",
         "        if replaced is not None and not self.ctx.excluded:",
-        "-x tests/protocol/core/test_losing.py",
+        "-x tests/protocol/replication/test_losing.py",
     ),
     Mutant(
         LOSING,
@@ -19,7 +19,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "self.ctx.holding(digest, False) for digest in last)",
         "self.ctx.holding(digest, False) for digest in last[:0])",
-        "-x tests/protocol/core/test_losing.py",
+        "-x tests/protocol/replication/test_losing.py",
     ),
     Mutant(
         LOSING,
@@ -27,7 +27,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/private.py",
         "            if recorded and not any(map(self._is_intact, recorded)):",
         "            if recorded and all(map(self._is_intact, recorded)):",
-        "-x tests/storage/test_published_files.py",
+        "-x tests/storage/blobstore/test_published_files.py",
     ),
     Mutant(
         LOSING,
@@ -35,7 +35,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/safe_paths.py",
         "    return place.inode == stamp.inode and ",
         "    return place.device == stamp.device and place.inode == stamp.inode and ",
-        "-x tests/storage/test_revalidation.py",
+        "-x tests/storage/blobstore/test_revalidation.py",
     ),
     Mutant(
         LOSING,
@@ -43,7 +43,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/revalidation.py",
         "            confidence = self._read_some(fd, place, stamp)",
         "            confidence = Confidence.SAME",
-        "-x tests/storage/test_revalidation.py",
+        "-x tests/storage/blobstore/test_revalidation.py",
     ),
     Mutant(
         LOSING,
@@ -51,7 +51,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/blobstore.py",
         "                blob = self._open_file(digest, Confidence.SAME)",
         "                blob = self._open_file(digest)",
-        "-x tests/storage/test_revalidation.py",
+        "-x tests/storage/blobstore/test_revalidation.py",
     ),
     Mutant(
         LOSING,
@@ -59,7 +59,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/ingest.py",
         "stamp, self._private.link_to_temp(self._store.root / relpath, stamp)",
         "stamp, None",
-        "-x tests/storage/test_hard_links.py",
+        "-x tests/storage/blobstore/test_hard_links.py",
     ),
     Mutant(
         LOSING,
@@ -96,7 +96,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/pending.py",
         "            pending.receipts[holding.store] = holder",
         "            pending.receipts[holding.node.encode()] = holder",
-        "tests/protocol/core/test_pushing.py -k two_nodes_of_one_store_are_one_receipt",
+        "tests/protocol/transfers/test_pushing.py -k two_nodes_of_one_store_are_one_receipt",
     ),
     Mutant(
         LOSING,
@@ -120,7 +120,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "        if not surplus or (kind is not None and not self._is_durable(newest)):",
         "        if not surplus:",
-        "tests/protocol/core/test_retention.py",
+        "tests/protocol/replication/test_retention.py",
     ),
     Mutant(
         LOSING,
@@ -128,7 +128,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "if not self._is_shared(digest, dropped)]",
         "if digest]",
-        "tests/protocol/core/test_retention.py",
+        "tests/protocol/replication/test_retention.py",
     ),
     Mutant(
         LOSING,
@@ -144,7 +144,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/inbound.py",
         "        return held and self.ctx.catalog.record(record.key) is None",
         "        return False",
-        "tests/protocol/core/test_receiving.py",
+        "tests/protocol/transfers/test_receiving.py",
     ),
     Mutant(
         LOSING,
@@ -152,7 +152,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "        if stays or self._protected(put):",
         "        if True:",
-        "tests/protocol/core/test_losing.py",
+        "tests/protocol/replication/test_losing.py",
     ),
     Mutant(
         LOSING,
@@ -185,7 +185,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/wal/log.py",
         "            self._files.fdatasync(current.fd)",
         "            pass",
-        "-x tests/storage/test_power_loss_wal.py",
+        "-x tests/storage/wal/test_power_loss_wal.py",
     ),
     Mutant(
         LOSING,
@@ -193,7 +193,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/publication.py",
         "            self._guarded(job, self._keep_older)",
         "            pass",
-        "-x tests/storage/test_publication.py",
+        "-x tests/storage/blobstore/test_publication.py",
     ),
     Mutant(
         LOSING,
@@ -201,7 +201,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/store.py",
         '            return _read_id(files, self.own / "store") == self.uuid',
         "            return True",
-        "-x tests/storage/test_disk_unavailable.py",
+        "-x tests/storage/blobstore/test_disk_unavailable.py",
     ),
     Mutant(
         LOSING,
@@ -209,7 +209,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/names.py",
         "        if origin != own_node:",
         "        if False:",
-        "-x tests/protocol/test_names.py tests/protocol/core/test_paths.py",
+        "-x tests/protocol/test_names.py tests/protocol/transfers/test_paths.py",
     ),
     Mutant(
         LOSING,
@@ -233,7 +233,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "if all(map(_is_live_snapshot, rows.records)):",
         "if True:",
-        "tests/protocol/core/test_receiving.py seeds crash",
+        "tests/protocol/transfers/test_receiving.py seeds crash",
     ),
     Mutant(
         LOSING,
@@ -265,7 +265,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/eviction.py",
         "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
         "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
-        "tests/protocol/core/test_eviction.py",
+        "tests/protocol/maintenance/test_eviction.py",
     ),
     Mutant(
         LOSING,
@@ -273,7 +273,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/eviction.py",
         "            if digest in named and peer in self.members.alive:",
         "            if peer in self.members.alive:",
-        "tests/protocol/core/test_eviction.py",
+        "tests/protocol/maintenance/test_eviction.py",
     ),
     Mutant(
         LOSING,
@@ -281,7 +281,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/eviction.py",
         "            if self.ctx.node < peer:\n                return False",
         "            if False:\n                return False",
-        "tests/protocol/core/test_eviction.py",
+        "tests/protocol/maintenance/test_eviction.py",
     ),
     Mutant(
         LOSING,
@@ -289,7 +289,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "if digest in self.promised or self.backlog.of(digest)",
         "if self.backlog.of(digest)",
-        "tests/protocol/core/test_eviction.py",
+        "tests/protocol/maintenance/test_eviction.py",
     ),
     Mutant(
         LOSING,
@@ -297,7 +297,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "    return place.private or place.published or",
         "    return True or",
-        "tests/protocol/core/test_eviction.py",
+        "tests/protocol/maintenance/test_eviction.py",
     ),
     Mutant(
         LOSING,
@@ -305,7 +305,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/eviction.py",
         "        if not self.members.policies_agree():\n            return False\n",
         "",
-        "tests/protocol/core/test_eviction.py",
+        "tests/protocol/maintenance/test_eviction.py",
     ),
     Mutant(
         LOSING,
@@ -313,7 +313,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/series.py",
         " and sum(map(self._is_durable, newer)) >= self.kept(record)",
         "",
-        "tests/protocol/core/test_series.py",
+        "tests/protocol/replication/test_series.py",
     ),
     Mutant(
         LOSING,
@@ -321,7 +321,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/eviction.py",
         "            if not self.backlog.suffice(record, receipts, 1 if spared else 0):",
         "            if not spared and not self.backlog.suffice(record, receipts, 1 if spared else 0):",
-        "tests/protocol/core/test_series.py",
+        "tests/protocol/replication/test_series.py",
     ),
     Mutant(
         LOSING,
@@ -345,7 +345,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/shared_root.py",
         "        if event.found:",
         "        if True:",
-        "tests/protocol/core/test_sharing.py",
+        "tests/protocol/maintenance/test_sharing.py",
     ),
     Mutant(
         LOSING,

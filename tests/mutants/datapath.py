@@ -11,7 +11,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/direct_writes.py",
         "            self._changed.wait_for(lambda: not self._writing)\n",
         "",
-        "-x tests/storage/test_direct_writes.py",
+        "-x tests/storage/blobstore/test_direct_writes.py",
     ),
     Mutant(
         CORRUPTING,
@@ -19,7 +19,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/staged_bytes.py",
         "        self._direct[old].end()\n",
         "",
-        "-x tests/storage/test_direct_writes.py",
+        "-x tests/storage/blobstore/test_direct_writes.py",
     ),
     Mutant(
         CORRUPTING,
@@ -27,7 +27,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/hashing.py",
         "            self._changed.wait_for(lambda: self._next == index or self.ended)\n",
         "",
-        "-x tests/storage/test_hashing.py",
+        "-x tests/storage/blobstore/test_hashing.py",
     ),
     Mutant(
         CORRUPTING,
@@ -35,7 +35,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
-        "-x tests/storage/test_staging.py",
+        "-x tests/storage/blobstore/test_staging.py",
     ),
     Mutant(
         CORRUPTING,
@@ -43,6 +43,6 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         "node/peers/content/store.py",
         "    blob.check()\n    if at < len(view):",
         "    if at < len(view):",
-        "-x tests/node/bulk/test_block_delta.py tests/node/bulk/test_bulk.py",
+        "-x tests/node/peers/content/test_block_delta.py tests/node/peers/content/test_bulk.py",
     ),
 )

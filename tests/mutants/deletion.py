@@ -13,7 +13,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/conflicts.py",
         "    if not descends(newer, version):",
         "    if False:",
-        "-x tests/protocol/core/test_replaced_machines.py",
+        "-x tests/protocol/replication/test_replaced_machines.py",
     ),
     Mutant(
         DELETION,
@@ -21,7 +21,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/predecessors.py",
         "        if _is_stored(view, state):",
         "        if True:",
-        "-x tests/protocol/core/test_predecessors.py -k half_sent",
+        "-x tests/protocol/retention/test_predecessors.py -k half_sent",
     ),
     Mutant(
         DELETION,
@@ -29,7 +29,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/lineage.py",
         "    return not any(after < version.hlc < before for after, before in _unseen(newer))",
         "    return True",
-        "-x tests/protocol/core/test_replaced_machines.py",
+        "-x tests/protocol/replication/test_replaced_machines.py",
     ),
     Mutant(
         DELETION,
@@ -37,7 +37,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/conflicts.py",
         " and descends(tombstone, version)",
         "",
-        "-x tests/protocol/core/test_replaced_machines.py",
+        "-x tests/protocol/replication/test_replaced_machines.py",
     ),
     Mutant(
         DELETION,
@@ -45,7 +45,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/series.py",
         "        return self.ctx.expired(record) and not self.outlives_expiry(record)",
         "        return self.ctx.expired(record)",
-        "-x tests/protocol/core/test_newest_kept.py",
+        "-x tests/protocol/replication/test_newest_kept.py",
     ),
     Mutant(
         DELETION,
@@ -53,7 +53,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "        shared = [version for version in remaining if version not in refused]",
         "        shared = remaining",
-        "-x tests/protocol/core/test_newest_kept.py",
+        "-x tests/protocol/replication/test_newest_kept.py",
     ),
     Mutant(
         DELETION,
@@ -61,7 +61,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         " or current.kind == RESERVED_KIND:",
         ":",
-        "-x tests/protocol/core/test_putting.py",
+        "-x tests/protocol/replication/test_putting.py",
     ),
     Mutant(
         DELETION,
@@ -69,7 +69,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "for d in event.held if",
         "for d in event.asked if",
-        "-x tests/protocol/core/test_pending.py",
+        "-x tests/protocol/replication/test_pending.py",
     ),
     Mutant(
         DELETION,
@@ -77,7 +77,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/series.py",
         "        return not any(map(self._has_copy, self.successors(record)))",
         "        return not any(self.successors(record))",
-        "-x tests/protocol/core/test_newest_kept.py",
+        "-x tests/protocol/replication/test_newest_kept.py",
     ),
     Mutant(
         DELETION,
@@ -85,7 +85,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "        if event.before_ms and self.series.outlives_expiry(current):",
         "        if False:",
-        "-x tests/protocol/core/test_newest_kept.py",
+        "-x tests/protocol/replication/test_newest_kept.py",
     ),
     Mutant(
         DELETION,
@@ -93,7 +93,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "        if not self.was_deleted_by_trainer(record):",
         "        if False:",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -101,7 +101,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "        return len(list(islice(durable, keep))) == keep",
         "        return True",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -109,7 +109,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "            self._rounds[series] = Round(deleted, sorted(missing_bytes), self.ctx.now_ms)",
         "            pass",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -117,7 +117,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "        return [node for node in allowed if self._is_full(node, pending, checkpoints)]",
         "        return list(allowed)",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -125,7 +125,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/core.py",
         "        self.rotation.tick()\n",
         "",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -133,7 +133,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "        if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):",
         "        if not self._was_deleted(place.path):",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -141,7 +141,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/inventory.py",
         "(linked and self._proves_replica(link, record, place))",
         "linked",
-        "-x tests/storage/test_replica_links.py -k still_the_users",
+        "-x tests/storage/blobstore/test_replica_links.py -k still_the_users",
     ),
     Mutant(
         DELETION,
@@ -157,7 +157,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/safe_paths.py",
         "stamp.size < place.size",
         "False",
-        "-x tests/storage/test_replica_links.py",
+        "-x tests/storage/blobstore/test_replica_links.py",
     ),
     Mutant(
         DELETION,
@@ -165,7 +165,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "pending.removed and self.backlog.is_backed_up(pending.record) for pending",
         "True for pending",
-        "-x tests/protocol/core/test_deletion.py",
+        "-x tests/protocol/replication/test_deletion.py",
     ),
     Mutant(
         DELETION,
@@ -173,7 +173,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "Unlink(unneeded, trash, freed,",
         "Unlink(unneeded, (), freed,",
-        "-x tests/protocol/core/test_deletion.py",
+        "-x tests/protocol/replication/test_deletion.py",
     ),
     Mutant(
         DELETION,
@@ -181,7 +181,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "        if all(store == self.ctx.store for store in confirmed) or not self.may_evict(digest):",
         "        if not self.may_evict(digest):",
-        "-x tests/protocol/core/test_deletion.py",
+        "-x tests/protocol/replication/test_deletion.py",
     ),
     Mutant(
         DELETION,
@@ -189,7 +189,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/series.py",
         "        return self.backlog.stays_durable(record)",
         "        return self.backlog.enough(record, 0, 0)",
-        "-x tests/protocol/core/test_deletion.py",
+        "-x tests/protocol/replication/test_deletion.py",
     ),
     Mutant(
         DELETION,
@@ -197,7 +197,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/removal.py",
         "moved = place.digest in wanted and self._trash.move_in(wanted[place.digest], path, listing)",
         "moved = False",
-        "-x tests/storage/test_trash.py -k survives",
+        "-x tests/storage/blobstore/test_trash.py -k survives",
     ),
     Mutant(
         DELETION,
@@ -205,7 +205,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/disk_space.py",
         "sum(each for each in coming if each <= replica_max)",
         "sum(coming)",
-        "-x tests/storage/test_trash.py -k hopeless",
+        "-x tests/storage/blobstore/test_trash.py -k hopeless",
     ),
     Mutant(
         DELETION,
@@ -213,7 +213,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/undeletion.py",
         "if (has_snapshots or standing(ctx.versions(version.name))) and not replace_newest:",
         "if False:",
-        "-x tests/e2e/test_trash.py -k another_path",
+        "-x tests/e2e/recovery/test_trash.py -k another_path",
     ),
     Mutant(
         DELETION,
@@ -221,7 +221,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/api/handlers/removal.py",
         " or (named and is_glob(plain)):",
         ":",
-        "-x tests/e2e/test_trash.py -k globs_and",
+        "-x tests/e2e/recovery/test_trash.py -k globs_and",
     ),
     Mutant(
         DELETION,
@@ -229,7 +229,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "if newer.name not in names and self.backlog.enough(newer, 0, 0):",
         "if self.backlog.enough(newer, 0, 0):",
-        "-x tests/protocol/core/test_rotation.py -k count_once",
+        "-x tests/protocol/replication/test_rotation.py -k count_once",
     ),
     Mutant(
         DELETION,
@@ -237,7 +237,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         " if text_in(each.meta, LINEAGE) == lineage)",
         ")",
-        "-x tests/protocol/core/test_rotation.py -k earlier_machine",
+        "-x tests/protocol/replication/test_rotation.py -k earlier_machine",
     ),
     Mutant(
         DELETION,
@@ -245,7 +245,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "covered = [record] if are_kept(self.ctx, record.name) else versions",
         "covered = [record]",
-        "-x tests/protocol/core/test_rotation.py -k handover",
+        "-x tests/protocol/replication/test_rotation.py -k handover",
     ),
     Mutant(
         DELETION,
@@ -253,7 +253,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         " if place not in newest] or places:",
         "]:",
-        "-x tests/protocol/core/test_full_disk.py",
+        "-x tests/protocol/replication/test_full_disk.py",
     ),
     Mutant(
         DELETION,
@@ -261,7 +261,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "(not self.backlog.counting(d.receipts), d.record.hlc)",
         "d.record.hlc",
-        "-x tests/protocol/core/test_full_disk.py",
+        "-x tests/protocol/replication/test_full_disk.py",
     ),
     Mutant(
         DELETION,
@@ -269,7 +269,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "        if not lineage:",
         "        if False:",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -277,7 +277,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         " if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)",
         ")",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -285,7 +285,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "if UNDELETED_MARK in record.meta:",
         "if False:",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -311,7 +311,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "            self._replicate_conflict_copy(record)",
         "            pass",
-        "-x tests/protocol/core/test_conflicts.py",
+        "-x tests/protocol/replication/test_conflicts.py",
     ),
     Mutant(
         DELETION,
@@ -319,7 +319,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/core.py",
         "        self.retention.restored(record)\n",
         "",
-        "-x tests/protocol/core/test_conflicts.py",
+        "-x tests/protocol/replication/test_conflicts.py",
     ),
     Mutant(
         DELETION,
@@ -327,7 +327,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         "for digest in message.held:",
         "for digest in message.asked:",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -335,7 +335,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/rotation.py",
         " or self.members.was_audited(peer):",
         ":",
-        "-x tests/protocol/core/test_rotation.py",
+        "-x tests/protocol/replication/test_rotation.py",
     ),
     Mutant(
         DELETION,
@@ -343,7 +343,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/row_sample.py",
         "> len(replaced):",
         "> 0:",
-        "-x tests/node/ingest/test_reset_detection.py",
+        "-x tests/node/sqlite/test_reset_detection.py",
     ),
     Mutant(
         DELETION,
@@ -351,7 +351,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/row_sample.py",
         'if table.has_rowid(">=", start_of_tail):',
         "if False:",
-        "-x tests/node/ingest/test_reset_detection.py",
+        "-x tests/node/sqlite/test_reset_detection.py",
     ),
     Mutant(
         DELETION,
@@ -359,7 +359,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/streams/durability.py",
         "    view.note_durable(index)\n",
         "",
-        "-x tests/protocol/core/test_durability.py",
+        "-x tests/protocol/streams/test_durability.py",
     ),
     Mutant(
         DELETION,
@@ -367,7 +367,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/inbound.py",
         "if self.members.is_store_failing:  #",
         "if False:  #",
-        "-x tests/protocol/core/test_receiving.py",
+        "-x tests/protocol/transfers/test_receiving.py",
     ),
     Mutant(
         DELETION,
@@ -375,7 +375,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/headroom.py",
         "(save.is_precious or save.is_in_turn)",
         "save.is_in_turn",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -383,7 +383,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/headroom.py",
         "        missing_bytes -= save.size_bytes\n",
         "",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -391,7 +391,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/headroom.py",
         "(save.is_precious and not is_urgent)",
         "False",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -399,7 +399,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/held_saves.py",
         "if is_guess and not is_running_out(free_bytes, linked_bytes, is_saving):",
         "if False:",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -407,7 +407,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/held_saves.py",
         "if any(record.origin != self.ctx.node or not is_composite(record.name) for record in others):",
         "if False:",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -415,7 +415,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/held_saves.py",
         "if not all(each.private for each in self.ctx.places(digest)):",
         "if False:",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -423,7 +423,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/held_saves.py",
         " and self._rotation.was_deleted_by_trainer(record)",
         "",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -431,7 +431,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/held_saves.py",
         "group if is_held(place.path) or not group.is_newest else None",
         "group",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
     Mutant(
         DELETION,
@@ -439,6 +439,6 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/deletion.py",
         "if self.ctx.now_ms < self._headroom_until_ms:",
         "if False:",
-        "-x tests/protocol/core/test_headroom.py",
+        "-x tests/protocol/maintenance/test_headroom.py",
     ),
 )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, Mutant
 
-_WIRE = "-x tests/node/bulk/test_xor_delta.py"
-_PACKED = "-x tests/node/bulk/test_compression.py"
+_WIRE = "-x tests/node/peers/content/test_xor_delta.py"
+_PACKED = "-x tests/node/peers/content/test_compression.py"
 
 DELTA_MUTANTS: tuple[Mutant, ...] = (
     Mutant(

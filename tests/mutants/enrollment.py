@@ -11,6 +11,6 @@ ENROLLMENT_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/enrollment/configuration.py",
         "            self._check_root(fleet, before, version)",
         "            pass",
-        "tests/e2e/test_recovery_advice.py -k local_root",
+        "tests/e2e/recovery/test_recovery_advice.py -k local_root",
     ),
 )

@@ -11,7 +11,7 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/placement/ranking.py",
         "    return len(counting) >= required.copies and count_domains(counting) >= needed",
         "    return len(counting) >= required.copies and len(counting) >= needed",
-        "tests/protocol/test_placement.py",
+        "tests/protocol/placement/test_placement.py",
     ),
     Mutant(
         LOSING,
@@ -27,8 +27,8 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/publication.py",
         "        if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:",
         "        if False:",
-        "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
-        " tests/storage/test_published_files.py",
+        "-x tests/storage/blobstore/test_publication.py tests/storage/blobstore/test_publication_together.py"
+        " tests/storage/blobstore/test_published_files.py",
     ),
     Mutant(
         CORRUPTING,
@@ -36,8 +36,8 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/watcher.py",
         "            async with asyncio.timeout(max(wait_seconds, pause_seconds)):",
         "            async with asyncio.timeout(None):",
-        "-x tests/node/ingest/test_watcher.py tests/node/ingest/test_watcher_scans.py"
-        " tests/node/ingest/test_watcher_paths.py",
+        "-x tests/node/capture/root/test_watcher.py tests/node/capture/root/test_watcher_scans.py"
+        " tests/node/capture/root/test_watcher_paths.py",
     ),
     Mutant(
         LOSING,

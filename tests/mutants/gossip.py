@@ -35,7 +35,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         "storage/manifest/rejoining.py",
         '_FORGET = ("records", "holdings",',
         '_FORGET = ("holdings",',
-        "-x tests/node/pki/test_rejoining.py",
+        "-x tests/node/agent/enrollment/test_rejoining.py",
     ),
     Mutant(
         LOSING,
@@ -59,7 +59,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "outlived = index == len(ranked) - 1 and self._outlived(version)",
         "outlived = self._outlived(version)",
-        "-x tests/protocol/core/test_retention.py",
+        "-x tests/protocol/replication/test_retention.py",
     ),
     Mutant(
         LOSING,
@@ -67,7 +67,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/withdrawals.py",
         "if self.ctx.catalog.sharers(digest) or self.ctx.coming(digest):",
         "if False:",
-        "-x tests/protocol/core/test_withdrawals.py",
+        "-x tests/protocol/replication/test_withdrawals.py",
     ),
     Mutant(
         LOSING,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mutant import LOSING, Mutant
 
-ROUTES = "tests/e2e/test_guest_routes.py"
-HISTORY, DELETED = "tests/protocol/core/test_guest_history.py", "tests/protocol/core/test_deleted_runs.py"
+ROUTES = "tests/e2e/fleet/test_guest_routes.py"
+HISTORY, DELETED = "tests/protocol/guests/test_guest_history.py", "tests/protocol/retention/test_deleted_runs.py"
 GATEWAY = "protocol/guests/gateway.py"
 
 GUEST_MUTANTS: tuple[Mutant, ...] = (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mutant import LOSING, Mutant
 
-PROOFS, UNIT = "-x tests/node/ingest/test_checkpoint_proofs.py", "-x tests/node/cli/test_run_launchers.py"
-E2E = "-x tests/e2e/test_run_hosts.py -k "
+PROOFS, UNIT = "-x tests/node/saves/test_checkpoint_proofs.py", "-x tests/node/run/test_run_launchers.py"
+E2E = "-x tests/e2e/runs/test_run_hosts.py -k "
 
 HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -62,6 +62,6 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/checkpoints/ingest.py",
         "is_being_deleted(folder, tree)",
         "False",
-        "-x tests/e2e/test_folders.py -k first_seen",
+        "-x tests/e2e/artifacts/test_folders.py -k first_seen",
     ),
 )

@@ -11,7 +11,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/folder_ingest.py",
         "                spooled.staged.sync(data_only=True)\n",
         "",
-        "-x tests/storage/test_spooling.py -k write_back_error",
+        "-x tests/storage/blobstore/test_spooling.py -k write_back_error",
     ),
     Mutant(
         CORRUPTING,
@@ -19,7 +19,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/hashing.py",
         "            thread.join()  # another thread may still have the last chunks\n",
         "            pass\n",
-        "-x tests/storage/test_spooling.py",
+        "-x tests/storage/blobstore/test_spooling.py",
     ),
     Mutant(
         CORRUPTING,
@@ -27,7 +27,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/api/content.py",
         "        self.is_cut |= not count\n",
         "        self.left *= bool(count)\n",
-        "-x tests/node/api/test_content.py",
+        "-x tests/node/agent/api/test_content.py",
     ),
     Mutant(
         CORRUPTING,
@@ -35,7 +35,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "storage/portable/sources.py",
         "(size - 1) // READ_BYTES * READ_BYTES",
         "size // READ_BYTES * READ_BYTES",
-        "-x tests/node/api/test_passed_files.py",
+        "-x tests/node/agent/api/test_passed_files.py",
     ),
     Mutant(
         LOSING,
@@ -43,7 +43,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/private.py",
         "return not self._store.shared and self._files.lstat(path).st_nlink > 1",
         "return False",
-        "-x tests/storage/test_spare_copies.py",
+        "-x tests/storage/blobstore/test_spare_copies.py",
     ),
     Mutant(
         LOSING,
@@ -51,7 +51,7 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/private.py",
         "    def _pin(self, path: str) -> None:\n        self._unshared.pop(path, None)\n",
         "    def _pin(self, path: str) -> None:\n",
-        "-x tests/storage/test_spare_copies.py",
+        "-x tests/storage/blobstore/test_spare_copies.py",
     ),
     Mutant(
         LOSING,
@@ -59,6 +59,6 @@ LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "return alone and not is_snapshot",
         "return not is_snapshot",
-        "-x tests/protocol/core/test_paths.py -k gives_up",
+        "-x tests/protocol/transfers/test_paths.py -k gives_up",
     ),
 )

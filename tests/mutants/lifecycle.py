@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import Mutant
 
 LIFECYCLE = "Lifecycle"
-REAL_AGENTS = "-x tests/e2e/test_lifecycle.py"
+REAL_AGENTS = "-x tests/e2e/fleet/test_lifecycle.py"
 
 LIFECYCLE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -30,6 +30,6 @@ LIFECYCLE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/members.py",
         "        return bool(row.at_risk_count) and not self.has_left(node)",
         "        return False",
-        "-x tests/protocol/core/test_expected_nodes.py",
+        "-x tests/protocol/gossip/test_expected_nodes.py",
     ),
 )

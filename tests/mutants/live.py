@@ -5,10 +5,10 @@ from __future__ import annotations
 from mutant import Mutant
 
 LIVE = "Live databases"
-REPLICAS = "-x tests/node/live/test_replica_files.py"
-SOURCE, SEGMENTS = "-x tests/node/live/test_database_source.py", "-x tests/node/live/test_segments.py"
-USERS = "-x tests/node/live/test_other_users.py"
-MODES = "-x tests/node/live/test_journal_modes.py"
+REPLICAS = "-x tests/node/capture/live/test_replica_files.py"
+SOURCE, SEGMENTS = "-x tests/node/sqlite/test_database_source.py", "-x tests/node/capture/live/test_segments.py"
+USERS = "-x tests/node/sqlite/test_other_users.py"
+MODES = "-x tests/node/sqlite/test_journal_modes.py"
 
 LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -113,7 +113,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "self.delete(event.request, current, SPACE_MARK, STREAMED_MARK)",
         "self.delete(event.request, current, STREAMED_MARK)",
-        "-x tests/protocol/core/test_deletion.py -k supersedes",
+        "-x tests/protocol/replication/test_deletion.py -k supersedes",
     ),
     Mutant(
         LIVE,
@@ -161,7 +161,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/databases.py",
         "not locks.is_known_exclusive(index.fileno(), locks.WAL_WRITE)",
         "True",
-        "-x tests/node/watch/test_databases.py -k shared_memory",
+        "-x tests/node/capture/watch/test_databases.py -k shared_memory",
     ),
     Mutant(
         LIVE,
@@ -169,7 +169,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/source.py",
         "counters == list(range(first, first + len(counters)))",
         "True",
-        "-x tests/node/live/test_reconnecting.py -k reused",
+        "-x tests/node/sqlite/test_reconnecting.py -k reused",
     ),
     Mutant(
         LIVE,
@@ -177,7 +177,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/activity.py",
         "log.is_identified and not log.is_reused",
         "log.is_identified",
-        "-x tests/node/live/test_reconnecting.py -k reused",
+        "-x tests/node/sqlite/test_reconnecting.py -k reused",
     ),
     Mutant(
         LIVE,
@@ -185,7 +185,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/live_expiry.py",
         "bool(_witnesses(view, deadline_ms) - {view.ctx.node})",
         "True",
-        "-x tests/protocol/core/test_live_expiry.py",
+        "-x tests/protocol/retention/test_live_expiry.py",
     ),
     Mutant(
         LIVE,
@@ -193,7 +193,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/live_expiry.py",
         " and view.is_up_to_date()",
         "",
-        "-x tests/protocol/core/test_live_expiry.py",
+        "-x tests/protocol/retention/test_live_expiry.py",
     ),
     Mutant(
         LIVE,
@@ -201,7 +201,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/live_expiry.py",
         "if view.members.is_alive(writer) and",
         "if False and",
-        "-x tests/protocol/core/test_live_expiry.py",
+        "-x tests/protocol/retention/test_live_expiry.py",
     ),
     Mutant(
         LIVE,
@@ -209,7 +209,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/live_expiry.py",
         " or has_protection(view, stream)",
         "",
-        "-x tests/protocol/core/test_shrinking.py",
+        "-x tests/protocol/retention/test_shrinking.py",
     ),
     Mutant(
         LIVE,
@@ -217,7 +217,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/directory_retention.py",
         " and not has_protection(view, called(snapshots[0].name))",
         "",
-        "-x tests/protocol/core/test_shrinking.py",
+        "-x tests/protocol/retention/test_shrinking.py",
     ),
     Mutant(
         LIVE,
@@ -225,7 +225,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/live/replicas.py",
         "if not context.core.retention.has_started() or context.ingestor.live.lags().get(stream):",
         "if False:",
-        "tests/e2e/test_stream_history.py -k expires",
+        "tests/e2e/databases/test_stream_history.py -k expires",
     ),
     Mutant(
         LIVE,
@@ -233,6 +233,6 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/header.py",
         "max(1, size - free_bytes)",
         "size",
-        "tests/e2e/test_stream_history.py -k rows",
+        "tests/e2e/databases/test_stream_history.py -k rows",
     ),
 )

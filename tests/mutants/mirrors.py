@@ -13,7 +13,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/destination.py",
         "row.digest == digest or",
         "True or",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -21,7 +21,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/destination.py",
         "status.st_ino if self.whole else status.st_ctime_ns",
         "0",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -29,7 +29,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/destination.py",
         "if self.index.coming and not dry:",
         "if False:",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -37,7 +37,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/receiver.py",
         "staging.sync()",
         "pass",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -45,7 +45,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/sender.py",
         " and folder.status(path) is None",
         "",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -53,7 +53,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/sender.py",
         "if not self._tree.entries:",
         "if False:",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -61,7 +61,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/sender.py",
         "source.confirm(digest)",
         "pass",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -69,7 +69,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/staging.py",
         "self._digest.hexdigest() != digest or ",
         "",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -77,7 +77,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/generations.py",
         "elif identity(now := os.lstat(last, dir_fd=above)) in known or now.st_nlink > 1:",
         "else:",
-        "-x tests/node/mirror/test_mirror_endpoints.py",
+        "-x tests/node/external/mirror/test_mirror_endpoints.py",
     ),
     Mutant(
         MIRRORS,
@@ -85,7 +85,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/folder.py",
         "os.O_DIRECTORY | os.O_NOFOLLOW",
         "os.O_DIRECTORY",
-        "-x tests/node/mirror/test_mirror_permissions.py",
+        "-x tests/node/external/mirror/test_mirror_permissions.py",
     ),
     Mutant(
         MIRRORS,
@@ -93,7 +93,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/receiver.py",
         "raise OSError(REPLACED_THERE)",
         "pass",
-        "-x tests/node/mirror/test_mirror_working_trees.py",
+        "-x tests/node/external/mirror/test_mirror_working_trees.py",
     ),
     Mutant(
         MIRRORS,
@@ -101,7 +101,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/folder.py",
         "has_content or has_writer(file.fileno()) or _is_locked(file.fileno())",
         "has_content",
-        "-x tests/node/mirror/test_mirror_working_trees.py",
+        "-x tests/node/external/mirror/test_mirror_working_trees.py",
     ),
     Mutant(
         MIRRORS,
@@ -109,7 +109,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/folder.py",
         "if has_content or ",
         "if ",
-        "-x tests/node/mirror/test_mirror_working_trees.py",
+        "-x tests/node/external/mirror/test_mirror_working_trees.py",
     ),
     Mutant(
         MIRRORS,
@@ -117,7 +117,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/destination.py",
         "writer=self.writer, found=True",
         "writer=self.writer",
-        "-x tests/node/mirror/test_mirror_working_trees.py",
+        "-x tests/node/external/mirror/test_mirror_working_trees.py",
     ),
     Mutant(
         MIRRORS,
@@ -125,7 +125,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/destination.py",
         "only_host_differs and same_folder",
         "only_host_differs",
-        "-x tests/node/mirror/test_mirror_working_trees.py",
+        "-x tests/node/external/mirror/test_mirror_working_trees.py",
     ),
     Mutant(
         MIRRORS,
@@ -133,7 +133,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/folder.py",
         'raise OSError("a directory above it is skipped")',
         "pass",
-        "-x tests/node/mirror/test_mirror_working_trees.py",
+        "-x tests/node/external/mirror/test_mirror_working_trees.py",
     ),
     Mutant(
         MIRRORS,
@@ -141,7 +141,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/permissions.py",
         "min(right, READ) if",
         "right if",
-        "-x tests/node/mirror/test_mirror_permissions.py",
+        "-x tests/node/external/mirror/test_mirror_permissions.py",
     ),
     Mutant(
         MIRRORS,
@@ -149,7 +149,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/destination.py",
         " or self._was_replaced()",
         "",
-        "-x tests/node/mirror/test_mirror_state.py",
+        "-x tests/node/external/mirror/test_mirror_state.py",
     ),
     Mutant(
         MIRRORS,
@@ -157,7 +157,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/folder.py",
         "if has_writer(file.fileno()):",
         "if False:",
-        "-x tests/node/mirror/test_mirror_state.py",
+        "-x tests/node/external/mirror/test_mirror_state.py",
     ),
     Mutant(
         MIRRORS,
@@ -165,7 +165,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/receiver.py",
         "self._conflicts.add(path)",
         "pass",
-        "-x tests/node/mirror/test_mirror_state.py",
+        "-x tests/node/external/mirror/test_mirror_state.py",
     ),
     Mutant(
         MIRRORS,
@@ -173,7 +173,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/fetched.py",
         "row.writer != mirror",
         "False",
-        "-x tests/node/mirror/test_mirror_state.py",
+        "-x tests/node/external/mirror/test_mirror_state.py",
     ),
     Mutant(
         MIRRORS,
@@ -181,6 +181,6 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
         "node/external/mirror/endpoint/state.py",
         "_migrate(earlier, state)",
         "pass",
-        "-x tests/node/mirror/test_mirror_state.py",
+        "-x tests/node/external/mirror/test_mirror_state.py",
     ),
 )

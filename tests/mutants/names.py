@@ -5,8 +5,8 @@ from __future__ import annotations
 from mutant import Mutant
 
 NAMES = "Names and listings"
-SHORT = "-x tests/e2e/test_short_names.py"
-STREAMS = "-x tests/node/api/test_snapshots.py"
+SHORT = "-x tests/e2e/artifacts/test_short_names.py"
+STREAMS = "-x tests/node/agent/api/test_snapshots.py"
 
 NAME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -47,6 +47,6 @@ NAME_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/checkpoints/ingest.py",
         "if self._has_live_files(path, paths, writing or log):",
         "if False:",
-        "-x tests/node/ingest/test_whole_folders.py -k live_files",
+        "-x tests/node/capture/root/test_whole_folders.py -k live_files",
     ),
 )

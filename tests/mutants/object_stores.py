@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import LOSING, Mutant
 
-CONTRACT = "-x tests/node/objectstore/test_store_contract.py -k "
+CONTRACT = "-x tests/node/external/objectstore/test_store_contract.py -k "
 
 OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -45,6 +45,6 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
         "node/external/bucket_jobs/listing.py",
         "(self._has_ended and key > self._forgotten)",
         "self._has_ended",
-        "-x tests/node/objectstore/test_bucket_readers.py -k never_hides",
+        "-x tests/node/external/objectstore/test_bucket_readers.py -k never_hides",
     ),
 )

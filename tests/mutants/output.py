@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import LOSING, Mutant
 
-RULES = "-x tests/protocol/core/test_output.py"
+RULES = "-x tests/protocol/streams/test_output.py"
 
 OUTPUT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(

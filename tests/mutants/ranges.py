@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, Mutant
 
-READS, READ_TESTS = "node/peers/content/holder_reads.py", "tests/node/bulk/test_remote_ranges.py"
-READER, READER_TESTS = "client/spore/hooks/dcp.py", "tests/e2e/test_dcp_reader.py"
+READS, READ_TESTS = "node/peers/content/holder_reads.py", "tests/node/peers/content/test_remote_ranges.py"
+READER, READER_TESTS = "client/spore/hooks/dcp.py", "tests/e2e/runs/test_dcp_reader.py"
 
 RANGE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(

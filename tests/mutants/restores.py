@@ -13,7 +13,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/save_times.py",
         "    return ctx.clock.stamp_at(written_ns // 1_000_000)",
         "    return record.hlc",
-        "-x tests/protocol/test_save_times.py",
+        "-x tests/protocol/replication/test_save_times.py",
     ),
     Mutant(
         RESTORE,
@@ -21,7 +21,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/save_times.py",
         "_of_original(ctx, record) or _by_file_time(ctx, record)",
         "_by_file_time(ctx, record)",
-        "-x tests/protocol/test_save_times.py -k copies_with",
+        "-x tests/protocol/replication/test_save_times.py -k copies_with",
     ),
     Mutant(
         RESTORE,
@@ -29,7 +29,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/clock.py",
         "max(then_ms, next(seen, 0))",
         "then_ms",
-        "-x tests/protocol/test_save_times.py -k slow",
+        "-x tests/protocol/replication/test_save_times.py -k slow",
     ),
     Mutant(
         RESTORE,
@@ -37,7 +37,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/series.py",
         "member.key.hlc >= SCANNED_MAX or member.order[2] > order[2]",
         "True",
-        "-x tests/protocol/test_save_times.py -k disagree",
+        "-x tests/protocol/replication/test_save_times.py -k disagree",
     ),
     Mutant(
         RESTORE,
@@ -45,7 +45,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/api/lookup.py",
         "order, record.order",
         "record.hlc, record.order",
-        "-x tests/e2e/test_folders_in_use.py -k survives",
+        "-x tests/e2e/artifacts/test_folders_in_use.py -k survives",
     ),
     Mutant(
         RESTORE,
@@ -53,7 +53,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/checkpoints/ingest.py",
         "    tree = with_link_targets(folder, tree)",
         "    return tree, ''",
-        "-x tests/node/ingest/test_linked_weights.py -k cut_off",
+        "-x tests/node/capture/root/test_linked_weights.py -k cut_off",
     ),
     Mutant(
         RESTORE,
@@ -61,7 +61,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/checkpoints/ingest.py",
         "if temp_file else broken",
         'if temp_file else ""',
-        "-x tests/node/ingest/test_linked_weights.py -k directory",
+        "-x tests/node/capture/root/test_linked_weights.py -k directory",
     ),
     Mutant(
         RESTORE,
@@ -85,7 +85,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/api/verified_chunks.py",
         "if not self._is_right(index, chunk_digest(chunk)):",
         "if False:",
-        "-x tests/e2e/test_damage.py -k damaged_directory",
+        "-x tests/e2e/recovery/test_damage.py -k damaged_directory",
     ),
     Mutant(
         RESTORE,
@@ -93,7 +93,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/sqlite/checks.py",
         "found[:limit] or list(islice(_structural_findings(connection), limit))",
         "found[:limit]",
-        "-x tests/node/ingest/test_custom_sqlite.py -k damaged_page",
+        "-x tests/node/sqlite/test_custom_sqlite.py -k damaged_page",
     ),
     Mutant(
         RESTORE,
@@ -109,7 +109,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/adoption.py",
         " if self.members.counts(h.node, h.store)}",
         "}",
-        "-x tests/protocol/core/test_adopting.py",
+        "-x tests/protocol/transfers/test_adopting.py",
     ),
     Mutant(
         RESTORE,
@@ -117,7 +117,7 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/commands/restore/staging.py",
         " and not piece.held\n",
         "\n",
-        "-x tests/node/watch/test_restore.py -k continues_at",
+        "-x tests/node/commands/restore/test_restore.py -k continues_at",
     ),
     Mutant(
         RESTORE,
@@ -125,6 +125,6 @@ RESTORE_MUTANTS: tuple[Mutant, ...] = (
         "node/commands/workflows/get/download.py",
         ' and not header.get("resumed")',
         "",
-        "-x tests/e2e/test_downloads.py -k damaged",
+        "-x tests/e2e/artifacts/test_downloads.py -k damaged",
     ),
 )

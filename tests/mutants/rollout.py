@@ -11,7 +11,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/drain.py",
         '        self.backlog.without = b"" if self.members.has_root_peers() else self.ctx.store',
         '        self.backlog.without = b""',
-        "tests/protocol/core/test_draining.py",
+        "tests/protocol/shutdown/test_draining.py",
     ),
     Mutant(
         LOSING,
@@ -19,7 +19,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/drain.py",
         "        if self._after != START:",
         "        if False:",
-        "tests/protocol/core/test_draining.py",
+        "tests/protocol/shutdown/test_draining.py",
     ),
     Mutant(
         LOSING,
@@ -27,6 +27,6 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/members.py",
         "        left = node in self.removed or is_safe_guest or self.standing(node) is Standing.LEFT",
         "        left = is_safe_guest or self.standing(node) is Standing.LEFT",
-        "tests/protocol/core/test_removing.py",
+        "tests/protocol/gossip/test_removing.py",
     ),
 )

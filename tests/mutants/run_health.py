@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import LOSING, Mutant
 
 HEALTH, TRACKING = "protocol/runs/health.py", "protocol/runs/tracking.py"
-RULES = "-x tests/protocol/core/test_run_health.py"
+RULES = "-x tests/protocol/runs/test_run_health.py"
 
 RUN_HEALTH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(

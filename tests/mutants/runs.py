@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mutant import LOSING, Mutant
 
-E2E, SUPERVISOR = "-x tests/e2e/test_run.py -k ", "-x tests/node/cli/test_run_supervisor.py"
-RESUMING = "-x tests/e2e/test_run_resuming.py -k "
+E2E, SUPERVISOR = "-x tests/e2e/runs/test_run.py -k ", "-x tests/node/run/test_run_supervisor.py"
+RESUMING = "-x tests/e2e/runs/test_run_resuming.py -k "
 
 RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -22,7 +22,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/sync_progress.py",
         "        if not lacking:\n",
         "        if True:\n",
-        "-x tests/protocol/core/test_catching_up.py",
+        "-x tests/protocol/gossip/test_catching_up.py",
     ),
     Mutant(
         LOSING,
@@ -94,6 +94,6 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/reads.py",
         "self.poll(ignored)",
         "self.poll()",
-        "-x tests/node/watch/test_own_reads.py",
+        "-x tests/node/capture/watch/test_own_reads.py",
     ),
 )

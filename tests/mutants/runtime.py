@@ -22,7 +22,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/api/connection.py",
         "        if why := self._halted():",
         '        if why := "":',
-        "-x tests/node/api/test_limits.py -k halted",
+        "-x tests/node/agent/api/test_limits.py -k halted",
     ),
     Mutant(
         RUNTIME,
@@ -30,7 +30,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/sweep.py",
         "            self.inbound.publications.announce_if_intact(record.digest)\n",
         "            return self.inbound.publications.announce_if_intact(record.digest)\n",
-        "-x tests/protocol/core/test_pending.py -k has_no_result",
+        "-x tests/protocol/replication/test_pending.py -k has_no_result",
     ),
     Mutant(
         OVERLAPS,
@@ -46,7 +46,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         " if self._is_unannounced(d)))",
         "))",
-        "-x tests/protocol/core/test_pending.py",
+        "-x tests/protocol/replication/test_pending.py",
     ),
     Mutant(
         OVERLAPS,
@@ -54,7 +54,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/former_stores.py",
         " or _is_doubtful(ctx, members, h)]",
         "]",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         OVERLAPS,
@@ -62,7 +62,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/sweep.py",
         "        if self._is_adopted_without_copy(record):",
         "        if False:",
-        "-x tests/protocol/core/test_adopting.py",
+        "-x tests/protocol/transfers/test_adopting.py",
     ),
     Mutant(
         OVERLAPS,
@@ -86,7 +86,7 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/pending.py",
         "if store != pending.origin_store or is_shared(pending.record):",
         "if False:",
-        "-x tests/protocol/core/test_adopting.py",
+        "-x tests/protocol/transfers/test_adopting.py",
     ),
     Mutant(
         OVERLAPS,

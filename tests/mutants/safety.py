@@ -14,7 +14,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/context/store_monitor.py",
         "                if self._running is not None:",
         "                if False:",
-        "-x tests/node/agent/test_store_monitor.py",
+        "-x tests/node/capture/context/test_store_monitor.py",
     ),
     Mutant(
         VERDICT,
@@ -22,7 +22,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/store.py",
         "            if os.path.ismount(self.mount_point):",
         "            if True:",
-        "-x tests/node/agent/test_store_monitor.py",
+        "-x tests/node/capture/context/test_store_monitor.py",
     ),
     Mutant(
         VERDICT,
@@ -30,7 +30,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/audit.py",
         "if candidate is None or digest not in held:",
         "if candidate is None:",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -38,7 +38,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/audit.py",
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND:",
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND or record.origin != self.ctx.node:",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -46,7 +46,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/audit.py",
         "if event.ending and matches_any(event.ending, node)]",
         "if False]",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -54,7 +54,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/verdict.py",
         "not (needs_persistent and candidate.ephemeral)",
         "True",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -62,7 +62,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/audits.py",
         "not (self.inbound.stopping or self.members.own.failed)",
         "not self.members.own.failed",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -70,7 +70,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/members.py",
         "return self.ctx.now_ms < self._audited_until_ms.get(node, 0)",
         "return False",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -78,7 +78,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/members.py",
         "(row is None or (row.store == store and not row.failed))",
         "True",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -86,7 +86,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/maintenance/former_stores.py",
         "    if gone:",
         "    if False:",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -94,7 +94,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/confirmations.py",
         "answer.audit not in (0, self.number) or ",
         "",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -102,7 +102,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/copies.py",
         " and not fleet.states_min_copies(kind, origin)",
         "",
-        "-x tests/protocol/core/test_audit.py",
+        "-x tests/protocol/shutdown/test_audit.py",
     ),
     Mutant(
         VERDICT,
@@ -134,7 +134,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/release.py",
         "return audited and not self._stays_durable(record)",
         "return False",
-        "-x tests/protocol/core/test_deleted_files.py",
+        "-x tests/protocol/transfers/test_deleted_files.py",
     ),
     Mutant(
         REPLICAS,
@@ -142,7 +142,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/release.py",
         "        if self._was_deleted_from_root(record, places):",
         "        if False:",
-        "-x tests/protocol/core/test_deleted_files.py",
+        "-x tests/protocol/transfers/test_deleted_files.py",
     ),
     Mutant(
         REPLICAS,
@@ -150,7 +150,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "        return [path for path in paths if path != self.policy.wished_path(record)]",
         "        return paths",
-        "-x tests/protocol/core/test_deleted_files.py",
+        "-x tests/protocol/transfers/test_deleted_files.py",
     ),
     Mutant(
         REPLICAS,
@@ -158,7 +158,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "        if was_rescued(paths, places) and not self._returns(record):",
         "        if False:",
-        "-x tests/protocol/core/test_deleted_files.py",
+        "-x tests/protocol/transfers/test_deleted_files.py",
     ),
     Mutant(
         REPLICAS,
@@ -166,7 +166,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/release.py",
         "if place.private and not is_rescued(place.path))",
         "if place.private)",
-        "-x tests/protocol/core/test_deleted_files.py",
+        "-x tests/protocol/transfers/test_deleted_files.py",
     ),
     Mutant(
         REPLICAS,
@@ -174,7 +174,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/publication.py",
         "for record, place in found if self.ctx.knows_record(record)]",
         "for record, place in found]",
-        "-x tests/protocol/core/test_deleted_files.py",
+        "-x tests/protocol/transfers/test_deleted_files.py",
     ),
     Mutant(
         REPLICAS,
@@ -182,7 +182,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/replica_links.py",
         "            self.protect(place)",
         "            pass",
-        "-x tests/storage/test_replica_links.py -k still_held",
+        "-x tests/storage/blobstore/test_replica_links.py -k still_held",
     ),
     Mutant(
         REPLICAS,
@@ -190,7 +190,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/replica_links.py",
         "        return os.path.lexists(self._marker(path, digest))",
         "        return False",
-        "-x tests/storage/test_replica_links.py -k deleted",
+        "-x tests/storage/blobstore/test_replica_links.py -k deleted",
     ),
     Mutant(
         REPLICAS,
@@ -198,7 +198,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/replica_links.py",
         "            if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:",
         "            if stamp.size != expected.size:",
-        "-x tests/storage/test_replica_links.py -k claims_no_file",
+        "-x tests/storage/blobstore/test_replica_links.py -k claims_no_file",
     ),
     Mutant(
         REPLICAS,
@@ -206,7 +206,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/revalidation.py",
         "        self.trees.open(place, rescan=True)\n",
         "        pass\n",
-        "-x tests/storage/test_replica_links.py -k restored",
+        "-x tests/storage/blobstore/test_replica_links.py -k restored",
     ),
     Mutant(
         REPLICAS,
@@ -214,6 +214,6 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/policy.py",
         "in saved[:1] or versions):",
         "in versions):",
-        "-x tests/protocol/core/test_own_files.py",
+        "-x tests/protocol/replication/test_own_files.py",
     ),
 )

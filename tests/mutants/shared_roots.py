@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-_TAKEOVER, _TESTS = "protocol/maintenance/takeover.py", "tests/protocol/core/test_takeover.py"
+_TAKEOVER, _TESTS = "protocol/maintenance/takeover.py", "tests/protocol/maintenance/test_takeover.py"
 
 SHARED_ROOT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from mutant import CORRUPTING, LOSING, Mutant
 
 _SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/retention/save_retention.py"
-_TESTS = "tests/protocol/core/test_shares.py"
-_COPIES = "tests/protocol/core/test_share_copies.py"
+_TESTS = "tests/protocol/shares/test_shares.py"
+_COPIES = "tests/protocol/shares/test_share_copies.py"
 
 SHARE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -103,7 +103,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         _SAVES,
         "return self.generation, self.time_ms,",
         "return 0, self.time_ms,",
-        "tests/protocol/core/test_save_order.py",
+        "tests/protocol/streams/test_save_order.py",
     ),
     Mutant(
         LOSING,
@@ -111,7 +111,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/save_history.py",
         "return save.epoch if step is None else (save.terms.job, step)",
         "return save.key",
-        "tests/protocol/core/test_save_history.py",
+        "tests/protocol/retention/test_save_history.py",
     ),
     Mutant(
         LOSING,

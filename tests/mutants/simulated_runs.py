@@ -6,7 +6,7 @@ from mutant import CORRUPTING, LOSING, Mutant
 
 _ORDER = "protocol/streams/order.py"
 _SEEDS = "seeds runs"
-_HOLDERS = "tests/protocol/core/test_part_holders.py"
+_HOLDERS = "tests/protocol/replication/test_part_holders.py"
 
 SIMULATED_RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -15,7 +15,7 @@ SIMULATED_RUN_MUTANTS: tuple[Mutant, ...] = (
         "protocol/streams/holding.py",
         "until_ms=since_ms + PROTECTED_MS",
         "until_ms=since_ms + 3_600_000",
-        "-x tests/protocol/core/test_history.py",  # none of the first seeds needs a longer protection
+        "-x tests/protocol/retention/test_history.py",  # none of the first seeds needs a longer protection
     ),
     Mutant(
         CORRUPTING,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-SOURCE, TESTS = "storage/blobstore/small_files.py", "-x tests/storage/test_small_files.py"
+SOURCE, TESTS = "storage/blobstore/small_files.py", "-x tests/storage/blobstore/test_small_files.py"
 
 SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -37,7 +37,7 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/ingestor.py",
         "recent(path) or self.live.knows(path, status)",
         "self.live.knows(path, status)",
-        "-x tests/node/ingest/test_ingestor.py -k bulk_lookup",
+        "-x tests/node/capture/root/test_ingestor.py -k bulk_lookup",
     ),
     Mutant(
         LOSING,
@@ -45,7 +45,7 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/unprotected.py",
         " and not self._overflowed",
         "",
-        "-x tests/node/ingest/test_unprotected.py -k burst",
+        "-x tests/node/capture/root/test_unprotected.py -k burst",
     ),
     Mutant(
         LOSING,
@@ -53,6 +53,6 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/root/unprotected.py",
         "if writer is OpenState.PRESENT or path in self._blocked or len(self._blocked) < BLOCKED_MAX:",
         "if True:",
-        "-x tests/node/ingest/test_unprotected.py -k burst",
+        "-x tests/node/capture/root/test_unprotected.py -k burst",
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import CORRUPTING, Mutant
 
 ORIGIN = "node/capture/root/open_files.py"
-TESTS = "-x tests/node/bulk/test_speculative.py"
+TESTS = "-x tests/node/peers/content/test_speculative.py"
 
 SPECULATIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(

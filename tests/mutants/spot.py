@@ -13,7 +13,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/evacuation.py",
         "        return 2 * len(pending.receipts) + self._on_the_way(pending)",
         "        return -2 * len(pending.receipts) - self._on_the_way(pending)",
-        "-x tests/protocol/core/test_shutdown.py",
+        "-x tests/protocol/shutdown/test_shutdown.py",
     ),
     Mutant(
         SPOT,
@@ -21,7 +21,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/adoption.py",
         "        if len(newer) >= kind.versions and self._is_there(newer[0]):",
         "        if False:",
-        "-x tests/protocol/core/test_adopting.py",
+        "-x tests/protocol/transfers/test_adopting.py",
     ),
     Mutant(
         SPOT,
@@ -29,7 +29,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/core.py",
         "            self.ctx.adopted[record.key] = None",
         "            pass",
-        "-x tests/protocol/core/test_adopting.py",
+        "-x tests/protocol/transfers/test_adopting.py",
     ),
     Mutant(
         SPOT,
@@ -37,7 +37,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/shutdown/evacuation.py",
         "        lost = [pending for pending in own if not self.backlog.counting(pending.receipts)]",
         "        lost = []",
-        "-x tests/protocol/core/test_shutdown.py",
+        "-x tests/protocol/shutdown/test_shutdown.py",
     ),
     Mutant(
         SPOT,

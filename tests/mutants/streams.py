@@ -6,8 +6,8 @@ from mutant import CORRUPTING, LOSING, Mutant
 
 _WRITER, _PRUNING, _VIEW = (f"protocol/streams/{name}.py" for name in ("writer", "pruning", "view"))
 _ARCHIVE, _BACKUP_RULES = "node/external/backup/streams/archive.py", "protocol/retention/backup_retention.py"
-_SEEDS, _BACKUPS = "seeds streams", "tests/node/backup/test_stream_archive.py"
-_UPLINK = "tests/protocol/core/test_slow_uplink.py"
+_SEEDS, _BACKUPS = "seeds streams", "tests/node/external/backup/test_stream_archive.py"
+_UPLINK = "tests/protocol/streams/test_slow_uplink.py"
 
 STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -40,7 +40,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         _WRITER,
         "*self.view.best_replicated(later), ",
         "",
-        "-x tests/protocol/core/test_streams.py",
+        "-x tests/protocol/streams/test_streams.py",
     ),
     Mutant(
         LOSING,
@@ -48,7 +48,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         _VIEW,
         "h.present or h.seq > record.hlc",
         "h.present",
-        "-x tests/protocol/core/test_streams.py",
+        "-x tests/protocol/streams/test_streams.py",
     ),
     Mutant(
         LOSING,
@@ -56,7 +56,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         _VIEW,
         "h.present or h.seq > record.hlc",
         "True",
-        "-x tests/protocol/core/test_streams.py",
+        "-x tests/protocol/streams/test_streams.py",
     ),
     Mutant(
         LOSING,
@@ -64,7 +64,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/retention.py",
         "if self.retirements.is_committing(name):",
         "if False:",
-        "-x tests/protocol/core/test_streams.py",
+        "-x tests/protocol/streams/test_streams.py",
     ),
     Mutant(
         LOSING,
@@ -72,7 +72,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         _PRUNING,
         " and view.is_up_to_date()",
         "",
-        "-x tests/protocol/core/test_streams.py",
+        "-x tests/protocol/streams/test_streams.py",
     ),
     Mutant(
         LOSING,
@@ -80,7 +80,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/streams/pruning.py",
         "view.was_stored(index) or ",
         "",
-        "-x tests/protocol/core/test_streams.py -k expires_only",
+        "-x tests/protocol/streams/test_streams.py -k expires_only",
     ),
     Mutant(
         LOSING,
@@ -88,7 +88,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/streams/pruning.py",
         "return any(view.is_durable(other)",
         "return True or any(view.is_durable(other)",
-        "-x tests/protocol/core/test_streams.py -k expires_only",
+        "-x tests/protocol/streams/test_streams.py -k expires_only",
     ),
     Mutant(
         LOSING,
@@ -96,7 +96,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/save_retention.py",
         "*once_durable, ",
         "",
-        "-x tests/protocol/core/test_shares.py -k absent_disk",
+        "-x tests/protocol/shares/test_shares.py -k absent_disk",
     ),
     Mutant(
         LOSING,
@@ -104,7 +104,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/leftovers.py",
         "if path in handled:",
         "if True:",
-        "-x tests/e2e/test_leftovers.py",
+        "-x tests/e2e/recovery/test_leftovers.py",
     ),
     Mutant(
         LOSING,
@@ -112,7 +112,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/leases/quorum.py",
         "len(self.abstaining | silent)",
         "len(silent)",
-        "-x tests/protocol/core/test_procedures.py -k replaced_node",
+        "-x tests/protocol/leases/test_procedures.py -k replaced_node",
     ),
     Mutant(
         LOSING,
@@ -120,7 +120,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/retention/save_retention.py",
         " and view.is_up_to_date()",
         "",
-        "-x tests/protocol/core/test_shares.py",
+        "-x tests/protocol/shares/test_shares.py",
     ),
     Mutant(
         LOSING,
@@ -128,7 +128,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/gossip/members.py",
         " and (row is None or row.store == store)",
         "",
-        "-x tests/protocol/core/test_takeover.py",
+        "-x tests/protocol/maintenance/test_takeover.py",
     ),
     Mutant(
         LOSING,
@@ -136,7 +136,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/inbound.py",
         "self.policy.can_acknowledge(record)",
         "self.ctx.holds(record.digest)",
-        "-x tests/protocol/core/test_takeover.py",
+        "-x tests/protocol/maintenance/test_takeover.py",
     ),
     Mutant(
         CORRUPTING,
@@ -176,7 +176,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         _ARCHIVE,
         "deleted = [key for key in documents if key not in held]",
         "deleted = list(documents)",
-        "tests/node/backup/test_stream_holds.py",
+        "tests/node/external/backup/test_stream_holds.py",
     ),
     Mutant(
         LOSING,
@@ -184,7 +184,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "protocol/runs/local_files.py",
         " and attempt is not None and all(map(attempt.covers, local.writes))",
         "",
-        "tests/node/watch/test_restore.py -k only_the_files_of_an_attempt",
+        "tests/node/commands/restore/test_restore.py -k only_the_files_of_an_attempt",
     ),
     Mutant(
         LOSING,
@@ -192,7 +192,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/leftovers.py",
         "    return path is not None\n",
         "    return False\n",
-        "tests/e2e/test_run_local_files.py -k before",
+        "tests/e2e/runs/test_run_local_files.py -k before",
     ),
     Mutant(
         LOSING,

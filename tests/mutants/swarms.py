@@ -11,7 +11,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
         "storage/blobstore/blobs.py",
         "        return first < end and not self._partial.lacking(chunks)",
         "        return True",
-        "-x tests/node/bulk/test_pulling.py",
+        "-x tests/node/peers/content/test_pulling.py",
     ),
     Mutant(
         LOSING,
@@ -19,6 +19,6 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
         "node/peers/content/uploader.py",
         "            shared.wait()\n",
         "",
-        "-x tests/node/bulk/test_long_links.py",
+        "-x tests/node/peers/content/test_long_links.py",
     ),
 )

@@ -11,7 +11,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "node/peers/transports/scratch.py",
         "            wrong = chunk_digest(chunk) != leaves[index] if chunk else True\n",
         "            wrong = False\n",
-        "tests/node/transports/test_transports_rsync.py -k chunks_over_ssh",
+        "tests/node/peers/transports/test_transports_rsync.py -k chunks_over_ssh",
     ),
     Mutant(
         LOSING,
@@ -19,6 +19,6 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
         "protocol/transfers/outbound.py",
         "            self.ctx.emit(ReadAgain(digest))\n",
         "            pass\n",
-        "tests/protocol/core/test_push_failures.py -k limited_rehash",
+        "tests/protocol/transfers/test_push_failures.py -k limited_rehash",
     ),
 )

@@ -11,7 +11,7 @@ VERIFIER_MUTANTS = (
         "node/agent/verifier/directory.py",
         "if _is_racy(status, self.taken_ns):",
         "if False:",
-        "-x tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/verifier/test_verifier_directory.py",
     ),
     Mutant(
         HEADING,
@@ -19,7 +19,7 @@ VERIFIER_MUTANTS = (
         "node/agent/verifier/directory.py",
         " or entry.path in self.listing.index.open_files:",
         ":",
-        "-x tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/verifier/test_verifier_directory.py",
     ),
     Mutant(
         HEADING,
@@ -27,7 +27,7 @@ VERIFIER_MUTANTS = (
         "node/agent/verifier/directory.py",
         "if hiding[status.st_dev]:",
         "if False:",
-        "-x tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/verifier/test_verifier_directory.py",
     ),
     Mutant(
         HEADING,
@@ -35,7 +35,7 @@ VERIFIER_MUTANTS = (
         "node/agent/verifier/directory.py",
         "if not logs_ns and self._has",
         "if self._has",
-        "-x tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/verifier/test_verifier_directory.py",
     ),
     Mutant(
         HEADING,
@@ -43,7 +43,7 @@ VERIFIER_MUTANTS = (
         "node/agent/safety/repair.py",
         "lacking | dict.fromkeys(differing, DIFFERS)",
         "lacking",
-        "tests/e2e/test_verifier.py -k last_report",
+        "tests/e2e/safety/test_verifier.py -k last_report",
     ),
     Mutant(
         HEADING,
@@ -51,7 +51,7 @@ VERIFIER_MUTANTS = (
         "node/agent/api/handlers/watch.py",
         "if ended and not (why or _why_stalled(watch, behind)):",
         "if False:",
-        "tests/e2e/test_verifier.py -k a_run_repairs",
+        "tests/e2e/safety/test_verifier.py -k a_run_repairs",
     ),
     Mutant(
         HEADING,
@@ -59,7 +59,7 @@ VERIFIER_MUTANTS = (
         "node/agent/safety/files.py",
         "await self._find_unknown_content()",
         "pass",
-        "tests/e2e/test_verifier.py -k does_not_know",
+        "tests/e2e/safety/test_verifier.py -k does_not_know",
     ),
     Mutant(
         HEADING,
@@ -75,7 +75,7 @@ VERIFIER_MUTANTS = (
         "node/agent/safety/repair.py",
         "[*of_shares, *records]",
         "records",
-        "tests/e2e/test_run_lost_copies.py -k lost_share",
+        "tests/e2e/runs/test_run_lost_copies.py -k lost_share",
     ),
     Mutant(
         HEADING,
@@ -83,13 +83,13 @@ VERIFIER_MUTANTS = (
         "node/agent/safety/inspection.py",
         ", *self.files.stored]",
         "]",
-        "tests/e2e/test_run_lost_copies.py",
+        "tests/e2e/runs/test_run_lost_copies.py",
     ),
 )
 
 DIRECTORY_MUTANTS = caught_by(
     HEADING,
-    "tests/node/agent/test_verifier_directory.py",
+    "tests/node/agent/verifier/test_verifier_directory.py",
     "node/agent/verifier",
     ("compares no subdirectory", "directory", "folders.append((path, scope))", "pass"),
     ("overlooks a directory that it cannot list", "directory", "self._differing[folder] = Written()", "pass"),
@@ -118,7 +118,7 @@ DIRECTORY_MUTANTS = caught_by(
 
 COPY_MUTANTS = caught_by(
     HEADING,
-    "tests/node/agent/test_verifier_copies.py",
+    "tests/node/agent/verifier/test_verifier_copies.py",
     "node/agent/verifier",
     ("confirms a changed replica", "holding", "is_same and ", ""),
     ("confirms a missing replica", "holding", "context.blobstore.held_among(others)", "others"),

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-SNAPSHOTS, RESTORES = "tests/node/watch/test_snapshotter.py -k", "tests/node/watch/test_restore.py -k"
+SNAPSHOTS, RESTORES = (
+    "tests/node/capture/watch/test_snapshotter.py -k",
+    "tests/node/commands/restore/test_restore.py -k",
+)
 
 WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -29,7 +32,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/safety/inspection.py",
         "(*self.files.represented, *self.files.inputs, *parts)",
         "tuple(self.files.represented)",
-        "tests/e2e/test_watching.py -k moves_to_another_machine",
+        "tests/e2e/runs/test_watching.py -k moves_to_another_machine",
     ),
     Mutant(
         LOSING,
@@ -37,7 +40,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/commands/restore/refresh.py",
         " and is_same(self.record.entries[path]._replace(stamp=0), status, local)",
         "",
-        "tests/node/watch/test_repeated_restore.py -k only_the_users",
+        "tests/node/commands/restore/test_repeated_restore.py -k only_the_users",
     ),
     Mutant(
         LOSING,
@@ -77,7 +80,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/saves/checkpoints.py",
         "    if lacks.endswith(UNREADABLE):\n",
         "    if False:\n",
-        "tests/node/watch/test_real_directories.py -k unreadable",
+        "tests/node/capture/watch/test_real_directories.py -k unreadable",
     ),
     Mutant(
         LOSING,
@@ -85,7 +88,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/capture.py",
         "stamp_of(status, ctime_while_linked(status)) == old.stamp",
         "True",
-        "tests/node/watch/test_real_directories.py -k keeps_its_size",
+        "tests/node/capture/watch/test_real_directories.py -k keeps_its_size",
     ),
     Mutant(
         LOSING,
@@ -93,7 +96,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/capture.py",
         "if may_be_finished or replaces_whole_save:",
         "if False:",
-        "tests/node/watch/test_whole_saves.py -k cut_off_save",
+        "tests/node/capture/watch/test_whole_saves.py -k cut_off_save",
     ),
     Mutant(
         LOSING,
@@ -101,7 +104,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/capture.py",
         "        if self._is_finished_version(old):\n",
         "        if False:\n",
-        "tests/node/watch/test_whole_saves.py -k goes_beside",
+        "tests/node/capture/watch/test_whole_saves.py -k goes_beside",
     ),
     Mutant(
         LOSING,
@@ -109,7 +112,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/capture/watch/staging.py",
         "batch.read_at = time.monotonic()",
         "pass",
-        "tests/node/watch/test_whole_saves.py -k just_after",
+        "tests/node/capture/watch/test_whole_saves.py -k just_after",
     ),
     Mutant(
         LOSING,
@@ -117,7 +120,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/run/command/kills.py",
         "if number in ABRUPT:\n            return True",
         "if number in ABRUPT:\n            return False",
-        "tests/node/watch/test_kills.py -k once",
+        "tests/node/run/test_kills.py -k once",
     ),
     Mutant(
         LOSING,

@@ -18,7 +18,21 @@ from protocol.context import Context
 from protocol.fleet import Fleet
 from protocol.values import NO_DIGEST, Batch, HoldingKey, RecordKey, Rows
 from simulations.engine.manifest import MemoryCatalog
-from tests.support.catalogs import CLUSTER, D1, D2, NODE, S1, S2, answers, groups, holding, keys, place, put, record
+from tests.support.disks.catalogs import (
+    CLUSTER,
+    D1,
+    D2,
+    NODE,
+    S1,
+    S2,
+    answers,
+    groups,
+    holding,
+    keys,
+    place,
+    put,
+    record,
+)
 
 NAMES = ["model/a", "model/a/b", "game/alpha/x", "game/beta/\u00fc", "npz/\U0001f600"]
 PATHS = ["a", "a/b", "b"]

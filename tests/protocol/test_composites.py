@@ -17,7 +17,7 @@ from protocol.composites import (
     retirement_of,
 )
 from protocol.names import called, check_name, is_composite, kind_in
-from tests.support.cores import record
+from tests.support.core.cores import record
 
 SETS = st.sets(st.integers(0, 300))
 AT = Position("00000000000000ab", 7)

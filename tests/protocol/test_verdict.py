@@ -17,7 +17,7 @@ from protocol.verdict import (
     decide,
     evidence_of_run,
 )
-from tests.support.cores import record
+from tests.support.core.cores import record
 
 MODEL = record("model/models/best.pth", 1)
 LOGS = FileGroup("logs", "logs/a.log", 3)

@@ -10,8 +10,8 @@ from protocol.maintenance import headroom, held_saves
 from protocol.transfers import pieces
 from simulations.checks.headroom import TrainerDisk
 from simulations.fakes import uplinks
-from tests.support.cores import digest, private
-from tests.support.trainings import GB, MB, ManyHosts, OneHost, Outcome, Training
+from tests.support.core.cores import digest, private
+from tests.support.core.trainings import GB, MB, ManyHosts, OneHost, Outcome, Training
 
 pytestmark = pytest.mark.system
 HALF_HOUR_MS = 30 * 60_000

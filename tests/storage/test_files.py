@@ -11,7 +11,7 @@ import pytest
 import storage.files
 from node.external.mirror.endpoint.folder import link_or_rename
 from storage.files import FileLayer
-from tests.support.loop_disks import loop_disk
+from tests.support.disks.loop_disks import loop_disk
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from storage.manifest.salvage import PAGE_BYTES, salvage
 from storage.offline_disk import OfflineDisk
 from storage.wal.entries import encode_entry
 from storage.wal.log import Wal
-from tests.support.cores import record
+from tests.support.core.cores import record
 
 OWED = record("npz/owed.npz", 5)
 

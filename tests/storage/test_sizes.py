@@ -22,8 +22,8 @@ from spore import connection
 from spore.hooks import shares
 from storage.blobstore import reuse
 from storage.manifest.manifest import Manifest
-from tests.support.blobstores import Bench, hashed, record_of, some_bytes
-from tests.support.manifests import of, record, with_manifest
+from tests.support.disks.blobstores import Bench, hashed, record_of, some_bytes
+from tests.support.disks.manifests import of, record, with_manifest
 
 CHUNKS = 40_000
 LIST_BYTES = CHUNKS * DIGEST_BYTES

@@ -16,10 +16,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import durable, running, written
-from tests.support.browser import Tab, browser
+from tests.support.clusters.agents import durable, running, written
+from tests.support.clusters.rented import Machine
 from tests.support.paths import ROOT
-from tests.support.rented import Machine
+from tests.support.programs.browser import Tab, browser
 
 IMAGES = ROOT / "docs" / "images"
 HOSTS = {

@@ -50,8 +50,8 @@ def all_checks(test_files: Iterable[str]) -> list[Check]:
     first_seed = int(time.time()) * SEEDS
     return [
         Check("conda", CONDA),
-        Check("rollout", ".venv/bin/python -m tests.fleet full"),
-        Check("rollout-upgrade", ".venv/bin/python -m tests.fleet upgrade"),
+        Check("rollout", ".venv/bin/python -m tests.stress.fleet full"),
+        Check("rollout-upgrade", ".venv/bin/python -m tests.stress.fleet upgrade"),
         *(Check(file.removeprefix("tests/"), f"{TESTS} {file}") for file in test_files),
         *(
             Check(f"mutants/{name}", f".venv/bin/python tests/mutants/run.py --workers 1 --of {name}")

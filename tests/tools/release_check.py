@@ -29,7 +29,7 @@ def all_steps(workers: int) -> list[Check]:
         files = " ".join(str(path.relative_to(ROOT)) for path in tiers.files_of_step(name))
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
         steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {files}"))
-    steps.append(Check("rollout", ".venv/bin/python -m tests.fleet upgrade"))
+    steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     return steps
 
 

@@ -12,7 +12,7 @@ from node.agent.effects import EffectExecutor
 from protocol.effects import ComparePrints, Unlink
 from protocol.messages import Message, Prints
 from protocol.values import NodeId, Rows
-from tests.support.cores import record
+from tests.support.core.cores import record
 
 PAGES = 50
 

@@ -11,8 +11,8 @@ import pytest
 
 from node.agent import daemon
 from protocol.effects import Exit, Report
-from tests.support.agents import GENEROUS_SECONDS
-from tests.support.cores import Bench
+from tests.support.clusters.agents import GENEROUS_SECONDS
+from tests.support.core.cores import Bench
 
 THREADS = """
 import os, sys, threading

@@ -11,7 +11,7 @@ from node.agent import periodic
 from protocol.names import held_path
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from storage.blobstore.quotas import QuotaLayer
-from tests.support.net import run
+from tests.support.components.net import run
 
 K = 1024
 A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))

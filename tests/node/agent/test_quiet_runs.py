@@ -22,7 +22,7 @@ from node.capture.watch.schedule import Schedule
 from protocol.composites import Position, index_name
 from protocol.streams.summary import Summary
 from protocol.values import NO_DIGEST, Batch, Record, Rows
-from tests.support.net import run
+from tests.support.components.net import run
 
 SAVED = Summary(line="a", save=1, change=1, checkpoint="last.pt")
 

@@ -22,10 +22,10 @@ from protocol.errors import Code
 from protocol.retention import deleting
 from protocol.streams.trash import KEPT_MS
 from storage.errors import StoreError
-from tests.support import blobstores
-from tests.support.cores import NOW, Bench, only, record
-from tests.support.histories import STREAM, Run
-from tests.support.net import run, until
+from tests.support.components.net import run, until
+from tests.support.core.cores import NOW, Bench, only, record
+from tests.support.core.histories import STREAM, Run
+from tests.support.disks import blobstores
 
 
 def agent_around(bench: Bench) -> Any:

@@ -21,8 +21,8 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.values import Batch, Record, Rows
 from storage.manifest.queries import LIST_ROWS_MAX
-from tests.support.agents import ROUTING
-from tests.support.net import run
+from tests.support.clusters.agents import ROUTING
+from tests.support.components.net import run
 
 
 @asynccontextmanager

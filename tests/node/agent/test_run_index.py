@@ -16,8 +16,8 @@ from protocol.gossip.removed_nodes import revoked_name
 from protocol.runs.health import RECENT_MS, Protection, health_of
 from protocol.streams.lease_record import LEASES
 from protocol.values import NO_DIGEST
+from tests.support.core.cores import commits, digest, record
 from tests.support.core.streams import Writing
-from tests.support.cores import commits, digest, record
 
 
 class Listing(Writing):

@@ -30,9 +30,18 @@ from protocol.values import Digest
 from storage.errors import StorageFailedError
 from storage.manifest.manifest import ManifestFailedError
 from storage.manifest.queries import Listed
-from tests.support.agents import HOSTS, ROUTING
-from tests.support.kills import _whole
-from tests.support.net import GENEROUS_SECONDS, MemoryBlob, Node, issuer_identity, joined, plain_socket, run, until
+from tests.support.clusters.agents import HOSTS, ROUTING
+from tests.support.clusters.kills import _whole
+from tests.support.components.net import (
+    GENEROUS_SECONDS,
+    MemoryBlob,
+    Node,
+    issuer_identity,
+    joined,
+    plain_socket,
+    run,
+    until,
+)
 
 
 def reset(connection: socket.socket) -> None:

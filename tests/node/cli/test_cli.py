@@ -16,7 +16,7 @@ from node.base.render.text import print_json, print_json_rows
 from node.cli.app import spore as command
 from node.cli.cmd.simulate import WHAT_IF
 from protocol.errors import Code, Reason
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
 
 HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", "prometheus_client", "psutil"} | {
     "blake3",

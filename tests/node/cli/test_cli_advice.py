@@ -13,8 +13,8 @@ from node.agent.api.handlers.watch import WatchHandler
 from node.base.ipc.errors import ApiError
 from protocol.errors import Code
 from protocol.runs.reports import WHY_BYTES_MAX
-from tests.support.command_line import spore
-from tests.support.cores import Bench
+from tests.support.components.command_line import spore
+from tests.support.core.cores import Bench
 
 
 @pytest.mark.parametrize("terms", [("--ephemeral",), ("--guest", "--write", "exp-*")])

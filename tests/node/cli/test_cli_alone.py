@@ -10,7 +10,7 @@ import pytest
 from node.cli.app import GROUPS
 from node.cli.app import spore as command
 from node.cli.views import summary
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
 
 WELL = {
     "node": "a",

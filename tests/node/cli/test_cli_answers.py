@@ -11,7 +11,7 @@ from node.base.ipc.interface import JsonObject
 from node.base.render.text import in_bytes, in_time, plain
 from node.commands.workflows.progress import POLL_SECONDS
 from protocol.chunks import digest_of
-from tests.support.command_line import (
+from tests.support.components.command_line import (
     FIELDS,
     Agent,
     agent_fixture,  # noqa: F401 - fixture

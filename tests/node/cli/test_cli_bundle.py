@@ -11,10 +11,10 @@ from click.testing import Result
 from node.agent.enrollment.installer import BUNDLES
 from node.commands.workflows import bundle_build
 from protocol.errors import Code
-from tests.support.command_line import directory_fixture, spore  # noqa: F401 - a fixture
+from tests.support.components.command_line import directory_fixture, spore  # noqa: F401 - a fixture
+from tests.support.components.mirrors import git
+from tests.support.disks.trees import write
 from tests.support.error_codes import printed_code
-from tests.support.mirrors import git
-from tests.support.trees import write
 
 
 def test_the_recorded_source_is_built(directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

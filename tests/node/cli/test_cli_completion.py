@@ -12,8 +12,8 @@ import pytest
 
 from node.cli.app import spore as command
 from node.cli.cmd import completion
-from tests.support.agents import GENEROUS_SECONDS, tool
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
+from tests.support.clusters.agents import GENEROUS_SECONDS, tool
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

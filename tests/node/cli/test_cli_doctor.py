@@ -13,7 +13,7 @@ from node.commands.workflows.doctor.checks import diagnose
 from node.commands.workflows.doctor.examination import Examination, Probe, clock_offset, examine
 from node.peers.pki.certificates import DAY_SECONDS
 from protocol.scope import GUEST_ROLE
-from tests.support.command_line import printed, spore
+from tests.support.components.command_line import printed, spore
 
 HOSTS = """cluster: fleet
 hosts:

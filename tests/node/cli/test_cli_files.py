@@ -16,7 +16,7 @@ from node.commands.workflows.put.pipeline import Terms
 from node.commands.workflows.put.sources import Source
 from protocol.chunks import digest_of
 from storage.portable.destination import new_folder
-from tests.support.command_line import (
+from tests.support.components.command_line import (
     Agent,
     agent_fixture,  # noqa: F401 - fixture
     directory_fixture,  # noqa: F401 - fixture
@@ -27,7 +27,7 @@ from tests.support.command_line import (
     spore,
     until,
 )
-from tests.support.databases import games_in, writing
+from tests.support.programs.databases import games_in, writing
 
 LARGE = 3_000_000
 

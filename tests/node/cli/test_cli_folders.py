@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, printed, put, spore  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, printed, put, spore  # noqa: F401 - fixtures
 
 FILES = {"model.safetensors": b"weights", "optimizer/rank 0.pt": b"state", "[*?]": b"odd"}
 

@@ -9,7 +9,7 @@ import pytest
 from node.config import load_fleet
 from node.peers.pki.identity import Identity, init_identity
 from node.peers.pki.tokens import parse_token
-from tests.support.command_line import HOSTS, Agent, directory_fixture, on_a_terminal, printed, spore  # noqa: F401
+from tests.support.components.command_line import HOSTS, Agent, directory_fixture, on_a_terminal, printed, spore  # noqa: F401
 
 
 def test_init_creates_an_identity_and_a_valid_hosts_file(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from protocol.errors import Code
-from tests.support.command_line import directory_fixture, printed, spore  # noqa: F401 - a fixture
+from tests.support.components.command_line import directory_fixture, printed, spore  # noqa: F401 - a fixture
 from tests.support.error_codes import printed_code
 
 HOSTS = """cluster: fleet

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.config import load_fleet
-from tests.support.command_line import spore
+from tests.support.components.command_line import spore
 
 
 def init(place: Path, *words: str) -> str:

@@ -16,8 +16,8 @@ import yaml
 
 from node.cli.demo.local_fleet import ROUTING, free_ports
 from node.commands.workflows import lifecycle, systemctl, systemd, systemd_unit
-from tests.support import agents
-from tests.support.command_line import spore, until
+from tests.support.clusters import agents
+from tests.support.components.command_line import spore, until
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

@@ -10,7 +10,7 @@ import pytest
 
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from protocol.errors import Code
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
 from tests.support.error_codes import printed_code
 
 DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}

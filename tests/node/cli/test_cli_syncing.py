@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
 
 
 def test_sync_reports_transfers_and_exits_1_on_failure(agent: Agent) -> None:

@@ -12,7 +12,7 @@ from rich.cells import cell_len
 
 from node.base.render.tables import shortened
 from node.base.render.text import print_table
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, on_a_terminal, put, spore  # noqa: F401 - fixtures
+from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, on_a_terminal, put, spore  # noqa: F401 - fixtures
 
 LONG = "checkpoint/checkpoints/" + "a-long-name-of-a-run/" * 5 + "step-1000.pt"
 LETTERS = ["a", "b", "/", " ", "棋", "ｆ", "e\u0301", "🙂", "☀\ufe0f"]  # noqa: RUF001 - a wide letter is the point

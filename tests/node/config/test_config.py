@@ -26,7 +26,7 @@ from node.config.errors import PROBLEMS_MAX
 from node.config.schema import ENVIRONMENT
 from node.config.template import kind_line
 from protocol.fleet import DEFAULT_KINDS, GIB, MIB, Bandwidth, ExternalStorage, Fleet, Host, Routing, Ssh
-from tests.support.hosts_files import errors, host, sync
+from tests.support.components.hosts_files import errors, host, sync
 from tests.support.paths import ROOT
 
 MB = 1_000_000

@@ -10,7 +10,7 @@ from node.capture.root.patterns import KindPatterns
 from node.config import parse_fleet
 from protocol.fleet import ExternalStorage
 from protocol.placement.prices import Site, bucket_site, cost, money, price, price_from
-from tests.support.hosts_files import errors, host, sync
+from tests.support.components.hosts_files import errors, host, sync
 
 
 def places(text: str) -> str:

@@ -4,7 +4,7 @@ import pytest
 
 from node.config import inspect_fleet, parse_fleet
 from protocol.fleet import MIB, Bandwidth, Routing
-from tests.support.hosts_files import TWO, errors, host, sync
+from tests.support.components.hosts_files import TWO, errors, host, sync
 
 MB = 1_000_000
 

@@ -16,7 +16,7 @@ from node.config.errors import StartupError
 from node.config.local_host import root_of, unexpanded_root
 from node.external.objectstore.credentials.sources import text_of
 from protocol.fleet import Host
-from tests.support.folders import write_folder
+from tests.support.disks.folders import write_folder
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 
 from node.config import parse_fleet
 from protocol.names import check_path, plain_name
-from tests.support.hosts_files import errors, sync
+from tests.support.components.hosts_files import errors, sync
 
 SYNCED = "data/games/synced"
 

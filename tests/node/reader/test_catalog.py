@@ -10,7 +10,7 @@ from node.reader.content import Copy, members_of
 from node.reader.store import Reader
 from protocol.chunks import digest_of
 from protocol.values import Record
-from tests.support.trees import write
+from tests.support.disks.trees import write
 
 RECORD = Record("model/ü a.bin", 1 << 40, "a", *digest_of(b"weights"), 7)
 CHANGES = st.lists(st.tuples(st.integers(0, 3), st.booleans(), st.text(max_size=9)), min_size=1, max_size=12)

@@ -20,8 +20,8 @@ from protocol.composites import Position, index_name
 from protocol.values import NO_DIGEST, State
 from storage.archive.tree import read_tree
 from storage.snapshots.index import Index
-from tests.support.blobstores import record_of
-from tests.support.trees import write
+from tests.support.disks.blobstores import record_of
+from tests.support.disks.trees import write
 
 RECORD = record_of(b"weights", hlc=1 << 40)
 INDEX = record_of(Index().encode(), index_name("watch/run", Position("0" * 16, 0)), meta=(("needs", ""),))

@@ -7,7 +7,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Position, part_name
 from protocol.fleet import Kind
-from tests.support.cores import NOW, Bench, fleet, holding, only, record, sent
+from tests.support.core.cores import NOW, Bench, fleet, holding, only, record, sent
 
 NAME = "npz/training/a.npz"
 PART = part_name("watch/run", Position("0" * 16, 1))

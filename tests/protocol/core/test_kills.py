@@ -9,7 +9,7 @@ from protocol.fleet import Host
 from protocol.maintenance.sweep import FIRST_MS
 from protocol.replication.retention import ROOT_KNOWN_MS_MAX
 from protocol.values import Place, Record
-from tests.support.cores import NOW, Bench, fleet, holding, only, place, private, record, sent
+from tests.support.core.cores import NOW, Bench, fleet, holding, only, place, private, record, sent
 
 NAME = "checkpoint/checkpoints/step-5"
 

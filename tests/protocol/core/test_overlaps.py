@@ -12,7 +12,7 @@ from protocol import messages as m
 from protocol.fleet import Kind
 from protocol.placement.ranking import CandidateTable, PlacementCandidate, durable, unranked
 from protocol.values import CONFLICT_OF, Holding, OfferItem
-from tests.support.cores import (
+from tests.support.core.cores import (
     NOW,
     Bench,
     digest,

@@ -11,7 +11,7 @@ from protocol import messages as m
 from protocol.fleet import Host
 from protocol.shutdown.audits import AUDIT
 from protocol.values import COPIES_ASKED, Presence, Record
-from tests.support.cores import NOW, Bench, fleet, holding, member, only, place, record, sent
+from tests.support.core.cores import NOW, Bench, fleet, holding, member, only, place, record, sent
 
 NAME = "checkpoint/checkpoints/a"
 BUDGET_MS = 8_000

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import psutil
 
-from tests.support.rented import Machine
+from tests.support.clusters.rented import Machine
 
 # Overwrites one file, like nanoGPT, and waits until each save is durable. It resumes only if the file `resume` exists.
 TRAINER = """

@@ -8,8 +8,8 @@ from typing import Any
 
 from node.cli.demo.local_fleet import LocalFleet
 from protocol.chunks import digest_of
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, running
-from tests.support.buckets import Store
+from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, running
+from tests.support.servers.buckets import Store
 
 MIB = 1 << 20
 ALONE = {"a": {}}

@@ -8,8 +8,8 @@ import sys
 from typing import Any
 
 from node.base.ipc.client import Client
+from tests.support.clusters.rented import SECONDS_MAX, SPORE, Machine
 from tests.support.paths import ROOT
-from tests.support.rented import SECONDS_MAX, SPORE, Machine
 
 # Ignores its checkpoint, saves each step that is written to the file `next`, and keeps only the last save.
 TRAINER = """

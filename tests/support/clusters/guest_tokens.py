@@ -9,8 +9,8 @@ from node.cli.demo.local_fleet import LocalFleet, Node
 from node.config import HOSTS_FILE_NAME
 from node.peers.pki.certificates import issue
 from node.peers.pki.identity import CA_KEY, Identity, begin_join, install_identity
-from tests.support.agents import HOSTS, spore
-from tests.support.guests import scope_of
+from tests.support.clusters.agents import HOSTS, spore
+from tests.support.clusters.guests import scope_of
 
 PAIR = {name: HOSTS[name] for name in "ab"}
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from collections.abc import Sequence
 
-from tests.support.folders import write_folder
-from tests.support.layouts import Files
-from tests.support.rented import Machine
+from tests.support.clusters.rented import Machine
+from tests.support.disks.folders import write_folder
+from tests.support.programs.layouts import Files
 
 
 def start(machine: Machine, host: int, name: str, script: str, *options: object) -> Machine:

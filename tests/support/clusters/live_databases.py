@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS, lines
-from tests.support.live_files import dump_of
+from tests.support.clusters.agents import GENEROUS_SECONDS, lines
+from tests.support.components.live_files import dump_of
 
 PATH, NAME = "games/live.db", "game/a/games/live.db"
 CREATE = "PRAGMA journal_mode=WAL; CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"

@@ -11,7 +11,7 @@ import spore
 from node.cli.demo.local_fleet import LocalFleet
 from storage.portable.scan import MANY_FILES
 from storage.portable.sources import Archive
-from tests.support.agents import GENEROUS_SECONDS
+from tests.support.clusters.agents import GENEROUS_SECONDS
 
 PATH = "checkpoints/set"  # watched, so a replica that the scanner did not recognize would be ingested
 NAME = f"checkpoint/{PATH}"

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import ROUTING
-from tests.support.rented import Machine
+from tests.support.clusters.agents import ROUTING
+from tests.support.clusters.rented import Machine
 
 TRAINER = """
 import os, sys, zipfile

@@ -9,7 +9,7 @@ import ssl
 from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.trees import corrupt
+from tests.support.disks.trees import corrupt
 
 MIB = 1 << 20
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.sshd import Sshd, sshd_in
+from tests.support.servers.sshd import Sshd, sshd_in
 
 SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from node.cli.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS
+from tests.support.clusters.agents import GENEROUS_SECONDS
 
 HOSTS, HOLDERS = ("a", "b"), ("c", "d")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from node.cli.demo.local_fleet import LocalFleet
 from node.commands.restore import Restored, restore
-from tests.support.agents import GENEROUS_SECONDS
+from tests.support.clusters.agents import GENEROUS_SECONDS
 
 
 def snapshot(fleet: LocalFleet, node: str, name: str = "run") -> dict[str, Any]:

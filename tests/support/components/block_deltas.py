@@ -7,7 +7,7 @@ import itertools
 from node.peers.content.client import Job
 from protocol.effects import Fetch
 from protocol.values import OfferItem, Record
-from tests.support.bulk_world import Node
+from tests.support.components.bulk_world import Node
 
 _numbers = itertools.count(1)
 

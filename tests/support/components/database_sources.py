@@ -9,7 +9,7 @@ import pytest
 
 from node.sqlite.pages import Outcome
 from node.sqlite.source import DatabaseSource
-from tests.support.live_files import Program, Replicator, program
+from tests.support.components.live_files import Program, Replicator, program
 
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, tag, moves); CREATE INDEX tags ON games(tag)"
 PLAY = "INSERT INTO games(tag, moves) VALUES (randomblob(8), randomblob(900))"

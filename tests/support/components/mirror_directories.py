@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.external.mirror import destination
-from tests.support.mirrors import mirrored, write
+from tests.support.components.mirrors import mirrored, write
 
 
 @pytest.fixture

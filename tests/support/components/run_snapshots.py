@@ -5,8 +5,8 @@ import time
 
 from node.capture.watch.settings import Settings
 from node.saves.unclosed import record_unclosed
-from tests.support.snapshots import Watched
-from tests.support.trees import write
+from tests.support.components.snapshots import Watched
+from tests.support.disks.trees import write
 
 OLD, NEW = b"\1" * 5000, b"\2" * 5000
 

@@ -15,7 +15,7 @@ from protocol.composites import Numbers, Position, Retirement, index_name, part_
 from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from protocol.streams.view import Epoch
 from protocol.values import Record
-from tests.support.cores import NOW
+from tests.support.core.cores import NOW
 
 STREAM, EPOCH = "watch/run7", "00000000000000be"
 FOLDER = folder_of(STREAM)

@@ -7,8 +7,8 @@ import itertools
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
 from protocol.values import ChunkRange, OfferItem, Record
-from tests.support.bulk_world import MIB, Node
-from tests.support.weights import trained, weights
+from tests.support.components.bulk_world import MIB, Node
+from tests.support.programs.weights import trained, weights
 
 OLD = weights(8 * MIB + 5000)
 NEW = trained(OLD)

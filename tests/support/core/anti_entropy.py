@@ -6,7 +6,7 @@ from protocol import messages as m
 from protocol.gossip.rumors import pages
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.values import Record
-from tests.support.cores import Bench, record
+from tests.support.core.cores import Bench, record
 
 
 def ready(*rows: Record, node: str = "alpha") -> Bench:

@@ -4,7 +4,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.maintenance.sweep import FIRST_MS
-from tests.support.cores import Bench, digest, only, sent
+from tests.support.core.cores import Bench, digest, only, sent
 
 FULL = e.DiskChanged(False, True, 1 << 40, 1 << 40, excess_bytes=1 << 20)
 FINE = e.DiskChanged(True, True, 1 << 40, 1 << 30)

@@ -3,7 +3,7 @@
 from protocol import effects as f
 from protocol import events as e
 from protocol.maintenance.sweep import FIRST_MS
-from tests.support.cores import Bench, only
+from tests.support.core.cores import Bench, only
 
 
 def swept(alpha: Bench) -> list[f.Effect]:

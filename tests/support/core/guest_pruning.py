@@ -8,8 +8,8 @@ from protocol.composites import Position, part_name
 from protocol.holds import Hold
 from protocol.streams import holding
 from protocol.values import Record
-from tests.support.cores import record, takes
-from tests.support.histories import STREAM, Run
+from tests.support.core.cores import record, takes
+from tests.support.core.histories import STREAM, Run
 
 
 def active(run: Run) -> list[Hold]:

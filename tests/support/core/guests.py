@@ -15,7 +15,7 @@ from protocol.fleet import Fleet
 from protocol.leases import tenure
 from protocol.scope import GuestScope
 from protocol.values import Record
-from tests.support.cores import NAMES, Bench, hello, record, sent, takes
+from tests.support.core.cores import NAMES, Bench, hello, record, sent, takes
 
 MB = 10**6
 SCOPE = GuestScope(("model/*",), ("*/run7/*",), 10 * MB, "aa")

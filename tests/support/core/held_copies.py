@@ -8,8 +8,8 @@ from protocol.fleet import Host
 from protocol.holds import INPUT_LABEL
 from protocol.names import held_path
 from protocol.streams import holding
+from tests.support.core.cores import Bench, digest, fleet, only, private
 from tests.support.core.streams import Writing
-from tests.support.cores import Bench, digest, fleet, only, private
 
 SIZE = 100 << 20
 

@@ -4,8 +4,8 @@ from protocol.fleet import Host
 from protocol.retention import save_retention, save_rollback
 from protocol.shares.records import Job, Share
 from protocol.streams.sharing import ShareWriter
+from tests.support.core.cores import Bench, fleet
 from tests.support.core.shares import RUN, content, post
-from tests.support.cores import Bench, fleet
 
 HOLDERS = ("gamma", "delta")
 

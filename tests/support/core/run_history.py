@@ -11,8 +11,8 @@ from protocol.streams import order, pruning
 from protocol.streams.lease_record import Lease
 from protocol.streams.summary import Summary
 from protocol.streams.writer import EpochWriter
+from tests.support.core.cores import digest
 from tests.support.core.streams import STREAM, Writing
-from tests.support.cores import digest
 
 
 class Run(Writing):

@@ -13,7 +13,7 @@ from protocol.fleet import Kind
 from protocol.maintenance.sweep import FIRST_MS
 from protocol.replication.rotation import ON_DISK
 from protocol.values import ROTATED_MARK, Digest, Record
-from tests.support.cores import NOW, Bench, fleet, holding, only, place, record, sent
+from tests.support.core.cores import NOW, Bench, fleet, holding, only, place, record, sent
 
 KINDS = (Kind("run", versions=1, keep=2), Kind("all", versions=1), Kind("wide", versions=1, keep=2, roles=("worker",)))
 HOUR_MS = 3_600_000

@@ -8,7 +8,7 @@ from protocol.placement.lanes import filter_of
 from protocol.retention import save_retention
 from protocol.shares.records import HOST_NUMBERS, NO_PROOF, Job, Share
 from protocol.streams.sharing import ShareWriter, series_key
-from tests.support.cores import NOW, Bench, digest, holding, only, private, record
+from tests.support.core.cores import NOW, Bench, digest, holding, only, private, record
 
 RUN = "watch/run7"
 STEP = f"{RUN}/step-1"

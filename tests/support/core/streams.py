@@ -7,7 +7,7 @@ from protocol import effects as f
 from protocol.composites import Position, index_name, part_name, retirement_name
 from protocol.fleet import Host
 from protocol.streams.writer import EpochWriter
-from tests.support.cores import NOW, Bench, digest, fleet, holding, only, private, record
+from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, private, record
 
 STREAM = "watch/run7"
 THEIRS = "00000000000000be"

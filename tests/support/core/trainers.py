@@ -9,7 +9,7 @@ from protocol.names import held_path
 from protocol.streams.summary import Summary
 from protocol.streams.writer import EpochWriter
 from protocol.values import Place, Record
-from tests.support.cores import Bench, digest, only, place, private
+from tests.support.core.cores import Bench, digest, only, place, private
 
 SAVE = 8 << 20
 

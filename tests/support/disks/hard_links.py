@@ -8,7 +8,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Referenced
 from storage.blobstore.ingest import Accepted
 from storage.files import FileLayer
-from tests.support.blobstores import Bench, record_of, some_bytes
+from tests.support.disks.blobstores import Bench, record_of, some_bytes
 from tests.support.disks.plain_files import PlainFiles
 
 PATH = "checkpoints/step-1/optimizer.pt"

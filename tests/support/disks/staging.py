@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from protocol.chunks import CHUNK_BYTES
-from tests.support.blobstores import some_bytes
+from tests.support.disks.blobstores import some_bytes
 
 BIG = some_bytes(5 * CHUNK_BYTES + 7)

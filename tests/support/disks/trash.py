@@ -6,7 +6,7 @@ from typing import Any
 
 from protocol.values import Place, Record
 from storage.blobstore.trash import Dropped, TrashReason
-from tests.support.blobstores import Bench, record_of
+from tests.support.disks.blobstores import Bench, record_of
 
 KIB = 1 << 10
 SIZE = 200 * KIB

@@ -15,7 +15,7 @@ from storage.blobstore.outside import OutsideFile
 from storage.blobstore.safe_paths import signature_of
 from storage.blobstore.volume_links import WatchedVolume
 from storage.files import FileLayer
-from tests.support.blobstores import Bench, some_bytes
+from tests.support.disks.blobstores import Bench, some_bytes
 
 CONTENT = some_bytes(2 * CHUNK_BYTES)
 NO_ROOM = 1 << 60

@@ -1,0 +1,79 @@
+"""Tests that the agent does not give one user's private files to other users of the machine."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.clusters.agents import durable, running
+from tests.support.disks.folders import write_folder
+from tests.support.programs.checkpoints import COMPLETE
+
+pytestmark = pytest.mark.system
+
+OWNER, MEMBER = 54_321, 54_322  # two users, both in the agent's group
+
+
+def got_by(user: int, folder: str, name: str) -> str:
+    """Return the agent's response to a `get` by another user in its group. Only the connection is made as that user."""
+    line = f'{{"id":1,"do":"get","name":"{name}"}}\n'
+    program = (
+        f"import os, socket; os.setgroups([]); os.setgid({os.getegid()}); os.setuid({user}); "
+        f"sock = socket.socket(socket.AF_UNIX); sock.connect({folder + '/agent.sock'!r}); "
+        f"sock.sendall({line!r}.encode()); print(sock.makefile('rb').readline().decode())"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    return done.stdout
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users")
+def test_a_private_file_is_served_to_its_owner_and_to_no_other_group_member() -> None:
+    with running() as fleet:
+        here = fleet.nodes["a"]
+        for name, mode in (("private", 0o600), ("shared", 0o640)):
+            path = here.root / f"models/{name}.pth"
+            path.parent.mkdir(exist_ok=True)
+            path.write_bytes(name.encode() * 20_000)
+            os.chmod(path, mode)
+            os.chown(path, OWNER, -1)
+            durable(fleet, "a", f"model/models/{name}.pth")
+        os.chmod(here.folder.parent, 0o755)
+        folder = str(here.folder)
+        assert '"answer"' in got_by(OWNER, folder, "model/models/private.pth")
+        assert '"answer"' in got_by(MEMBER, folder, "model/models/shared.pth")
+        refusal = "is, or has, a private file of another user here"
+        assert refusal in got_by(MEMBER, folder, "model/models/private.pth")
+        (here.root / "models/agents.pth").touch(0o600)
+        (here.root / "models/agents.pth").write_bytes(b"of the user whose account runs the agent")
+        fleet.spore("a", "wait", "model/models/agents.pth", "--copies", "1")
+        assert refusal in got_by(MEMBER, folder, "model/models/agents.pth")
+        (here.root / "models/closed").mkdir(0o700)
+        for name, mode in (("closed/inside", 0o644), ("of-another-group", 0o640)):
+            path = here.root / f"models/{name}.pth"
+            path.write_bytes(name.encode())
+            os.chmod(path, mode)
+            os.chown(path, -1, OWNER)
+            fleet.spore("a", "wait", f"model/models/{name}.pth", "--copies", "1")
+            assert refusal in got_by(MEMBER, folder, f"model/models/{name}.pth")
+        (here.folder / "sent.pth").touch(0o600)
+        (here.folder / "sent.pth").write_bytes(b"sent" * 50_000)
+        fleet.spore("a", "put", str(here.folder / "sent.pth"), "--kind", "model")
+        assert '"answer"' in got_by(MEMBER, folder, "model/sent.pth")
+        run = write_folder(here.root / "checkpoints/run", COMPLETE["Hugging Face Trainer"][1])
+        os.chmod(run / "trainer_state.json", 0o600)
+        os.chown(run / "trainer_state.json", OWNER, -1)
+        durable(fleet, "a", "checkpoint/checkpoints/run")
+        for name in ("run", "run/trainer_state.json"):
+            assert refusal in got_by(MEMBER, folder, f"checkpoint/checkpoints/{name}")
+        others = next(path for path in COMPLETE["Hugging Face Trainer"][1] if path != "trainer_state.json")
+        assert '"answer"' in got_by(MEMBER, folder, f"checkpoint/checkpoints/run/{others}")
+        linked = here.folder / "linked"
+        write_folder(linked, {"config.json": b"{}"}).joinpath("model.bin").symlink_to("../../models/private.pth")
+        os.lchown(linked / "model.bin", OWNER, -1)
+        linked.rename(here.root / "checkpoints/step-1")
+        durable(fleet, "a", "checkpoint/checkpoints/step-1")
+        assert '"answer"' in got_by(OWNER, folder, "checkpoint/checkpoints/step-1/model.bin")
+        for name in ("step-1", "step-1/model.bin"):
+            assert refusal in got_by(MEMBER, folder, f"checkpoint/checkpoints/{name}")

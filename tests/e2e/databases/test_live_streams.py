@@ -1,0 +1,342 @@
+"""Tests large live databases and logs on real agents. A low `copy_max` makes a small file count as large."""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+import subprocess
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from node.cli.demo.local_fleet import LocalFleet
+from node.cli.demo.scenario import Demo, Screen
+from tests.support.clusters.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    announce_no_more_writes,
+    lines,
+    logged,
+    running,
+    started,
+    stopped,
+)
+from tests.support.clusters.live_databases import (
+    CREATE,
+    FILL,
+    KINDS,
+    NAME,
+    PATH,
+    PLAY,
+    acknowledged,
+    fetched,
+    no_faults,
+    shows,
+)
+from tests.support.components.live_files import dump_of, program
+from tests.support.servers.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+
+pytestmark = pytest.mark.processes
+
+
+def keeps_apart(fleet: LocalFleet, dump: str) -> None:
+    """Wait until a logs a reset, and b can fetch these rows from one of the names that the log states."""
+
+    def is_kept() -> bool:
+        for line in lines(fleet, "a"):
+            if "begun_anew" in line:
+                name = line.partition("is kept as ")[2].split()[0].strip("\"',")
+                acknowledged(fleet, name)
+                if dump_of(fetched(fleet, "b", name)) == dump:
+                    return True
+        return False
+
+    fleet.until(is_kept, "the rows from before the reset are kept", GENEROUS_SECONDS)
+
+
+def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_its_machine() -> None:
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {PLAY}")
+        shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))  # a whole version
+        writer.run(FILL)
+        acknowledged(fleet)
+        earlier, then = writer.run("dump"), time.time()
+        shows(fleet, "b", f"peers/a/{PATH}", earlier)
+        for _ in range(40):  # enough for a compaction
+            writer.run(PLAY)
+            acknowledged(fleet)
+        old = writer.run("dump")
+        shows(fleet, "c", f"peers/a/{PATH}", old)
+        assert dump_of(fetched(fleet, "a", NAME)) == old
+        moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(then)) + f"{then % 1:.6f}"[1:]
+        assert dump_of(fetched(fleet, "b", NAME, "--at", moment)) == earlier
+        assert [(row["name"], row["rows"]) for row in fleet.ask("a", "find", key="641")["found"]] == [(NAME, 641)]
+        fleet.until(lambda: fleet.ask("a", "status")["lag_seconds"] == {NAME: 0}, "no lag is left", GENEROUS_SECONDS)
+
+        with stopped(fleet, "a"):  # a frozen agent holds no lock
+            assert writer.run(f"{PLAY}; PRAGMA wal_checkpoint(TRUNCATE)") == [[0, 0, 0]]
+        fleet.kill("a")
+        writer.run(PLAY)
+        started(fleet, "a")
+        assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+        old = writer.run("dump")
+        assert dump_of(fetched(fleet, "b", NAME)) == old
+
+        writer.run("close")
+        writer.path.unlink()
+        writer.run(f"{CREATE}; {FILL}")
+        kept = logged(fleet, "a", "begun_anew").partition("is kept as ")[2].split()[0].strip("\"',")
+        acknowledged(fleet, kept)
+        with stopped(fleet, "b", "c"):
+            writer.run(PLAY)
+            fleet.until(lambda: fleet.ask("a", "status")["lag_seconds"][NAME] > 1, "the lag grows", GENEROUS_SECONDS)
+            assert [row["lag_seconds"] > 1 for row in fleet.ask("a", "risk") if row["name"] == NAME] == [True]
+        acknowledged(fleet)
+        no_faults(fleet)
+        fleet.kill("a")
+        new = writer.run("dump")
+        assert (dump_of(fetched(fleet, "b", NAME)), dump_of(fetched(fleet, "c", kept))) == (new, old)
+
+        shows(fleet, "b", f"peers/a/{PATH}", new)
+        shows(fleet, "c", f"peers/a/{PATH}", new)
+        fleet.spore("b", "rm", NAME)
+        replica = fleet.nodes["b"].root / f"peers/a/{PATH}"
+        fleet.until(lambda: not replica.exists(), "the replica is deleted", GENEROUS_SECONDS)
+        fleet.spore("b", "undelete", NAME)
+        assert dump_of(fetched(fleet, "b", NAME)) == new
+
+
+@pytest.mark.parametrize("reset", ["after a gap", "in a deleted journal", "in the WAL", "before its first sign"])
+def test_the_rows_of_a_large_database_are_kept_after_a_reset_in_place(reset: str) -> None:
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        with stopped(fleet, "a"):  # so that the first snapshot is large, and has a sample of these rows
+            writer.run(f"{CREATE}; {FILL}")
+            if reset == "in a deleted journal":
+                writer.run("PRAGMA journal_mode=DELETE")
+        fleet.until(lambda: NAME in fleet.ask("a", "status")["lag_seconds"], "a follows it", GENEROUS_SECONDS)
+        acknowledged(fleet)
+        if reset != "before its first sign":
+            writer.run(PLAY)
+            acknowledged(fleet)
+        old = writer.run("dump")
+        refill = FILL.removesuffix("; PRAGMA wal_checkpoint")
+        if reset == "after a gap":
+            with stopped(fleet, "a"):
+                writer.run("close")
+                writer.run(f"DELETE FROM games; {FILL}")
+                writer.run("close")
+        elif reset == "in a deleted journal":
+            writer.run("BEGIN; UPDATE games SET moves = randomblob(2000)")
+            fleet.ask("a", "status")  # meanwhile the agent opens the journal, so that it needs no scan
+            writer.run("COMMIT")
+        elif reset == "in the WAL":
+            writer.run(f"BEGIN; DROP TABLE games; {CREATE.partition(';')[2]}; {refill}; COMMIT")
+            acknowledged(fleet)
+            writer.run(f"PRAGMA wal_checkpoint; {PLAY}")
+        else:  # the snapshot before the new schema has only new rows
+            writer.run(f"BEGIN; DELETE FROM games; {refill}; COMMIT")
+            acknowledged(fleet)
+            writer.run("CREATE TABLE players(name); PRAGMA wal_checkpoint")
+        acknowledged(fleet)
+        keeps_apart(fleet, old)
+        no_faults(fleet)
+
+
+@pytest.mark.parametrize("first_to_see_it", ["the stream", "a whole version"])
+def test_the_last_snapshot_of_a_small_database_is_kept_when_it_is_recreated(first_to_see_it: str) -> None:
+    with running(snapshot_seconds_min=600) as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {PLAY}")
+        fleet.until((fleet.nodes["b"].root / f"peers/a/{PATH}").exists, "b has a whole version", GENEROUS_SECONDS)
+        acknowledged(fleet)
+
+        def is_streamed() -> None:
+            dump = writer.run("dump")
+            fleet.until(lambda: dump_of(fetched(fleet, "b", NAME)) == dump, "b has a snapshot", GENEROUS_SECONDS)
+
+        writer.run(PLAY)
+        is_streamed()
+        old = writer.run("dump")
+        with stopped(fleet, "a"):
+            writer.run("close")
+            writer.path.unlink()
+            writer.run(f"{CREATE}; {PLAY}")
+        if first_to_see_it == "the stream":
+            is_streamed()
+        acknowledged(fleet)
+        keeps_apart(fleet, old)
+        no_faults(fleet)
+
+
+@pytest.mark.slow
+def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -> None:
+    """One is a log, and the other a database with a rollback journal."""
+    rented = {**HOSTS["a"], "ephemeral": True, "issuer": False, "flush_seconds": GENEROUS_SECONDS}
+    hosts = {**HOSTS, "a": rented, "b": {**HOSTS["b"], "issuer": True}}
+    with running(hosts, KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / "runs/study") as writer:
+        writer.path.parent.mkdir()
+        log, replica = writer.path.with_name("train.log"), fleet.nodes["b"].root / "runs/train.log"
+        with log.open("wb", buffering=0) as file:
+            writer.run(f"{CREATE.replace('WAL', 'DELETE')}; {PLAY}")
+            for content in (b"start\n", b"loss 0.5\n" * 200_000, b"loss 0.4\n"):
+                file.write(content)
+                fleet.until(
+                    lambda: replica.exists() and replica.read_bytes() == log.read_bytes(),
+                    "the log arrives",
+                    GENEROUS_SECONDS,
+                )
+            for sql in (FILL, PLAY):
+                writer.run(sql)
+                shows(fleet, "b", "runs/study", writer.run("dump"))
+            assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+            listed = json.loads(fleet.spore("b", "ls", "--json").stdout)
+            assert [(row["name"], row["origin"]) for row in listed] == [
+                ("run/runs/study", "a"),
+                ("run/runs/train.log", "a"),
+            ]
+            file.write(b" 99%")
+            writer.run(PLAY)
+            announce_no_more_writes(fleet.nodes["a"].folder)
+            assert fleet.terminate("a") == 0
+        assert fetched(fleet, "c", "run/runs/train.log").read_bytes() == log.read_bytes()
+        assert dump_of(fetched(fleet, "c", "run/runs/study")) == writer.run("dump")
+        no_faults(fleet)
+        with closing(sqlite3.connect(fleet.nodes["b"].root / "runs/study", isolation_level=None)) as resumed:
+            shows(fleet, "b", "runs/study", writer.run("dump"))
+            resumed.execute(PLAY)  # the replica becomes the file of a user
+            ours = dump_of(fleet.nodes["b"].root / "runs/study")
+            assert fleet.ask("b", "wait", name="run/runs/study", copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+        assert dump_of(fetched(fleet, "c", "run/runs/study")) == ours
+
+
+def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_outlives_those_copies() -> None:
+    """The first version is the user's own file, whose stat stays the same while the commits are in the WAL."""
+    name = "run/runs/study"
+    with running(HOSTS, KINDS, ("a", "b"), copy_max="1 MiB") as fleet, program(fleet.folder / "study") as writer:
+        writer.run(f"{CREATE}; {FILL}")
+        writer.run("close")
+        (fleet.nodes["a"].root / "runs").mkdir()
+        writer.path = writer.path.rename(fleet.nodes["a"].root / "runs/study")
+        fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)
+        other = fleet.nodes["a"].root / PATH
+        other.parent.mkdir()
+        with program(other) as player:
+            player.run(f"{CREATE}; {FILL}")
+            shows(fleet, "b", f"peers/a/{PATH}", player.run("dump"))
+            assert fleet.ask("b", "where", name=NAME)["blake3"], (
+                "c may run an older release, so this is a whole version"
+            )
+            started(fleet, "c")
+            # The closed study arrived as an ordinary file, which keeps its journal mode.
+            for each, path, mode in ((player, f"peers/a/{PATH}", "delete"), (writer, "runs/study", "wal")):
+                each.run(PLAY)
+                shows(fleet, "b", path, each.run("dump"), mode)
+            notes = fleet.nodes["b"].root / ".spore/live"
+            fleet.until(lambda: len(list(notes.glob("*.json"))) == 2, "both are streams", GENEROUS_SECONDS)
+        acknowledged(fleet, name)  # so far, only b is known to have the last commit
+        assert writer.path.exists()
+        assert dump_of(fetched(fleet, "c", name)) == writer.run("dump")
+        no_faults(fleet)
+
+
+@pytest.mark.slow
+def test_the_commands_for_whole_versions_apply_to_a_stream(store: Store) -> None:
+    name, url, hosts = "run/runs/study", store.new_bucket(), {**HOSTS, "d": {"provider": "four", "ephemeral": True}}
+    backups = [{"url": f"{url}/backup", "schedule": "live"}]
+    with (
+        running(hosts, KINDS, env=store.env, copy_max="1 MiB", allowed_external_storage=backups) as fleet,
+        program(fleet.nodes["a"].root / "runs/study") as writer,
+    ):
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        acknowledged(fleet, name)
+        fleet.until(lambda: not fleet.ask("b", "where", name=name)["blake3"], "it is a stream", GENEROUS_SECONDS)
+        earlier = writer.run("dump")
+        fleet.spore("a", "broadcast", name)
+        shows(fleet, "d", "runs/study", earlier)
+
+        shows(fleet, "c", "runs/study", earlier)
+        (fleet.nodes["c"].root / "runs/mine").write_bytes(b"mine")
+        (fleet.nodes["c"].root / "runs/mine").rename(fleet.nodes["c"].root / "runs/study")
+        fleet.ask("c", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)
+        writer.run(PLAY)
+        acknowledged(fleet, name)
+        earlier = writer.run("dump")
+        fleet.until(lambda: not fleet.ask("c", "where", name=name)["blake3"], "c knows the snapshot", GENEROUS_SECONDS)
+        assert fetched(fleet, "c", fleet.ask("c", "here", name=name)["set_aside"]).read_bytes() == b"mine"
+        assert dump_of(fleet.nodes["c"].root / "runs/study") == earlier
+
+        assert fleet.ask("a", "outside", name=name, timeout_seconds=GENEROUS_SECONDS)["outside"]
+        fleet.until(lambda: not fleet.ask("b", "where", name=name)["blake3"], "b knows the snapshot", GENEROUS_SECONDS)
+        export = fleet.command("b", "transfer", "--artifacts", name, f"{url}/export")
+        subprocess.run(export, env={**os.environ, **store.env}, check=True, capture_output=True)
+        (fleet.folder / "exported").write_bytes(*store.contents(f"{url}/export").values())
+        assert dump_of(fleet.folder / "exported") == earlier
+
+        writer.run("DELETE FROM games WHERE id = 1")
+        newest = fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"]
+        shows(fleet, "d", "runs/study", writer.run("dump"))
+        fleet.spore("b", "rm", name, "--version", newest)
+        assert dump_of(fetched(fleet, "b", name)) == earlier
+        shows(fleet, "d", "runs/study", earlier)
+
+
+def test_wait_is_about_this_nodes_commits_when_another_node_writes_the_same_name() -> None:
+    name = "run/runs/study"
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(Path()) as writer:
+        digests = []
+        with stopped(fleet, "a", "b"):  # or a's replica could take the path on b first
+            for node in ("a", "b"):
+                writer.path = fleet.nodes[node].root / "runs/study"
+                writer.path.parent.mkdir(exist_ok=True)
+                writer.run(f"{CREATE}; {PLAY}")
+        for node in ("a", "b"):
+            writer.path = fleet.nodes[node].root / "runs/study"
+            writer.run(FILL)
+            digests.append(fleet.ask(node, "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"])
+        fleet.until(
+            lambda: fleet.ask("a", "where", name=name)["digest"] == digests[1], "b's is the newest", GENEROUS_SECONDS
+        )
+        assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["digest"] == digests[0]
+
+
+def test_where_and_ls_describe_the_holders_file_of_a_small_database_that_has_later_snapshots() -> None:
+    with running(snapshot_seconds_min=600) as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {PLAY}")
+        replica = fleet.nodes["b"].root / f"peers/a/{PATH}"
+        fleet.until(replica.exists, "b has a whole version", GENEROUS_SECONDS)
+
+        def has_later_snapshot() -> bool:
+            writer.run(PLAY)
+            digest = fleet.ask("a", "versions", name=NAME)[0]["digest"]
+            return digest != fleet.ask("a", "where", name=NAME)["digest"]
+
+        fleet.until(has_later_snapshot, "a snapshot is newer than the whole version", GENEROUS_SECONDS)
+        found, (row,) = fleet.ask("a", "where", name=NAME), fleet.rows("a", "ls")
+        assert found["blake3"] == blake3(replica.read_bytes()).hexdigest()
+        assert (row["digest"], row.get("stream"), found.get("stream")) == (found["digest"], None, None)
+
+
+@pytest.mark.slow
+def test_the_demo_rebuilds_a_stream_from_each_root_and_notices_a_lost_one() -> None:
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))
+        acknowledged(fleet)
+        demo = Demo(fleet, Screen(), 0.0)
+
+        def violations() -> list[str]:
+            return list(demo._check_artifact("a", NAME, {"b": {}, "c": {}, "a": {}}, set()))
+
+        fleet.until(lambda: not violations(), "the demo finds every copy", GENEROUS_SECONDS)
+        fleet.kill("b")
+        fleet.nodes["b"].root.rename(fleet.folder / "lost")
+        assert f"{NAME} is in 1 other stores (c), and not listed at risk" in violations()

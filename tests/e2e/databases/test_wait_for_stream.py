@@ -1,0 +1,33 @@
+"""Tests `wait` for a whole version of a database that a stream replaces meanwhile."""
+
+import sqlite3
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from node.base.ipc.errors import CommandError
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
+
+pytestmark = pytest.mark.system
+
+KINDS = {"kinds": {"study": {"paths": ["*.db"], "namespace": "node"}}}
+NAME = "study/a/x.db"
+
+
+def test_wait_continues_with_the_stream() -> None:
+    with ThreadPoolExecutor() as threads, running(sections=KINDS, copy_max="512 KiB") as fleet:
+        path = fleet.nodes["a"].root / "x.db"
+        fleet.kill("b")
+        fleet.kill("c")
+        with closing(sqlite3.connect(fleet.folder / "x.db")) as database:
+            database.executescript("CREATE TABLE t AS SELECT randomblob(1000000); PRAGMA journal_mode=WAL")
+        (fleet.folder / "x.db").rename(path)
+        waiting = threads.submit(fleet.ask, "a", "wait", name=NAME, copies=2, timeout_seconds=GENEROUS_SECONDS)
+        with pytest.raises(CommandError):
+            fleet.ask("a", "wait", name=NAME, copies=2, timeout_seconds=3)
+        with closing(sqlite3.connect(path, isolation_level=None)) as database:
+            database.executescript("INSERT INTO t VALUES (1); PRAGMA wal_checkpoint")
+            started(fleet, "b")
+            started(fleet, "c")
+            assert waiting.result()["durable"]

@@ -1,0 +1,323 @@
+"""Tests which versions of a watched SQLite database are ingested, and by which host."""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.capture.root.databases import scheduler, shared_root
+from node.capture.root.databases.database_state import Database, Failures
+from node.capture.root.databases.scheduler import Ingested
+from node.capture.root.live import LiveStreams
+from node.sqlite import offline_copy
+from protocol.effects import Inline
+from protocol.fleet import Host, Kind
+from protocol.values import SNAPSHOT_MARK, Record
+from storage.blobstore.ingest import Accepted
+from tests.support.components.ingestors import FLEET, LONG_AGO, Node
+from tests.support.disks.blobstores import Bench
+from tests.support.disks.plain_files import PlainFiles
+from tests.support.programs.databases import folder_state, games_in, writing
+
+STUDY, NAME = "runs/study", "run/runs/study"
+GROUP = replace(FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    made = Node(tmp_path)
+    (made.root / "runs").mkdir()
+    return made
+
+
+def games_put(node: Node, folder: Path, name: str = NAME) -> int:
+    """Return the number of games in the latest snapshot."""
+    put = node.puts[name]
+    assert SNAPSHOT_MARK in put.meta
+    assert isinstance(put.source, Inline)
+    assert put.place is None
+    copy = folder / f"put-{put.digest.hex()}"
+    copy.write_bytes(put.source.content)
+    return games_in(copy)
+
+
+def test_a_database_is_ingested_as_a_plain_file_until_a_program_opens_it(node: Node, tmp_path: Path) -> None:
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("leave")
+    node.live(NAME)
+    assert node.puts[NAME].source == Inline((node.root / STUDY).read_bytes())
+    assert SNAPSHOT_MARK not in node.puts[NAME].meta
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME)
+        assert games_put(node, tmp_path) == 2
+        assert node.withdrawn == [STUDY]
+        writer.tell("play")
+        writer.end("leave")
+    node.live(NAME)  # at rest again; ingesting the file would resend the same games as other bytes
+    assert games_put(node, tmp_path) == 3
+
+
+def test_a_large_database_opened_during_hashing_leaves_no_hard_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path, fleet=replace(FLEET, kinds=(Kind("run", paths=("runs/**",), copy_max_bytes=1),)))
+    node.bench = Bench(tmp_path, PlainFiles())
+    (node.root / "runs").mkdir()
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("fill")
+        writer.end("leave")
+    accept_file = node.bench.blobstore.accept_file
+    held: list[str] = []
+    with ExitStack() as programs:
+
+        def meanwhile(*args: Any, **more: Any) -> Accepted:
+            accepted = accept_file(*args, **more)
+            held.extend(node.bench.blobstore.held())
+            programs.enter_context(writing(node.root / STUDY, "wal")).tell("play")
+            return accepted
+
+        monkeypatch.setattr(node.bench.blobstore, "accept_file", meanwhile)
+        node.live(NAME)
+    assert SNAPSHOT_MARK in node.puts[NAME].meta
+    assert held
+    assert node.bench.blobstore.held() == ()
+
+
+@pytest.mark.parametrize("in_use", [False, True])
+def test_the_content_of_a_recreated_database_is_kept(node: Node, in_use: bool) -> None:
+    for games in (2, 1):
+        (node.root / STUDY).unlink(missing_ok=True)
+        with writing(node.root / STUDY, "delete") as writer:
+            for _ in range(games):
+                writer.tell("play")
+            if not in_use:
+                writer.end("leave")
+            node.live(NAME)
+    ((old, _),) = node.puts[NAME].apart
+    assert old.digest == node.memory.records[NAME][1].digest
+    assert any(report.event == "begun_anew" for report in node.reports)
+
+
+@pytest.mark.parametrize("journal", ["wal", "delete"])
+def test_the_commits_of_a_killed_program_are_ingested(node: Node, tmp_path: Path, journal: str) -> None:
+    with writing(node.root / STUDY, journal) as writer:
+        writer.tell("play")
+        writer.tell("play")
+        writer.end("die")
+    before = folder_state(node.root / "runs")
+    node.live(NAME)
+    assert node.puts[NAME].size > 0
+    if journal == "wal":
+        assert games_put(node, tmp_path) == 2
+    assert {path: state[3] for path, state in folder_state(node.root / "runs").items()} == {
+        path: state[3] for path, state in before.items()
+    }
+
+
+def test_a_commit_that_is_only_in_the_wal_is_detected(node: Node, tmp_path: Path) -> None:
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("leave")
+    node.live(NAME)
+    with closing(sqlite3.connect(node.root / STUDY)) as reader:
+        reader.execute("SELECT * FROM games").fetchall()
+        node.live()
+        assert node.puts == {}  # a reader leaves an empty WAL, which is not a change
+        with writing(node.root / STUDY, "wal") as writer:
+            writer.tell("play")
+            node.live(NAME)
+            assert games_put(node, tmp_path) == 2
+
+
+def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An attempt during the transaction finds nothing new, and must not count as this interval's snapshot."""
+    node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.SnapshotScheduler._copy_if_changed
+    (node.root / "runs").mkdir()
+    intervals = iter([0.2])  # after the first snapshot; the next one must not wait
+    monkeypatch.setattr(scheduler.SnapshotScheduler, "_interval", lambda _self: next(intervals, 1_000.0))
+    monkeypatch.setattr(scheduler, "LOCKED_AGAIN_SECONDS", 0.2)
+    with writing(node.root / STUDY, "delete") as writer:
+
+        def looked(*asked: Any) -> Ingested | None:
+            taken = take(*asked)
+            if looks:
+                writer.tell(looks.pop(0))
+            return taken
+
+        monkeypatch.setattr(scheduler.SnapshotScheduler, "_copy_if_changed", looked)
+        writer.tell("play")
+        node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
+
+
+def test_a_whole_copy_ends_once_a_stream_replaces_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large database would otherwise be sent twice. A small one still needs its whole versions."""
+    is_stopped: list[bool] = []
+
+    def copy(*paths: Path, **options: Any) -> Any:
+        assert node.ingestor is not None
+        for replaces in (False, True):
+            monkeypatch.setattr(LiveStreams, "replaces", lambda *_, answer=replaces: answer)
+            node.ingestor.databases.cancel_whole_snapshot(STUDY)
+            is_stopped.append(options["stop"]())
+        return offline_copy.copy_in_use(*paths, **options)
+
+    monkeypatch.setattr(scheduler, "copy_in_use", copy)
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(until_then=lambda: len(is_stopped) == 2)
+    assert is_stopped == [False, True]
+
+
+def test_a_database_is_forgotten_when_its_directory_is_moved(node: Node) -> None:
+    """Its snapshots would keep failing, and the node would never be safe."""
+    moved = node.root / "runs/run1"
+    moved.mkdir()
+    (node.root / "runs/run10").mkdir()
+
+    def is_watched_at_its_new_path_only() -> bool:
+        assert node.ingestor is not None
+        databases = node.ingestor.databases
+        if moved.exists():
+            moved.rename(node.root / "runs/run2")
+        assert "runs/run10/study" in databases
+        return "runs/run2/study" in databases and "runs/run1/study" not in databases
+
+    with writing(moved / "study", "wal") as writer, writing(node.root / "runs/run10/study", "wal") as neighbor:
+        writer.tell("play")
+        neighbor.tell("play")
+        node.live("run/runs/run1/study", "run/runs/run10/study", until_then=is_watched_at_its_new_path_only)
+
+
+def test_no_snapshot_begins_while_all_threads_have_slow_databases() -> None:
+    """A database that was started as a quick one turns slow as soon as its copy has taken long."""
+    slow = [Database("game", f"{number}.db", True, failures=Failures(was_locked=True)) for number in range(5)]
+    assert scheduler.fill_threads(due=slow[2:], running=slow[:2]) == []
+    assert scheduler.fill_threads(due=slow, running=[]) == slow[:1]
+
+
+def _must_not_open(*_: object, **__: object) -> None:
+    raise AssertionError("SQLite was let into a database that another host may have open")
+
+
+@pytest.fixture
+def _opened_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process that has a database open is on another host."""
+    monkeypatch.setattr(shared_root, "opened_here", lambda _path: False)
+    monkeypatch.setattr(scheduler, "copy_in_use", _must_not_open)
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_a_live_database_of_a_shared_root_is_left_to_the_host_that_has_it_open(tmp_path: Path) -> None:
+    first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
+    (first.root / "runs").mkdir()
+    with writing(first.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        first.live(trouble=NAME)
+        assert "snapshot_host" in first.troubles[NAME]  # only the first host of the group reports it
+        second.live()
+        assert (first.puts, second.puts, second.troubles) == ({}, {}, {})
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_a_closed_database_on_a_shared_root_is_copied_by_one_host_without_opening_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "copy_quiet", partial(offline_copy.copy_quiet, quiet_seconds=0.1))
+    first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
+    (first.root / "runs").mkdir()
+    with writing(first.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    second.live()
+    assert second.puts == {}
+    first.live(NAME)
+    assert games_put(first, tmp_path) == 1
+    second.memory.records[NAME] = [replace(first.memory.records[NAME][0], hlc=9, origin="c")]
+    with writing(first.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    second.live(NAME)  # it copied the last version, so it stays responsible
+    assert games_put(second, tmp_path) == 2
+
+
+@pytest.mark.parametrize("named", ["b", "c"])
+def test_only_the_configured_snapshot_host_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str) -> None:
+    monkeypatch.setattr(shared_root, "opened_here", lambda _path: named == "b")
+    fleet = replace(GROUP, routing=replace(GROUP.routing, snapshot_host=named))
+    nodes = {name: Node(tmp_path, name, fleet, shared=True) for name in ("b", "c")}
+    (nodes["b"].root / "runs").mkdir()
+    with writing(nodes["b"].root / STUDY, "wal") as writer:
+        writer.tell("play")
+        nodes[named].live(NAME)
+        assert games_put(nodes[named], tmp_path) == 1
+        (other,) = nodes.keys() - {named}
+        nodes[other].live()
+        assert nodes[other].puts == nodes[other].troubles == {}
+
+
+def test_a_snapshot_host_of_another_root_is_ignored(tmp_path: Path) -> None:
+    fleet = replace(GROUP, hosts=GROUP.hosts | {"a": Host("a")}, routing=replace(GROUP.routing, snapshot_host="a"))
+    node = Node(tmp_path, "b", fleet, shared=True)
+    (node.root / "runs").mkdir()
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME)
+        assert games_put(node, tmp_path) == 1
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_changes_that_a_dead_host_did_not_copy_are_reported_by_the_others(tmp_path: Path) -> None:
+    survivor = Node(tmp_path, "c", GROUP, shared=True)
+    (survivor.root / "runs").mkdir()
+    with writing(survivor.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    os.utime(survivor.root / f"{STUDY}-wal", (LONG_AGO, LONG_AGO))
+    survivor.live(trouble=NAME)
+    assert "that the responsible host b has not copied" in survivor.troubles[NAME]
+    copied = Record(NAME, int(LONG_AGO + 1) * 1000 << 16, "b", b"d" * 32, b"b" * 32, 1, 0o644)
+    shared_root.require_copied(survivor.root / STUDY, "b", [copied])
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_a_dead_snapshot_host_is_reported_without_further_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_root, "UNCOPIED_SECONDS_MAX", 2.5)
+    survivor = Node(tmp_path, "c", GROUP, shared=True)
+    (survivor.root / "runs").mkdir()
+    with writing(survivor.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("leave")
+    survivor.live(NAME)  # its file is known from now on, and reported only when the log changes
+    survivor.memory.records[NAME] = [replace(survivor.memory.records[NAME][0], origin="b", hlc=1 << 40)]
+    with writing(survivor.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    survivor.live(trouble=NAME)
+
+
+def test_commits_that_cannot_be_copied_before_a_shutdown_are_reported(node: Node) -> None:
+    def is_reported() -> bool:
+        assert node.ingestor is not None
+        databases = node.ingestor.databases
+        if databases.snapshots() and databases.until_seconds:
+            databases.until_seconds = 0.0
+            writer.tell("play")
+            databases.ask()
+        return NAME in databases.troubles()
+
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME, until_then=is_reported)
+    assert re.match(r"commits since \d\d:\d\d:\d\d are not saved", node.troubles[NAME])

@@ -1,0 +1,37 @@
+"""The agent's own reads of a restored checkpoint must not count as those of the command."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.capture.watch import rechecks
+from node.capture.watch.progress import Progress
+from node.capture.watch.read_probe import ReadProbe
+from node.capture.watch.registry import Registration
+from node.capture.watch.terms import Choice
+from node.capture.watch.update import Update
+from protocol.streams.summary import Summary
+from tests.support.components.snapshots import Watched
+from tests.support.disks.trees import save_checkpoint, write
+
+
+@pytest.mark.parametrize("reason", ["overlayfs", "tmpfs", "repacking"])
+def test_only_the_command_s_read_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    if reason != "repacking":
+        file_system = rechecks.OVERLAY if reason == "overlayfs" else min(rechecks.IN_MEMORY)
+        monkeypatch.setattr(rechecks, "file_system_of", lambda _: file_system)
+    watched = Watched(tmp_path)
+    checkpoint = save_checkpoint(watched.top, 1)
+    watched.snapshot()
+    with closing(ReadProbe(str(watched.top))) as probe:
+        Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe).expect_read(Choice())
+        for number in range(40 if reason == "repacking" else 1):
+            write(watched.top / f"sample-{number}", b"text")
+            probe.during(watched.listing, lambda: watched.snapshot(urgent=False))
+        assert probe.judge().state != "read"
+        (checkpoint / "model.safetensors").read_bytes()
+        probe.during(watched.listing, Update)
+        assert probe.judge().state == "read"

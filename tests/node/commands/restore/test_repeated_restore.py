@@ -1,0 +1,191 @@
+"""Tests `spore restore` into a directory that an earlier one has written."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.base.ipc.errors import CommandError
+from node.commands.restore import Restored, workflow
+from node.commands.restore.publication import Aside
+from node.commands.restore.refresh import Refresh
+from node.commands.restore.selection import Selection
+from node.run.hosts.save_download import compare_with_save
+from storage.portable.shares import needs_of
+from storage.snapshots.entries import Entry
+from tests.support.components.snapshots import Watched
+from tests.support.disks.trees import contents, files_of, save_checkpoint, write
+
+LOG = "logs/events.out.tfevents.1"
+
+
+class Copied(Watched):
+    def __init__(self, base: Path) -> None:
+        super().__init__(base)
+        self.back = base / "back"
+
+    def refresh(self, **options: Any) -> Restored:
+        self.snapshot()
+        return self.restore(self.back, records=self.back.parent, salvage=True, **options)
+
+    def advance(self) -> None:
+        shutil.rmtree(self.top / "checkpoint-1")
+        save_checkpoint(self.top, 2)
+        write(self.top / "state.json", "two")
+        with (self.top / LOG).open("ab") as log:
+            log.write(b"a point")
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Copied:
+    made = Copied(tmp_path)
+    save_checkpoint(made.top, 1)
+    write(made.top / "state.json", "one")
+    write(made.top / LOG, os.urandom(500_000))
+    made.refresh()
+    made.advance()
+    return made
+
+
+def test_earlier_files_are_replaced_and_a_log_grows_in_place(run: Copied) -> None:
+    with (run.back / LOG).open("rb") as reader:
+        reader.read()
+        assert run.refresh().fetched_bytes < 100_000
+        assert reader.read() == b"a point"
+    assert contents(run.back) == contents(run.top)
+    run.refresh(snapshot="0")
+    assert sorted(os.listdir(run.back)) == ["checkpoint-1", "logs", "state.json"]
+
+
+def test_only_the_users_changes_are_set_aside(run: Copied) -> None:
+    before = (run.back / "state.json").stat()
+    os.utime(write(run.back / "state.json", "own"), ns=(before.st_atime_ns, before.st_mtime_ns))
+    for path in ("checkpoint-1/notes", LOG, "mine/tfevents", "mine/tf-events"):
+        write(run.back / path, "own")
+    aside = files_of(Path(run.refresh().aside))
+    assert list(aside.values()) == [b"own"] * 5
+    assert list(run.back.rglob("*tfevents*")) == [run.back / LOG]
+    assert contents(run.back) == contents(run.top)
+
+
+def test_staging_shows_no_event_file_and_an_edit_meanwhile_is_kept(
+    run: Copied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish = workflow.publish
+
+    def checked(*arguments: Any) -> None:
+        assert list(run.back.rglob("*tfevents*")) == [run.back / LOG]
+        write(run.back / "state.json", "own")
+        publish(*arguments)
+
+    monkeypatch.setattr(workflow, "publish", checked)
+    write(run.top / "new/deep/events.out.tfevents.2")
+    assert run.refresh().set_aside == ["state.json"]
+    assert contents(run.back) == contents(run.top)
+
+
+@pytest.mark.parametrize("link", [os.link, os.symlink])
+def test_a_log_does_not_grow_through_a_link(run: Copied, tmp_path: Path, link: Any) -> None:
+    backup = (run.back / LOG).rename(tmp_path / "backup")
+    link(backup, run.back / LOG)
+    run.refresh()
+    assert backup.stat().st_size == 500_000
+    assert contents(run.back) == contents(run.top)
+
+
+def test_a_database_stays_with_the_users_wal(run: Copied) -> None:
+    write(run.back / "state.json-wal", "commits")
+    assert run.refresh().set_aside == ["state.json", "state.json-wal"]
+
+
+@pytest.mark.parametrize("cause", ["another run", "damaged record", "equal before", "spore run"])
+def test_nothing_is_deleted_without_a_record_of_this_run(run: Copied, tmp_path: Path, cause: str) -> None:
+    if cause == "another run":
+        run.line = "other"
+    elif cause != "spore run":
+        next(tmp_path.glob("restored/*")).write_text("[1")
+    if cause == "equal before":
+        run.refresh(snapshot="0")
+    run.snapshot()
+    result = run.restore(run.back, keep_newer=True) if cause == "spore run" else run.refresh()
+    assert {"checkpoint-1", "state.json"} <= set(result.set_aside)
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+@pytest.mark.parametrize("now", [{"checkpoint": "checkpoint-2"}, {"checkpoint": ""}, {"files": 0}])
+def test_the_last_copy_from_before_a_restart_or_a_wipe_is_kept(run: Copied, now: Any, is_stored: bool) -> None:
+    before = run.facts[0] = {"checkpoint": "checkpoint-900"}
+    run.refresh(snapshot="0")
+    run.facts = {0: before | {"available": is_stored}, 1: before | now}
+    assert ("checkpoint-1" in run.refresh().set_aside) != is_stored
+
+
+def test_another_name_is_refused_but_a_users_file_does_not_make_the_copy_unrelated(run: Copied) -> None:
+    for name in os.listdir(run.top):
+        (run.top / name).rename(run.top / f"old-{name}")
+    run.name = "mistyped"
+    with pytest.raises(CommandError, match="nothing in common"):
+        run.refresh()
+    run.name = "run"
+    write(run.back / "notes")
+    assert run.refresh().set_aside == ["notes"]
+
+
+@pytest.mark.parametrize("link", ["saves", "saves/step-1"])
+@pytest.mark.parametrize("by_run", [False, True])
+def test_a_multi_host_save_is_not_changed_behind_a_symlink(
+    run: Copied, tmp_path: Path, link: str, by_run: bool
+) -> None:
+    save = "saves/step-1"
+    write(run.back / save / "shard")
+    Refresh(str(run.back), tmp_path).note([Entry(save, 0, "d", 0, 0)], [save], save)
+    (run.back / link).symlink_to((run.back / link).rename(tmp_path / "archive"))
+    refresh = Refresh(str(run.back), tmp_path)
+    assert not refresh.record.saves
+    aside = Aside(str(run.back)) if by_run else refresh
+    assert not compare_with_save(run.back, save, [], needs_of([], 0, same_ranks=False), aside).different
+    assert aside.paths == [link]
+    assert files_of(tmp_path / "archive")
+
+
+def test_the_copy_of_a_lost_snapshot_is_kept(run: Copied) -> None:
+    run.refresh()
+    run.refresh(snapshot="0", only=Selection(["state.json"]))
+    run.indexes.pop()
+    assert "checkpoint-2" in run.refresh().set_aside
+
+
+def test_a_damaged_snapshot_deletes_nothing(run: Copied) -> None:
+    write(run.top / "new/events.out.tfevents.2")
+    run.snapshot()
+    run.remains = {part.digest: b"" for part in run.added}
+    assert {LOG, "new/events.out.tfevents.2"} <= run.refresh().missing.keys()
+    assert (run.back / "checkpoint-1/model.safetensors").exists()
+
+
+def test_a_follower_deletes_rotated_matches_and_waits_for_new_ones(run: Copied) -> None:
+    write(run.back / "checkpoint-mine")
+    with pytest.raises(CommandError):
+        run.refresh(only=Selection(["checkpoint-*", "final"]))
+    run.refresh(only=Selection(["checkpoint-*", "final"]), follows=True)
+    assert sorted(os.listdir(run.back)) == ["checkpoint-2", "checkpoint-mine", "logs", "state.json"]
+    assert (run.back / "state.json").read_text() == "one"
+
+
+def test_unchanged_files_are_not_read_again(run: Copied, monkeypatch: pytest.MonkeyPatch) -> None:
+    run.refresh()
+    monkeypatch.delattr("node.commands.restore.plan.has_content")
+    assert run.refresh().fetched_bytes == 0
+
+
+def test_a_directory_whose_only_file_has_rotated_is_not_unrelated(tmp_path: Path) -> None:
+    run = Copied(tmp_path)
+    first = write(run.top / "first")
+    run.refresh()
+    first.rename(run.top / "second")
+    run.refresh()
+    assert os.listdir(run.back) == ["second"]

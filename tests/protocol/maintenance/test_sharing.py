@@ -1,0 +1,137 @@
+"""Shared-root peers are verified by marker files, contradictions are logged, and their files are served."""
+
+from dataclasses import replace
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.fleet import Host, Kind
+from protocol.maintenance.shared_root import CACHED_MS_MAX, CHECK_MS
+from protocol.transfers.holders import holders
+from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, record, sent, store_of
+
+KINDS = (Kind("npz"),)
+OURS = store_of("alpha")
+NONCE = b"\7" * 16
+GROUP = tuple(Host(node, address=f"{node}:7946", nfs_group="alpha") for node in ("alpha", "beta"))
+
+
+def ready(*hosts: Host) -> Bench:
+    return Bench(of=fleet(*hosts, kinds=KINDS)).boot().connect("beta", store=OURS).connect("gamma", "delta")
+
+
+def looks(effects: list[f.Effect]) -> list[tuple[str, bytes]]:
+    return [(look.peer, look.nonce) for look in only(effects, f.LookForMark)]
+
+
+def reported(effects: list[f.Effect]) -> list[str]:
+    return [report.event for report in only(effects, f.Report) if report.event.startswith("mate_")]
+
+
+def test_a_marker_is_written_at_startup_and_its_nonce_sent_to_nodes_with_our_store() -> None:
+    alpha = Bench(of=fleet(kinds=KINDS))
+    (mark,) = only(alpha.done(e.Boot((), 0)), f.Mark)
+    alpha.connect("beta", store=OURS).connect("gamma")
+    assert sent(alpha.tick(), m.RootPeerHello) == [("beta", m.RootPeerHello(OURS, mark.nonce))]
+    assert sent(alpha.tick(), m.RootPeerHello) == []
+
+
+def test_a_shared_root_peer_is_confirmed_once_its_marker_is_seen() -> None:
+    alpha = ready()
+    assert looks(alpha.hears("beta", m.RootPeerHello(OURS, NONCE))) == [("beta", NONCE)]
+    assert not alpha.core.root_peers.root_peers["beta"].seen
+    out = alpha.done(e.MarkSeen("beta", NONCE, True))
+    assert only(out, f.ClaimFiles) == [f.ClaimFiles()]
+    assert reported(out) == ["mate_found"]  # the hosts file does not say so
+    assert alpha.core.root_peers.root_peers["beta"].seen
+
+
+def test_a_shared_root_peer_in_the_hosts_file_is_not_reported() -> None:
+    alpha = ready(*GROUP)
+    alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
+    assert reported(alpha.done(e.MarkSeen("beta", NONCE, True)) + alpha.tick()) == []
+
+
+def test_a_marker_is_polled_for_longer_than_nfs_caches() -> None:
+    alpha = ready()
+    alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
+    spent = 0
+    while spent < CACHED_MS_MAX - CHECK_MS:
+        assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == []
+        assert looks(alpha.tick(CHECK_MS)) == [("beta", NONCE)]
+        spent += CHECK_MS
+    alpha.tick(CHECK_MS)
+    assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == ["mate_contradicted"]
+    (message,) = alpha.core.root_peers.contradictions().values()
+    assert "one is a copy" in message
+    assert reported(alpha.tick(CHECK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # logged only once
+
+
+def test_a_marker_from_an_earlier_run_proves_nothing() -> None:
+    alpha = ready()
+    alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
+    alpha.hears("beta", m.RootPeerHello(OURS, rb"\8" * 16))
+    assert only(alpha.done(e.MarkSeen("beta", NONCE, True)), f.ClaimFiles) == []
+
+
+def test_a_node_with_another_store_is_not_checked() -> None:
+    alpha = ready()
+    assert looks(alpha.hears("gamma", m.RootPeerHello(store_of("gamma"), NONCE))) == []
+
+
+def test_a_declared_shared_root_peer_with_another_store_is_reported() -> None:
+    group = tuple(Host(node, address=f"{node}:7946", nfs_group="alpha") for node in ("alpha", "gamma"))
+    alpha = ready(*group)
+    assert reported(alpha.tick()) == ["mate_contradicted"]
+    assert reported(alpha.tick()) == []  # logged only once
+    assert "gamma shares our root, but it has a different one" in alpha.core.root_peers.contradictions()["gamma"]
+
+
+# --- files of shared-root peers ---
+
+
+def test_a_peers_holding_in_our_store_is_indexed_at_once() -> None:
+    alpha = ready()
+    out = alpha.told("beta", record("npz/x", 5, "gamma"), holding("beta", 5, store=OURS))
+    assert [(look.record.name, look.path) for look in only(out, f.Index)] == [("npz/x", "x"), ("npz/x", "peers/npz/x")]
+
+
+def test_an_indexed_file_gets_a_place_but_no_holding_of_ours() -> None:
+    alpha, made = ready(), record("npz/x", 5, "gamma")
+    alpha.told("beta", made, holding("beta", 5, store=OURS))
+    alpha.done(e.Indexed(made, replace(place("x", 5), published=True)))
+    assert [known.path for known in alpha.catalog.places(digest(5))] == ["x"]
+    assert [held.node for held in alpha.catalog.holdings(digest(5))] == ["beta"]
+
+
+def test_a_file_that_is_invisible_or_retracted_is_not_indexed() -> None:
+    alpha, made = ready(), record("npz/x", 5, "gamma")
+    alpha.told("beta", made, holding("beta", 5, store=OURS))
+    assert only(alpha.done(e.Indexed(made, None)), f.Commit) == []
+    alpha.told("beta", holding("beta", 5, store=OURS, seq=NOW << 17, present=False))
+    assert only(alpha.done(e.Indexed(made, place("x", 5))), f.Commit) == []
+
+
+def test_a_fetch_uses_every_node_on_a_holders_root() -> None:
+    alpha = Bench(of=fleet(kinds=KINDS)).boot()
+    alpha.connect("beta", "gamma", store=store_of("shared")).connect("delta")
+    alpha.told("beta", record("npz/x", 5, "delta"), holding("beta", 5, store=store_of("shared")))
+    assert sorted(holders(alpha.core.ctx, alpha.core.members, digest(5))) == ["beta", "gamma"]
+
+
+def test_the_first_eligible_node_of_an_nfs_group_fetches_for_all() -> None:
+    """The node before it in name order is full."""
+    beta = Bench("beta", of=fleet(kinds=KINDS), store=OURS).boot().connect("alpha", store=OURS)
+    assert not beta.core.policy.receives_for_store()
+    full = replace(beta.core.members.alive["alpha"], accepting=False, seq=NOW << 17)
+    beta.told("alpha", full)
+    assert beta.core.policy.receives_for_store()
+
+
+def test_a_restarted_peer_gets_the_nonce_again() -> None:
+    alpha = ready()
+    (greeting,) = sent(alpha.tick(), m.RootPeerHello)
+    alpha.loses("beta")
+    alpha.connect("beta", store=OURS)
+    assert sent(alpha.tick(), m.RootPeerHello) == [greeting]
+    assert sent(alpha.tick(), m.RootPeerHello) == []

@@ -1,0 +1,210 @@
+"""Expiry, `rm --expire` and propagated deletes remove only the versions that policy names, permanently."""
+
+from dataclasses import replace
+from functools import reduce
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.clock import scanned
+from protocol.fleet import Host, Kind
+from protocol.replication.conflicts import set_apart
+from protocol.values import Batch, Record, State
+from tests.support.core.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, sent
+from tests.support.core.expiry import swept, unlinked
+
+DAY_MS = 86_400_000
+KINDS = (
+    Kind("one", versions=3, expire_after_seconds=86_400.0),
+    Kind("kept", versions=3),
+    Kind("gone", versions=3, delete="propagate"),
+)
+OLD, NEW = NOW - DAY_MS - 60_000, NOW - DAY_MS + 3_600_000
+
+
+def ready() -> Bench:
+    return Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma")
+
+
+def forgotten(effects: list[f.Effect]) -> list[str]:
+    return [key.name for commit in only(effects, f.Commit) for key in commit.batch.forget_records]
+
+
+def test_expired_versions_are_dropped_with_their_data_including_the_newest() -> None:
+    made = [record("one/old", 5, at_ms=OLD), record("one/new", 6, at_ms=NEW), record("kept/old", 7, at_ms=OLD)]
+    places = [replace(place(f"{n}", n), published=True) for n in (5, 6, 7)]
+    alpha = ready().has(*made, *(holding("alpha", n) for n in (5, 6, 7)), places=places)
+    out = swept(alpha)
+    assert forgotten(out) == ["one/old"]
+    assert unlinked(out) == ["5"]
+    assert not alpha.core.ctx.holds(digest(5))
+
+
+def test_a_users_file_stays_when_its_version_expires() -> None:
+    alpha = ready().has(record("one/old", 5, "alpha", at_ms=OLD), holding("alpha", 5), places=[place("old", 5)])
+    out = swept(alpha)
+    assert forgotten(out) == ["one/old"]
+    assert unlinked(out) == []
+
+
+def test_a_pending_version_does_not_expire() -> None:
+    alpha = ready()
+    made = alpha.accepted("one/x", 5)
+    alpha.now_ms += 2 * DAY_MS
+    alpha.connect("beta", "gamma")
+    assert forgotten(swept(alpha)) == []
+    assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
+
+
+def test_a_pending_conflict_copy_expires_if_its_version_has_become_durable() -> None:
+    """The peers refuse the expired conflict copy, so it would stay at risk forever."""
+    alpha = ready()
+    old = alpha.accepted("one/games.db", 5, watched=False)
+    alpha.accepted("one/games.db", 6, watched=False, apart=((old, "label"),))
+    alpha.told("beta", holding("beta", 5), holding("gamma", 5))
+    for peer in ("beta", "gamma"):
+        alpha.core.backlog.on_have(peer, old)
+    assert old.key not in alpha.core.backlog.open
+    assert [pending.record.name for pending in alpha.core.backlog.of(digest(5))] == ["one/games.db~label"]
+    alpha.now_ms += 2 * DAY_MS
+    assert "one/games.db~label" in forgotten(swept(alpha.connect("beta", "gamma")))
+
+
+@pytest.mark.parametrize("name", ["checkpoint-5", "last.ckpt"])
+@pytest.mark.parametrize("labels", [("beta", "beta"), ("beta", "alpha"), ("beta~2", "restored-ab12cd34")])
+def test_a_conflict_copy_of_a_conflict_copy_of_the_newest_checkpoint_does_not_expire(name, labels) -> None:
+    """A version below a tombstone is dropped only once it has a conflict copy, so the nodes would make it forever."""
+    alpha = ready()
+    second = reduce(set_apart, labels, record(f"one/{name}", 5, at_ms=OLD))
+    alpha.told("beta", second, holding("beta", 5))
+    assert forgotten(swept(alpha)) == []
+    assert alpha.catalog.versions(second.name) == (second,)
+
+
+def expired_among(*made: Record) -> list[str]:
+    alpha = ready().has(*made, *(holding("gamma", each.digest[3]) for each in made))
+    return forgotten(swept(alpha))
+
+
+@pytest.mark.parametrize("pattern", ["lr~0.1-step{}.pt", "step{}~ema.pt", "~model-{}.pt", "a~b/checkpoint-{}"])
+def test_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde(pattern) -> None:
+    older, newest = (record(f"one/{pattern.format(step)}", step, at_ms=OLD + step) for step in (5, 6))
+    assert expired_among(older, newest) == [older.name]
+
+
+@pytest.mark.parametrize("name", ["lr~0.1-step5.pt", "checkpoint-5~seed1", "last.ckpt~rank0"])
+@pytest.mark.parametrize("labels", [("delta",), ("delta", "beta")])
+def test_a_conflict_copy_of_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde(name, labels) -> None:
+    assert expired_among(reduce(set_apart, labels, record(f"one/{name}", 5, "delta", at_ms=OLD))) == []
+
+
+def test_a_tilde_neither_joins_two_series_nor_protects_an_incomplete_checkpoint() -> None:
+    names = ["one/step-5.pt", "one/step~6.pt", "one/checkpoint-7~incomplete", "one/last.ckpt~incomplete"]
+    made = [record(name, number, at_ms=OLD + number) for number, name in enumerate(names, 5)]
+    assert sorted(expired_among(*made)) == names[2:]
+
+
+def test_an_offer_of_an_expired_version_is_refused_with_the_reason() -> None:
+    alpha = ready()
+    (_, take), *_ = sent(alpha.offer("beta", record("one/old", 5, at_ms=OLD)), m.Take)
+    assert take.refused == ("it is older than expire_after of the kind one on alpha",)
+
+
+def test_an_expired_version_is_not_accepted_again() -> None:
+    """A node that was down sends it again."""
+    alpha = ready()
+    assert only(alpha.told("beta", record("one/old", 5, at_ms=OLD)), f.Commit) == []
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_wal_entry_is_not_released_for_its_age(is_committed: bool) -> None:
+    made = record("one/x", 5, "alpha", at_ms=OLD)
+    alpha = Bench(of=fleet(kinds=KINDS)).has(*[made] * is_committed)
+    alpha.done(e.Boot((f.Entry(made, f.PrivateCopy(private(5))),), 0))
+    assert only(alpha.effects, f.Release) == []
+    assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
+
+
+def test_a_wal_entry_that_has_its_copies_is_released_for_its_age() -> None:
+    """The release of an entry is not synced, and the peers would refuse the version if it were offered again."""
+    made = record("one/x", 5, "alpha", at_ms=OLD)
+    holders = [row for node in ("beta", "gamma") for row in (member(node), holding(node, 5))]
+    alpha = Bench(of=fleet(kinds=KINDS)).has(made, *holders).boot([f.Entry(made, f.PrivateCopy(private(5)))])
+    assert only(alpha.effects, f.Release) == [f.Release((made,))]
+
+
+def test_nothing_expires_while_config_hashes_differ() -> None:
+    alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta").connect("gamma", policy_hash="another")
+    alpha.has(record("one/old", 5, at_ms=OLD))
+    assert forgotten(swept(alpha)) == []
+
+
+def test_a_scanned_file_ages_from_its_modification_time() -> None:
+    made = replace(record("one/x", 5), hlc=scanned((NOW - 2 * DAY_MS) // 1000))
+    young = replace(record("one/y", 6), hlc=scanned((NOW - 3_600_000) // 1000))
+    assert forgotten(swept(ready().has(made, young))) == ["one/x"]
+
+
+# --- rm --expire ---
+
+
+def removed(effects: list[f.Effect]) -> list[Record]:
+    batches: list[Batch] = [commit.batch for commit in only(effects, f.Commit)]
+    return [made for batch in batches for made in batch.rows.records if made.state is State.DELETED]
+
+
+def test_a_name_that_was_written_meanwhile_stays() -> None:
+    alpha = ready().has(record("kept/x", 5, at_ms=NOW - 1_000))
+    out = alpha.done(e.Remove(3, "kept/x", before_ms=NOW - 2_000))
+    assert removed(out) == []
+    assert "has a newer version" in only(out, f.Answer)[0].error
+    assert [made.name for made in removed(alpha.done(e.Remove(4, "kept/x", before_ms=NOW)))] == ["kept/x"]
+
+
+# --- a user deletes a watched file ---
+
+
+def deleted(alpha: Bench, path: str, number: int, **facts: bool) -> list[f.Effect]:
+    return alpha.done(e.Withdrawn(place(path, number), "a user deleted it", **facts))
+
+
+def holder(kind: str, origin: str = "alpha") -> Bench:
+    made = record(f"{kind}/x", 5, origin)
+    return ready().has(made, holding("alpha", 5), holding("beta", 5), holding("gamma", 5), places=[place("x", 5)])
+
+
+def test_deleting_a_file_propagates_only_if_the_kind_says_so() -> None:
+    assert removed(deleted(holder("kept"), "x", 5, removed=True)) == []
+    assert [made.name for made in removed(deleted(holder("gone"), "x", 5, removed=True))] == ["gone/x"]
+
+
+@pytest.mark.parametrize("facts", [{}, {"damaged": True}])
+def test_an_unobserved_deletion_or_damage_does_not_propagate(facts: dict[str, bool]) -> None:
+    assert removed(deleted(holder("gone"), "x", 5, **facts)) == []
+
+
+def test_deleting_the_file_of_an_older_version_does_not_propagate() -> None:
+    alpha = holder("gone").has(record("gone/x", 6, at_ms=NOW + 5))
+    assert removed(deleted(alpha, "x", 5, removed=True)) == []
+
+
+def test_an_eviction_does_not_propagate() -> None:
+    """Our holding was retracted before the file was deleted."""
+    others = [holding(node, 5) for node in ("beta", "gamma")]
+    alpha = ready().has(record("gone/x", 5, "beta"), *others, places=[place("x", 5)])
+    assert removed(deleted(alpha, "x", 5, removed=True)) == []
+
+
+def test_deleting_another_path_with_the_same_data_does_not_propagate() -> None:
+    assert removed(deleted(holder("gone"), "elsewhere", 5, removed=True)) == []
+
+
+def test_an_ephemeral_host_cannot_propagate_the_deletion_of_anothers_version() -> None:
+    of = fleet(Host("alpha", address="alpha:7946", ephemeral=True), kinds=KINDS)
+    alpha = Bench(of=of).boot().connect("beta", "gamma")
+    alpha.has(record("gone/x", 5, "beta"), holding("alpha", 5), member("beta"), places=[place("x", 5)])
+    out = deleted(alpha, "x", 5, removed=True)
+    assert removed(out) == []
+    assert [report.event for report in only(out, f.Report)] == ["not_accepted"]

@@ -1,0 +1,257 @@
+"""The last state that a replaced machine wrote of a per-node file gets one copy, which the trainers want."""
+
+import time
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from protocol import events as e
+from protocol.clock import utc_label
+from protocol.composites import NEEDS, Position, index_name
+from protocol.effects import Publish
+from protocol.fleet import Host, Kind
+from protocol.names import called, check_name, name_apart
+from protocol.replication.conflicts import UNTIL, set_apart
+from protocol.replication.lineage import LINEAGE, SESSION, STORE, UNSEEN, UNSEEN_MAX, kept_label, lineage_of, states_of
+from protocol.retention.live_retention import HOUR_MS, LivePolicy
+from protocol.retention.predecessors import retire_history
+from protocol.streams import pruning
+from protocol.values import SNAPSHOT_MARK, Holding, Record
+from tests.support.core.cores import Bench, fleet, only, place, record, store_of
+
+FLEET = fleet(
+    Host("alpha", address="alpha:7946", role="training"),
+    kinds=(Kind("game", namespace="node", roles=("training",), versions=2),),
+)
+NAME = "game/beta/x.db"
+FORMS = ("file", "database", "snapshot")
+
+
+def machine(store: str, seconds: int = 0, disk: tuple[Record, ...] = ()) -> Bench:
+    """Start a machine under the name beta."""
+    bench = Bench("beta", FLEET, store_of(store)).has(*disk)
+    bench.now_ms += seconds * 1_000
+    return bench.boot(last_hlc=max((each.hlc for each in disk), default=0)).connect("alpha", "gamma")
+
+
+def write(bench: Bench, form: str, number: int) -> Record:
+    bench.now_ms += 10
+    if form != "snapshot":
+        return bench.accepted(NAME, number, watched=False, meta=(SNAPSHOT_MARK,) * (form == "database"))
+    name = index_name(NAME, Position(f"{bench.now_ms // 1000:016x}", number))
+    return bench.accepted(name, number, watched=False, meta=(("pages", "sqlite"), (NEEDS, "")))
+
+
+def copies(state: Record) -> list[Holding]:
+    return [Holding(node, store_of(node), state.digest, state.hlc) for node in ("alpha", "gamma")]
+
+
+def trainer(*states: Record, half_sent: tuple[Record, ...] = ()) -> Bench:
+    alpha = Bench(of=FLEET).boot().connect("gamma", "delta")
+    for state in states:
+        if state not in half_sent:
+            alpha.has(*copies(state))
+        alpha.told("gamma", state)
+        alpha.tick()
+    for _ in range(3):
+        alpha.tick(10_000)
+    return alpha
+
+
+def kept(bench: Bench) -> list[Record]:
+    """Return the newest state of each copy."""
+    names = {called(name) for name in bench.catalog.tables.names if called(name).startswith(f"{NAME}~")}
+    return [state for name in sorted(names) for state in states_of(bench.core.ctx, name)[:1]]
+
+
+def keeps(bench: Bench, *states: Record) -> bool:
+    return [copy.digest for copy in kept(bench)] == [state.digest for state in states]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_holders_keep_one_copy_of_each_predecessor_in_any_order_of_arrival(seed: int) -> None:
+    random = Random(seed)
+    lives = []
+    for life in range(random.randint(2, 12)):
+        beta = machine(random.choice(("image", f"{life}-new")), life)
+        lives.append([write(beta, random.choice(FORMS), 10 * life + n + 1) for n in range(random.randint(1, 4))])
+    states = [state for life in lives for state in life]
+    if seed % 2:
+        random.shuffle(states)
+    alpha = trainer(*states)
+    assert keeps(alpha, *(life[-1] for life in lives[:-1]))
+    for copy in kept(alpha):
+        assert alpha.core.policy.wants(copy)
+        assert alpha.core.policy.plain_path(copy) == f"peers/beta/x~{kept_label(copy)}.db"
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_successor_records_the_same_copy_as_a_holder_with_its_first_state(form: str) -> None:
+    old = write(machine("old"), form, 1)
+    beta = machine("new", 5)
+    beta.told("alpha", old, *copies(old))
+    new = write(beta, form, 2)
+    assert keeps(beta, old)
+    assert kept(beta) == kept(trainer(old, new))
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_half_sent_state_does_not_hide_the_one_before_it_and_is_kept_if_it_arrives(form: str) -> None:
+    beta = machine("old")
+    stored, last = write(beta, form, 1), write(beta, form, 2)
+    successor = machine("new", 5)
+    successor.told("alpha", stored, last, *copies(stored))
+    new = write(successor, form, 3)
+    alpha = trainer(stored, last, new, half_sent=(last,))
+    assert keeps(successor, stored)
+    assert keeps(alpha, stored)
+    alpha.has(*copies(last)).core.ctx.catalog.forget()
+    alpha.tick(60_000)
+    assert keeps(alpha, last)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("form", FORMS)
+def test_a_restored_machine_does_not_continue_what_it_has_only_heard_of(form: str, restarts: bool) -> None:
+    beta = machine("old")
+    imaged, lost = write(beta, form, 1), write(beta, form, 2)
+    beta = machine("old", 5, (imaged,))
+    beta.told("alpha", lost, *copies(lost))
+    if restarts:
+        beta = machine("old", 9, tuple(beta.catalog.tables.records.values()))
+    assert keeps(trainer(imaged, lost, write(beta, form, 3)), lost)
+
+
+@pytest.mark.parametrize("played_on", [False, True])
+def test_identical_content_continues_that_version_and_no_later_one(played_on: bool) -> None:
+    beta = machine("old")
+    old = [write(beta, "snapshot", 1), write(beta, "database", 2)]
+    later = [write(beta, "snapshot", 3)] * played_on
+    beta = machine("new", 5)
+    beta.told("alpha", *old, *later)
+    beta.done(beta.put(NAME, 2, watched=False))
+    assert keeps(trainer(*old, *later, write(beta, "snapshot", 4)), *later)
+
+
+def test_an_upgrade_and_restarts_keep_no_copy() -> None:
+    meta = ((NEEDS, ""), ("pages", "sqlite"), (STORE, store_of("old").hex()[:8]))
+    made = [record(index_name(NAME, Position("0" * 16, 0)), 99, meta=meta)]
+    assert keeps(trainer(*made, write(machine("new", 5), "database", 1)), *made)
+    for number in range(1, UNSEEN_MAX + 5):
+        made.append(write(machine("old", number, tuple(made)), FORMS[number % 3], number))
+    assert keeps(trainer(*made))
+
+
+def test_a_stream_that_replaces_the_whole_versions_does_not_delete_a_predecessors() -> None:
+    old = write(machine("old"), "file", 1)
+    beta = machine("new", 5, (old,))
+    write(beta, "snapshot", 2)
+    beta.done(e.Remove(1, NAME, superseded=True))
+    assert keeps(trainer(old, beta.catalog.versions(NAME)[0]), old)
+
+
+def test_the_pre_existing_databases_of_two_machines_are_two_records() -> None:
+    first, second = (machine(store).accepted(NAME, 1, watched=False, known=False) for store in ("old", "new"))
+    assert first.key != second.key
+
+
+@pytest.mark.parametrize("store", ["old", "another"])
+@pytest.mark.parametrize("offset", [-1, 1])
+def test_an_older_releases_version_and_snapshot_are_both_kept(offset: int, store: str) -> None:
+    """One store id proves nothing, because two machines may have started from one image."""
+    whole = record(NAME, 1)
+    whole = replace(whole, meta=((LINEAGE, lineage_of(store_of("old"))), SNAPSHOT_MARK, (UNSEEN, f"0-{whole.hlc}")))
+    meta = ((NEEDS, ""), ("pages", "sqlite"), (STORE, store_of(store).hex()[:8]))
+    index = replace(record(index_name(NAME, Position("0" * 16, 0)), 2, meta=meta), hlc=whole.hlc + offset)
+    written = Holding("beta", store_of("old"), whole.digest, whole.hlc)
+    beta = machine("new", 5)
+    beta.has(written, written._replace(store=store_of("new")))  # a repair has sent the version to the successor
+    beta.told("alpha", whole, index, *copies(whole), *copies(index))
+    new = write(beta, "database", 3)
+    alpha = trainer(whole, index)
+    alpha.told("gamma", written, new)
+    for _ in range(20):
+        alpha.tick(10_000)
+    expected = {whole.hlc, index.hlc}
+    assert {copy.hlc for copy in kept(alpha) if alpha.core.policy.wants(copy)} == expected
+
+
+def test_a_deleted_copy_does_not_return() -> None:
+    old, new = write(machine("old"), "snapshot", 1), write(machine("new", 5), "snapshot", 2)
+    alpha = trainer(old, new)
+    for event in pruning.delete_stream(alpha.core.streams, called(kept(alpha)[0].name)):
+        alpha.done(event)
+    alpha.tick()
+    alpha.told("gamma", write(machine("new", 9, (new,)), "snapshot", 3))
+    alpha.tick()
+    assert keeps(alpha)
+
+
+def test_a_predecessors_history_is_thinned_and_ends_after_a_day_while_its_copy_stays() -> None:
+    beta = machine("old")
+    first, last = write(beta, "snapshot", 1), write(beta, "snapshot", 2)
+    new = write(machine("new", 5 * 3600), "snapshot", 3)
+    alpha = trainer(first, last, new)
+    for hours, left in ((26, [new, last]), (4, [new])):
+        alpha.tick(hours * HOUR_MS)
+        alpha.compares("gamma", "delta")
+        for event in retire_history(alpha.core.streams, NAME, LivePolicy()):
+            alpha.done(event)
+        alpha.tick()
+        assert alpha.core.streams.snapshots(NAME) == left
+        assert keeps(alpha, last)
+
+
+def test_the_copy_after_a_reset_has_a_path_and_a_temporary_one_has_none() -> None:
+    policy = trainer().core.policy
+    copy = set_apart(record("game/beta/x.jsonl", 1), "20260301T143000Z")
+    assert (policy.wants(copy), policy.wished_path(copy)) == (True, "peers/beta/x~20260301T143000Z.jsonl")
+    temporary = replace(copy, meta=(*copy.meta, (UNTIL, 1)))
+    assert (policy.wants(temporary), policy.wished_path(temporary)) == (False, None)
+
+
+def test_a_label_is_a_utc_time_and_gives_a_valid_name_whatever_a_record_states() -> None:
+    random = Random(0)
+    for _ in range(300):
+        seconds = random.randrange(1 << 33)
+        assert utc_label(seconds) == time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(seconds))
+        session = list(f"{utc_label(seconds)}-0123abcd")
+        session[random.randrange(len(session))] = random.choice(("/../", "\n", "7", "", "é" * 200))
+        label = kept_label(record(NAME, 1, meta=((SESSION, "".join(session)),)))
+        assert check_name(name_apart(NAME, label)).count("/") == NAME.count("/")
+
+
+@pytest.mark.parametrize("played_on", [False, True])
+@pytest.mark.parametrize("form", FORMS)
+def test_a_state_whose_replica_was_deleted_does_not_return_as_a_copy(form: str, played_on: bool) -> None:
+    beta = machine("old")
+    old = [write(beta, form, number) for number in range(1, 2 + played_on)]
+    alpha = trainer(*old)
+    alpha.done(e.ReplicaDeleted(NAME, old[0].hlc))
+    alpha.told("gamma", write(machine("new", 5), form, 3))
+    alpha.tick()
+    assert keeps(alpha, old[-1])
+    assert alpha.core.policy.wants(kept(alpha)[0]) == played_on
+
+
+def test_a_whole_version_continues_a_first_snapshot_that_is_still_being_committed() -> None:
+    beta = machine("old")
+    name = index_name(NAME, Position("0" * 16, 0))
+    beta.handle(beta.put(name, 1, watched=False, meta=(("pages", "sqlite"), (NEEDS, ""))))
+    write(beta, "database", 2)
+    assert keeps(trainer(*states_of(beta.core.ctx, NAME)))
+
+
+@pytest.mark.parametrize("is_root_lost", [False, True])
+def test_a_predecessors_file_that_the_user_deletes_at_its_own_path_is_not_delivered(is_root_lost: bool) -> None:
+    old = write(machine("old"), "file", 1)
+    own_file = place("x.db", 1)
+    trainers = fleet(Host("beta", address="beta:7946", role="training"), kinds=FLEET.kinds)
+    beta = Bench("beta", trainers, store_of("new"))
+    held = Holding("beta", store_of("old" if is_root_lost else "new"), old.digest, old.hlc)
+    beta.has(old, held, *copies(old), places=[own_file]).boot().connect("alpha", "gamma")
+    beta.done(e.Withdrawn(own_file, "the file was removed", vacated=True))
+    assert beta.core.policy.places_here(old) == is_root_lost
+    (publish,) = only(beta.done(e.Follow(1, NAME)), Publish)
+    assert [item.path for item in publish.items] == ["x.db"]

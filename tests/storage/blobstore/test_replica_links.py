@@ -1,0 +1,356 @@
+"""Replicas in the user's tree survive deletion there, are no more readable than the original, and are found again."""
+
+import errno
+import os
+import shutil
+import stat
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from node.agent.api.put_source import put_meta
+from protocol.names import folder_name, is_rescued
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK
+from protocol.values import DELETED_BYTES, NO_DIGEST, Digest, Place, Record, State
+from storage.archive.tree import read_tree
+from storage.blobstore import replica_links
+from storage.blobstore.inventory import Inventory
+from storage.blobstore.safe_paths import signature_of
+from storage.errors import FileChangingError
+from storage.files import FileLayer
+from tests.support.disks import folders
+from tests.support.disks.blobstores import NEW, OLD, Bench, record_of
+
+PATH, BESIDE = "models/best.pth", "peers/model/models/best.pth"
+KINDS = {"model": False, "checkpoint": False, "game": True}
+
+
+class Holder(Bench):
+    """A blob store whose manifest is updated with rescued and revalidated locations."""
+
+    def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
+        super().__init__(folder, files, on_recognised=self._moved)
+
+    def _moved(self, place: Place, now: Place) -> None:
+        del self.manifest.places[place.path]
+        self.manifest.places[now.path] = now
+
+    def replica(self, content: bytes = OLD, path: str | None = PATH, name: str = f"model/{PATH}") -> Record:
+        record = self.arrive(content, record_of(content, name))
+        assert self.publish(record, path).done
+        return record
+
+    def folder_replica(self, origin: Bench, path: str | None = folders.PATH, name: str = folders.NAME) -> Record:
+        if not (origin.root / folders.PATH).exists():
+            folders.write_folder(origin.root / folders.PATH)
+        record = folders.bring(origin, self, origin.blobstore.accept_folder(folders.PATH), name)
+        assert self.publish(record, path).done
+        return record
+
+    def links(self) -> list[str]:
+        return os.listdir(self.blobstore.revalidator.links.folder)
+
+
+class NoLinks(FileLayer):
+    def link(self, source: Path, target: Path) -> None:
+        raise OSError(errno.EPERM, "no hard links here")
+
+
+class Records:
+    def __init__(self, *records: Record) -> None:
+        self._records = records
+
+    def versions(self, name: str) -> tuple[Record, ...]:
+        return tuple(record for record in self._records if record.name == name)
+
+    def sharers(self, digest: Digest) -> tuple[Record, ...]:
+        return tuple(record for record in self._records if record.digest == digest)
+
+    def placed_in(self, folder: str) -> set[str]:
+        return set()
+
+    def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
+        return tuple(record for record in self._records if record.name.startswith(f"{prefix}/"))[:limit]
+
+
+def scan(bench: Bench, *records: Record, watched: bool = False) -> dict[str, Place]:
+    blobstore = bench.blobstore
+    inventory = Inventory(
+        blobstore.trees, blobstore.revalidator.links, Records(*records), lambda _: watched, lambda _: None
+    )
+    return {place.path: place for _, place in inventory.scan(KINDS, keep_unrecorded=False)}
+
+
+def restored(tmp_path: Path, bench: Bench) -> Holder:
+    """Copy the root like a backup without hard links, and open it with an empty manifest."""
+    shutil.copytree(bench.root, tmp_path / "restored" / "files")
+    return Holder(tmp_path / "restored")
+
+
+def mode_of(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
+
+
+# --- deletion ---
+
+
+@pytest.mark.parametrize("how", ["delete", "rename the parent", "replace"])
+def test_a_removed_replica_is_still_held(tmp_path: Path, how: str) -> None:
+    bench = Holder(tmp_path)
+    record = bench.replica()
+    if how == "replace":
+        bench.write("new", NEW).rename(bench.root / PATH)
+        bench.blobstore.accept_file(PATH)
+    else:
+        (bench.root / PATH).unlink() if how == "delete" else (bench.root / "models").rename(bench.root / "kept")
+        assert len(bench.blobstore.missing([bench.manifest.places[PATH]])) == 1
+    assert [is_rescued(path) for path in bench.manifest.places] == [True]
+    assert bench.read(record.digest) == OLD
+    assert bench.links() == []
+
+
+@pytest.mark.parametrize("removed", ["", "model.safetensors"])
+def test_a_directory_is_still_held_after_all_or_part_of_it_is_deleted(tmp_path: Path, removed: str) -> None:
+    bench, origin = Holder(tmp_path), Bench(tmp_path / "origin")
+    record = bench.folder_replica(origin)
+    place, folder = bench.manifest.places[folders.PATH], bench.root / folders.PATH
+    if removed:
+        (folder / removed).unlink()
+        assert bench.blobstore.revalidator.revalidate_folder(place, read_tree(folder), watched=True) is None
+    else:
+        shutil.rmtree(folder)
+        bench.blobstore.missing([place])
+    [rescued] = bench.manifest.places.values()
+    assert bench.read(record.digest) == origin.read(record.digest)
+    assert bench.blobstore.unlink([rescued]) == ()
+    assert not (bench.root / rescued.path).exists()
+
+
+def test_a_replica_that_was_overwritten_in_place_is_not_held(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    record = bench.replica()
+    bench.write(PATH, NEW)
+    bench.blobstore.accept_file(PATH)
+    assert [place.path for place, _ in bench.withdrawn] == [PATH]
+    assert bench.links() == []
+    assert bench.read(record.digest) is None
+
+
+def test_without_hard_links_a_deleted_replica_is_fetched_to_another_path(tmp_path: Path) -> None:
+    bench = Holder(tmp_path, NoLinks())
+    bench.replica()
+    (bench.root / PATH).unlink()
+    bench.blobstore.missing([bench.manifest.places[PATH]])
+    bench = Holder(tmp_path, NoLinks())
+    record = bench.arrive(OLD)
+    assert [place.path for _, place in bench.publish(record, PATH, beside=BESIDE).done] == [BESIDE]
+    bench.blobstore.revalidator.links.allow(PATH, record.digest)
+    assert [place.path for _, place in bench.publish(record, PATH, beside=BESIDE).done] == [PATH]
+
+
+def test_a_deleted_directory_is_not_published_at_its_path_again(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    record = bench.folder_replica(Bench(tmp_path / "origin"))
+    shutil.rmtree(bench.root / folders.PATH)
+    bench.blobstore.missing([bench.manifest.places[folders.PATH]])
+    assert [place.path for _, place in bench.publish(record, folders.PATH, beside="peers/x/").done] == ["peers/x/"]
+
+
+def test_replicas_that_spore_removes_or_replaces_leave_no_link_and_may_return(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    bench.replica()
+    bench.replica(NEW)
+    bench.folder_replica(Bench(tmp_path / "origin"))
+    assert len(bench.links()) == 2
+    places = [bench.manifest.places.pop(path) for path in (PATH, folders.PATH)]
+    assert bench.blobstore.unlink(places) == ()
+    assert bench.blobstore.missing(places) == places
+    assert bench.links() == []
+    bench.replica(NEW)
+    assert (bench.root / PATH).read_bytes() == NEW
+
+
+def truncated_replica(bench, *, keep_time):
+    bench.replica()
+    place = bench.manifest.places[PATH]
+    os.truncate(bench.root / PATH, len(OLD) // 2)
+    os.utime(bench.root / PATH, ns=(0, place.mtime_ns + (0 if keep_time else 10**9)))
+    return place
+
+
+@pytest.mark.parametrize("damaged", [True, False], ids=["by the file system", "by a program"])
+def test_a_truncated_replica_is_deleted_with_its_name_unless_a_program_wrote_to_it(tmp_path, damaged):
+    bench = Holder(tmp_path)
+    kept = bench.blobstore.unlink([truncated_replica(bench, keep_time=damaged)])
+    assert (len(kept), (bench.root / PATH).exists()) == ((0, False) if damaged else (1, True))
+
+
+@pytest.mark.parametrize("damaged", [True, False], ids=["by the file system", "by a program"])
+def test_a_truncated_replica_is_quarantined_unless_a_program_wrote_to_it(tmp_path, damaged):
+    bench = Holder(tmp_path)
+    truncated_replica(bench, keep_time=damaged)
+    assert bench.blobstore.revalidator.knows(PATH, signature_of((bench.root / PATH).stat())) == damaged
+    bench.blobstore.revalidator.sample_pending(1)
+    quarantined = [path.read_bytes() for path in bench.root.glob(".spore/quarantine/*")]
+    assert (quarantined, (bench.root / PATH).exists()) == (([OLD[: len(OLD) // 2]], False) if damaged else ([], True))
+
+
+# --- inventory ---
+
+
+def test_a_restored_directory_keeps_its_place(tmp_path: Path) -> None:
+    before = Holder(tmp_path)
+    record = before.folder_replica(Bench(tmp_path / "origin"))
+    bench = restored(tmp_path, before)
+    place = bench.manifest.places[folders.PATH] = before.manifest.places[folders.PATH]
+    tree = read_tree(bench.root / folders.PATH)
+    now = bench.blobstore.revalidator.revalidate_folder(place, tree, watched=False)
+    assert now is not None
+    assert (now.digest, now.inode, now.published, bench.withdrawn) == (record.digest, tree.mark, True, [])
+
+
+def test_the_inventory_finds_every_kind_of_copy_after_the_manifest_is_lost(tmp_path: Path) -> None:
+    before, origin = Holder(tmp_path), Bench(tmp_path / "origin")
+    records = [
+        before.replica(b"put", "x.pth", "model/x.pth"),
+        before.replica(b"beside", BESIDE),
+        before.replica(b"game", "peers/origin/games/a.db", "game/origin/games/a.db"),
+        before.replica(b"conflict copy", None, "model/x.pth~other"),
+        before.replica(b"rescued", "old/y.pth", "model/old/y.pth"),
+        before.folder_replica(origin, "runs/step-1/", folder_name("checkpoint/runs/step-1")),
+    ]
+    (origin.root / folders.PATH / "more").write_bytes(b"an older version")
+    records.append(before.folder_replica(origin, None))
+    (before.root / "old/y.pth").unlink()
+    before.blobstore.missing([before.manifest.places["old/y.pth"]])
+    bench = restored(tmp_path, before)
+    assert scan(bench) == {}
+    found = scan(bench, *records)
+    assert {path: place.digest for path, place in found.items()} == {
+        path: place.digest for path, place in before.manifest.places.items()
+    }
+    assert all(place.published for place in found.values() if not place.private)
+    bench.manifest.places |= found
+    assert bench.blobstore.held_among([record.digest for record in records]) == tuple(each.digest for each in records)
+    assert scan(bench, *records) == scan(bench, *records) == {}
+    assert (bench.root / "x.pth").stat().st_nlink == 2
+    assert len(bench.links()) == 4
+
+
+def test_the_inventory_keeps_an_old_link_whose_content_no_record_names(tmp_path: Path, monkeypatch) -> None:
+    before = Holder(tmp_path)
+    before.replica(b"the last copy", "x.pth", "model/x.pth")
+    (before.root / "x.pth").unlink()
+    monkeypatch.setattr("storage.blobstore.inventory.UNRECORDED_SECONDS", -1)
+    bench = Holder(tmp_path)
+    assert scan(bench) == {}
+    assert len(bench.links()) == 1
+
+
+def test_the_inventory_ignores_other_content_and_claims_no_file_of_a_user(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    records = [record_of(b"same", "model/a.pth"), record_of(b"ours", "model/b.pth")]
+    bench.write("a.pth", b"same")
+    bench.write("b.pth", b"user")
+    assert {path: place.published for path, place in scan(bench, *records).items()} == {"a.pth": False}
+    assert scan(bench, *records, watched=True) == {}
+
+
+def test_the_file_of_a_deleted_name_is_left_alone(tmp_path: Path) -> None:
+    bench, record = Holder(tmp_path), record_of(b"deleted", "model/a.pth")
+    bench.write("a.pth", b"deleted")
+    tombstone = replace(record, digest=NO_DIGEST, state=State.DELETED, meta=((DELETED_BYTES, record.digest.hex()),))
+    assert [place.digest for place in scan(bench, tombstone).values()] == [NO_DIGEST]
+
+
+def test_the_inventory_rescues_replicas_that_were_deleted_while_the_manifest_was_lost(tmp_path: Path) -> None:
+    before = Holder(tmp_path)
+    records = [before.replica(), before.folder_replica(Bench(tmp_path / "origin"))]
+    for top in ("models", "checkpoints"):
+        shutil.rmtree(before.root / top)
+    bench = Holder(tmp_path)
+    found = scan(bench, *records)
+    assert {place.digest for place in found.values() if is_rescued(place.path)} == {each.digest for each in records}
+    assert bench.read(records[0].digest) == OLD
+
+
+def test_the_inventory_links_replicas_of_an_earlier_release(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    records = [bench.replica(), bench.folder_replica(Bench(tmp_path / "origin"))]
+    shutil.rmtree(bench.blobstore.revalidator.links.folder)
+    assert scan(bench, *records) == {}
+    assert len(bench.links()) == 2
+
+
+# --- modes ---
+
+
+@pytest.mark.parametrize(("parent", "mode"), [(0o755, 0o644), (0o750, 0o640), (0o700, 0o600)])
+def test_a_replica_is_as_private_as_the_parent_directory_made_the_original(
+    tmp_path: Path, parent: int, mode: int
+) -> None:
+    origin, bench = Bench(tmp_path / "origin"), Holder(tmp_path)
+    origin.write("models/secret/best.pth", OLD).chmod(0o644)
+    (origin.root / "models").chmod(parent)
+    accepted = origin.blobstore.accept_file("models/secret/best.pth")
+    bench.publish(bench.arrive(OLD, record_of(OLD, mode=accepted.mode, meta=accepted.meta)))
+    assert (accepted.mode, mode_of(bench.root / PATH)) == (0o644, mode)
+
+
+@pytest.mark.parametrize("closed", ["checkpoints", folders.PATH, f"{folders.PATH}rng"])
+def test_a_directory_replica_is_private_and_keeps_its_digest(tmp_path: Path, closed: str) -> None:
+    origin, bench = Bench(tmp_path / "origin"), Holder(tmp_path)
+    folders.write_folder(origin.root / folders.PATH)
+    (origin.root / closed).chmod(0o700)
+    bench.folder_replica(origin)
+    assert mode_of(bench.root / folders.PATH) == 0o700
+    assert bench.blobstore.verify(bench.manifest.places[folders.PATH]) == ""
+
+
+def test_private_copies_and_links_are_closed_to_other_users(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    bench.replica()
+    assert {mode_of(path) for path in (bench.store.own, bench.blobstore.revalidator.links.folder)} == {0o700}
+
+
+def test_a_put_records_a_private_source_and_a_source_in_the_root(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    inside = bench.write("games/a.db", b"x")
+    (tmp_path / "home").mkdir(0o700)
+    assert put_meta(bench.root, tmp_path / "home" / "a.db", "game/here/games/a.db", True) == (("umask", "077"),)
+    assert put_meta(bench.root, inside, "game/here/games/a.db", True) == (PUT_FROM_ROOT_MARK,)
+    assert put_meta(bench.root, inside, "model/a.db", False) == ()
+
+
+def test_a_replica_without_a_place_waits_for_its_record_only_shortly_after_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = Holder(tmp_path).replica()
+    bench = Holder(tmp_path)
+    stamp = signature_of((bench.root / PATH).stat())
+    with pytest.raises(FileChangingError):
+        bench.blobstore.accept_file(PATH, stamp)
+    assert [place.published for place in scan(bench, record, watched=True).values()] == [True]
+    monkeypatch.setattr(replica_links, "RECORDS_SECONDS", 0.0)
+    assert bench.blobstore.accept_file(PATH, stamp).digest == record.digest
+
+
+def test_removing_a_replica_that_a_user_already_deleted_removes_its_link(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    bench.replica()
+    shutil.rmtree(bench.root / "models")
+    assert bench.blobstore.unlink([bench.manifest.places[PATH]]) == ()
+    assert bench.links() == []
+
+
+@pytest.mark.parametrize("in_place", [True, False], ids=["in place", "by a rename"])
+def test_a_users_file_over_a_replica_is_still_the_users_after_a_rebuild(tmp_path, in_place):
+    bench = Holder(tmp_path)
+    bench.replica()
+    if not in_place:
+        (bench.root / PATH).unlink()
+    (bench.root / PATH).write_bytes(NEW)
+    saved = record_of(NEW, f"model/{PATH}")
+    saved = replace(saved, origin=bench.store.node) if in_place else saved
+    assert not scan(Holder(tmp_path), saved, watched=True)[PATH].published

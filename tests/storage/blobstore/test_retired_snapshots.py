@@ -1,0 +1,408 @@
+"""Retired snapshots stay whole in the trash, within its limits."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from protocol.clock import COUNTER_BITS
+from protocol.collector import margins
+from protocol.collector.admission import dropped_numbers
+from protocol.collector.entries import MS_NS
+from protocol.collector.margins import HOUR_MS, KEPT_MS
+from protocol.composites import Numbers, Position, index_name, part_name, position_of
+from protocol.streams.output import Facts, output_stream
+from protocol.values import LANE, Batch, Place, Record, Rows
+from simulations.engine.manifest import MemoryCatalog
+from storage.blobstore.blobs import whole
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
+from storage.blobstore.locations import BlobStoreLookups
+from storage.blobstore.safe_paths import place_of, signature_of
+from storage.blobstore.store import open_store
+from storage.blobstore.trash import TRAINER_DISK, Dropped, Trainer
+from storage.blobstore.trash_entries import SNAPSHOT_GLOB
+from storage.files import FileLayer
+from tests.support.disks.blobstores import hashed, record_of, some_bytes
+
+SAVE = 100_000
+DISK = 60 * SAVE
+
+
+class Unsynced(FileLayer):
+    def fsync(self, fd: int) -> None:
+        pass
+
+    def fsync_dir(self, path: Path) -> None:
+        pass
+
+
+class Holder:
+    """A real store that receives and drops the records of streams, in the order of the agent's steps."""
+
+    def __init__(self, root: Path, node: str = "here", shared: bool = False) -> None:
+        self.store = open_store(root, node, Unsynced(), shared)
+        self.catalog = MemoryCatalog("cluster", node)
+        self.now_ms = 500_000 * HOUR_MS
+        self.stream = "watch/run"
+        self.origin = "origin"
+        self.jump_ms = self.epoch = self.number = self.other_bytes = 0
+        self.restart()
+
+    def restart(self) -> None:
+        self.space = DiskSpace(DiskLimits(70, 0), self.usage)
+        lookups = BlobStoreLookups(self.catalog.places, self.catalog.place, catalog=self.catalog)
+        self.blobstore = BlobStore(self.store, self.space, lookups, files=Unsynced())
+        self.trash = self.blobstore.trash
+        self.trash.clock_ns = lambda: (self.now_ms + self.jump_ms) * MS_NS
+        self.trash.monotonic_ns = lambda: self.now_ms * MS_NS
+        self.trash.reload()
+
+    def trash_bytes(self) -> int:
+        return sum(path.stat().st_size for path in self.trash.folder.glob("*"))
+
+    def usage(self) -> DiskUsage:
+        used = self.other_bytes + self.trash_bytes()
+        return DiskUsage(used, DISK - used)
+
+    def _add(self, naming: Any, size: int, here: bool, **meta: Any) -> Record:
+        self.number += 1
+        content = some_bytes(size, self.number)
+        name = naming(self.stream, Position(f"{self.epoch:016x}", self.number))
+        record = record_of(content, name, (self.now_ms << COUNTER_BITS) + self.number, meta=tuple(sorted(meta.items())))
+        record = replace(record, origin=self.origin)
+        self.catalog.apply([Batch(Rows((record,)))])
+        if here:
+            relpath = self.store.private_path(record.digest)
+            path = self.store.root / relpath
+            path.write_bytes(content)
+            self.catalog.apply([Batch(places=(place_of(relpath, record.digest, signature_of(path.stat())),))])
+        return record
+
+    def part(self, size: int = SAVE, here: bool = True) -> Record:
+        return self._add(part_name, size, here)
+
+    def snapshot(self, *parts: Record, here: bool = True, **meta: Any) -> list[Record]:
+        needs = Numbers.of(position_of(part.name).number for part in parts)
+        return [self._add(index_name, 50, here, needs=str(needs), **meta), *parts]
+
+    def save(self, after_ms: int = 1_000, size: int = SAVE, here: bool = True) -> list[Record]:
+        self.now_ms += after_ms
+        part = self.part(size, here)
+        return self.snapshot(part, watch=f"w{self.epoch}", checkpoint="last.pt", save=self.number, change=self.number)
+
+    def commit_drop(self, records: list[Record]) -> list[Place]:
+        places = [place for record in records for place in self.catalog.places(record.digest)]
+        batch = Batch(forget_records=tuple(r.key for r in records), forget_places=tuple(p.path for p in places))
+        for epoch, numbers in dropped_numbers([batch]).items():
+            self.trash.record(self.trash.admission.retiring(self.catalog, epoch, numbers))
+        self.catalog.apply([batch])
+        return places
+
+    def drop(self, records: list[Record]) -> list[Record]:
+        assert self.blobstore.unlink(self.commit_drop(records), [Dropped.of(record, ()) for record in records]) == ()
+        return records
+
+    def reads(self, record: Record) -> bool:
+        blob = self.blobstore.open_trashed(record.digest)
+        if blob is None:
+            return False
+        content = whole(blob)
+        blob.close()
+        return hashed(content)[0] == record.digest
+
+    def restorable(self) -> list[list[Record]]:
+        return [list(each.records) for each in self.trash.retired() if all(map(self.reads, each.records))]
+
+
+@pytest.fixture
+def holder(tmp_path: Path) -> Holder:
+    return Holder(tmp_path)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_rows_may_be_dropped_in_any_order_with_restarts_in_between(holder: Holder, step: int) -> None:
+    save = holder.save()
+    for record in save[::step]:
+        holder.drop([record])
+        holder.restart()
+    assert holder.restorable() == [save]
+
+
+def test_a_crash_between_the_commit_and_the_unlink_loses_nothing(holder: Holder) -> None:
+    save = holder.save()
+    holder.commit_drop(save)
+    holder.restart()
+    assert holder.restorable() == [save]
+
+
+def test_a_part_of_a_kept_index_is_never_removed(holder: Holder) -> None:
+    holder.trash.collect(0)
+    index, part = holder.save()
+    holder.drop([part])
+    holder.trash.collect(0)
+    assert holder.reads(part)
+    assert holder.trash.admission.keeps(part)  # the store would also keep it, through `named_part`
+    holder.drop([index])
+    holder.trash.collect(0)
+    assert holder.trash_bytes() == 0
+
+
+def test_shared_parts_and_an_index_that_is_a_part_stay_until_their_last_snapshot_is_removed(holder: Holder) -> None:
+    first = holder.snapshot(holder.part(), holder.part())
+    second = holder.snapshot(first[1], first[0])
+    holder.drop([*first, second[0]])
+    holder.trash.evict(1)
+    assert (holder.restorable(), holder.reads(first[2])) == ([second], False)
+    with holder.trash.protected(second[0].digest):
+        assert not holder.trash.evict(DISK)
+    holder.trash.evict(1)
+    assert holder.trash_bytes() == 0
+
+
+def test_an_evicted_replica_stays_for_a_retired_snapshot(holder: Holder) -> None:
+    index, part = holder.save()
+    holder.drop([index])
+    holder.blobstore.unlink(holder.catalog.places(part.digest))
+    assert holder.restorable() == [[index, part]]
+
+
+def test_a_holder_keeps_its_parts_of_a_spread_snapshot_and_others_keep_nothing(holder: Holder) -> None:
+    holder.drop(holder.snapshot(holder.part(here=False), here=False))
+    assert holder.trash_bytes() == 0
+    spread = holder.drop(holder.snapshot(holder.part(), holder.part(here=False), here=False))
+    [without_index] = holder.drop([holder.part()])
+    holder.trash.collect(DISK)
+    assert [list(each.records) for each in holder.trash.retired("watch/run")] == [spread]
+    assert holder.reads(spread[1])
+    assert holder.reads(without_index)
+
+
+def test_damaged_records_delete_no_part(holder: Holder) -> None:
+    save = holder.drop(holder.save())
+    next(holder.trash.folder.glob(SNAPSHOT_GLOB)).write_text("{")
+    holder.restart()
+    holder.trash.collect(DISK)
+    assert all(map(holder.reads, save))
+
+
+@pytest.mark.parametrize("meta", [{"change": 1}, {"pages": "sqlite"}])
+def test_logs_and_pages_are_thinned_to_the_first_whole_snapshot_and_the_last(holder: Holder, meta: Any) -> None:
+    base = holder.part()
+    snapshots = [holder.snapshot(base, holder.part(SAVE // 10, here=count > 0), **meta) for count in range(20)]
+    for index, _, log in snapshots:
+        holder.drop([index, log])
+    assert holder.restorable() == [snapshots[1], snapshots[-1]]
+    assert holder.trash_bytes() < 3 * SAVE // 10
+
+
+def test_merged_output_does_not_fill_the_trash(holder: Holder) -> None:
+    holder.stream = output_stream("run", 0)
+    meta: dict[str, Any] = dict(Facts("session", "attempt", 1, 1, 1, "0").meta())
+    segments = [holder.snapshot(**meta) for _ in range(20)]
+    for segment in segments:
+        holder.drop(segment)
+    assert holder.restorable() == [segments[0], segments[-1]]
+
+
+def test_the_shares_of_a_save_are_removed_together(holder: Holder) -> None:
+    for epoch in (1, 2):
+        holder.epoch = epoch
+        holder.stream = f"watch/run/step-{epoch}"
+        shares = [holder.snapshot(holder.part(), here=True, job="j", hosts=2, **{LANE: host}) for host in (0, 1)]
+        for share in shares:
+            holder.drop(share)
+    holder.trash.evict(1)
+    assert holder.restorable() == shares
+
+
+def test_1000_saves_and_50_crashing_attempts_leave_the_good_save_within_the_bound(holder: Holder) -> None:
+    def save(after_ms: int) -> list[Record]:
+        assert holder.space.reserve(1, b"d" * 32, 2 * SAVE) == ""
+        holder.space.release(1)
+        records = holder.drop(holder.save(after_ms))
+        holder.trash.collect(DISK // 10)
+        assert holder.trash_bytes() <= DISK // 10
+        return records
+
+    for _ in range(1_000):
+        good = save(1_000)
+    holder.drop(holder.save(here=False))  # the attempt's very last save never arrived
+    holder.other_bytes = 36 * SAVE  # a full trash and a replica now exceed the cap
+    for _ in range(50):
+        holder.epoch += 1
+        holder.now_ms += HOUR_MS
+        holder.restart()
+        for _ in range(4):
+            save(10_000)
+    assert good in holder.restorable()
+    assert len(holder.restorable()) == len(holder.trash.retired())
+
+
+def test_a_burst_displaces_only_itself(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(margins, "SNAPSHOTS_MAX", 5)
+    hourly = [holder.drop(holder.save(HOUR_MS)) for _ in range(4)]
+    burst = [holder.drop(holder.save()) for _ in range(10)]
+    holder.trash.collect(DISK)
+    *oldest, _, newest = holder.restorable()
+    assert (oldest, newest) == (hourly[:3], burst[-1])
+
+
+def test_a_save_that_exceeds_the_limit_displaces_no_other(holder: Holder) -> None:
+    small = holder.drop(holder.save())
+    holder.drop(holder.save(size=3 * SAVE))
+    holder.trash.collect(2 * SAVE)
+    assert holder.restorable() == [small]
+
+
+@pytest.mark.parametrize("jump_ms", [0, 100 * KEPT_MS])
+def test_a_snapshot_expires_after_seven_days_whatever_the_clock_says(holder: Holder, jump_ms: int) -> None:
+    save = holder.drop(holder.save())
+    holder.trash.collect(DISK)
+    holder.jump_ms = jump_ms
+    for passed_ms, expected in ((0, [save]), (KEPT_MS - 1, [save]), (1, [])):
+        holder.now_ms += passed_ms
+        holder.trash.collect(DISK)
+        assert holder.restorable() == expected
+    assert holder.trash_bytes() == 0
+
+
+def test_a_start_with_a_wrong_clock_expires_nothing(holder: Holder) -> None:
+    save = holder.drop(holder.save())
+    holder.jump_ms = 100 * KEPT_MS
+    holder.restart()
+    holder.trash.collect(DISK)
+    assert holder.restorable() == [save]
+
+
+def test_the_trash_leaves_room_for_a_trainers_next_saves(holder: Holder, tmp_path: Path) -> None:
+    holder.origin = "here"
+    holder.trash.note_trainers([Trainer(str(tmp_path), holder.stream, True, 18 * SAVE)], lambda *_: False)
+    holder.trash.collect(DISK)
+    for _ in range(10):
+        holder.drop(holder.save())
+        assert holder.usage().available_bytes >= 54 * SAVE
+    assert len(holder.restorable()) == 5
+
+
+def test_other_files_evict_no_trash_unless_that_helps(holder: Holder) -> None:
+    save = holder.drop(holder.save())
+    for percent in range(60, 76):
+        holder.other_bytes = DISK * percent // 100 + SAVE // 2
+        assert holder.space.state().accepting == (percent < 70)
+    assert holder.space.reserve(1, b"d" * 32, SAVE)
+    assert holder.restorable() == [save]
+    holder.other_bytes = DISK * 97 // 100
+    holder.space.state()
+    assert holder.restorable() == []
+
+
+def test_the_trash_gives_way_to_a_download_above_the_cap(holder: Holder) -> None:
+    holder.drop(holder.save())
+    holder.other_bytes = 45 * SAVE
+    with holder.space.requested(b"d" * 32):
+        assert holder.space.reserve(1, b"d" * 32, 14 * SAVE + SAVE // 2) == ""
+
+
+def test_a_save_that_was_retired_while_the_trash_was_broken_enters_it_later(holder: Holder) -> None:
+    holder.trash.folder.touch()
+    save = holder.save()
+    assert holder.blobstore.unlink(holder.commit_drop(save), [Dropped.of(record, ()) for record in save])
+    holder.trash.folder.unlink()
+    holder.trash.collect(DISK)
+    holder.blobstore.retry_removals()
+    holder.restart()
+    assert holder.restorable() == [save]
+    assert holder.trash_bytes() > SAVE
+
+
+def test_a_trainers_disk_with_a_hidden_quota_gets_no_trash(holder: Holder, tmp_path: Path) -> None:
+    holder.origin = "here"
+    holder.drop(holder.save())
+    holder.trash.note_trainers([Trainer(str(tmp_path), holder.stream, is_attempt=True)], lambda *_: True)
+    holder.trash.collect(DISK)
+    holder.origin = "other"
+    holder.drop(holder.save())
+    assert (holder.trash_bytes(), holder.trash.no_room()) == (0, TRAINER_DISK)
+    holder.trash.note_trainers([Trainer("/proc", holder.stream, is_attempt=True)], lambda *_: True)
+    holder.trash.collect(DISK)
+    save = holder.drop(holder.save())
+    assert holder.restorable() == [save]
+
+
+def test_erasing_covers_trashed_and_still_listed_content_but_no_later_save(holder: Holder) -> None:
+    holder.drop(holder.save())
+    holder.stream = "watch/run/step-1"
+    holder.drop([holder.part()])
+    listed = holder.save()
+    holder.trash.erase("watch/run", listed[0].hlc)
+    holder.drop(listed)
+    assert holder.trash_bytes() == 0
+    later = holder.drop(holder.save())
+    holder.trash.erase("watch/ru", later[0].hlc)
+    assert holder.restorable() == [later]
+
+
+def test_a_root_peer_removes_whole_snapshots(tmp_path: Path) -> None:
+    one, other = (Holder(tmp_path, node, shared=True) for node in ("one", "other"))
+    saves = [one.drop(one.save()) for _ in range(2)]
+    assert other.space.reserve(1, b"d" * 32, 40 * SAVE) == ""
+    assert one.restorable() == saves[1:]
+    assert len(one.trash.retired()) == 1
+
+
+def test_erasing_a_directory_artifact_keeps_the_live_files_below_its_name(holder: Holder) -> None:
+    holder.stream = "data/project/app.db"
+    save = holder.drop(holder.save())
+    [part] = holder.drop([holder.part()])
+    holder.trash.erase("data/project", part.hlc)
+    assert holder.restorable() == [save]
+    assert holder.reads(part)
+    holder.trash.erase(holder.stream, part.hlc)
+    assert holder.trash_bytes() == 0
+
+
+def test_the_event_loop_does_not_wait_for_a_slow_removal(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restore() -> None:
+        with holder.trash.protected(b"d" * 32):
+            pass
+
+    def unlink(files: FileLayer, path: Path) -> None:
+        assert wait([loop.submit(restore)], timeout=10).done
+
+    holder.drop(holder.save())
+    monkeypatch.setattr(Unsynced, "unlink", unlink)
+    with ThreadPoolExecutor(1) as loop:
+        assert holder.trash.evict(DISK)
+
+
+def test_emptying_a_run_spares_other_runs_and_the_watches_below_it(holder: Holder) -> None:
+    saves = []
+    for stream in ("watch/run", "watch/run/data", "watch/other"):
+        holder.stream = stream
+        saves.append(holder.drop(holder.save()))
+    holder.trash.empty("watch/run", ["watch/run/data"])
+    assert holder.restorable() == saves[1:]
+
+
+def test_saves_that_are_retired_together_are_all_kept(holder: Holder) -> None:
+    saves = [holder.save() for _ in range(3)]
+    holder.drop([record for save in saves for record in save])
+    assert holder.restorable() == saves
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_repeated_erasure_keeps_the_unindexed_parts_of_a_later_run(holder: Holder, is_reused: bool) -> None:
+    [erased] = holder.drop([holder.part()])
+    holder.now_ms += HOUR_MS
+    [late] = holder.drop([holder.part()])
+    if is_reused:
+        holder.save()
+    holder.restart()
+    holder.trash.erase("watch/run", erased.hlc)
+    assert not holder.reads(erased)
+    assert holder.reads(late) == is_reused

@@ -1,0 +1,44 @@
+"""A node lists, reads and deletes the private copies that another node left in their shared root."""
+
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+from storage.archive.layout import Layout
+from storage.archive.tree import read_tree
+from storage.blobstore.blobs import whole
+from tests.support.disks.blobstores import NEW, OLD, Bench, record_of
+
+
+def test_the_private_files_and_directories_of_a_peer_are_used_in_place(tmp_path: Path) -> None:
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    [(_, moved)] = first.publish(first.arrive(NEW)).moved
+    trees, draft = first.blobstore.trees, first.blobstore.trees.temp_file()
+    draft.mkdir()
+    (draft / "weights").write_bytes(NEW)
+    layout = Layout(read_tree(draft).listing)
+    folder = replace(record_of(NEW), digest=trees.hash(draft, read_tree(draft), layout).digest, size=layout.size)
+    draft.rename(first.root / trees.private_path(folder.digest))
+
+    peers = second.blobstore.root_peers
+    assert peers.private_files(["node-c"], lambda path: False) == ([], True)
+    assert peers.private_files(["node-a"], lambda path: True) == ([], True)
+    places, _ = peers.private_files(["node-a"], lambda path: False)
+    assert [place.path for place in places] == [moved.path, trees.private_path(folder.digest)]
+    for record, place in zip((record_of(OLD), folder), places, strict=True):
+        assert peers.index(record, place.path) == replace(place, size=record.size)
+        with closing(second.blobstore.open_blob(record.digest)) as blob:
+            assert len(whole(blob)) == record.size
+    assert second.blobstore.unlink(places) == ()
+    assert not any((first.root / place.path).exists() for place in places)
+
+
+def test_a_link_to_a_peers_private_copy_outlives_that_copy(tmp_path: Path) -> None:
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    assert second.blobstore.of_root_peers(record_of(OLD).digest) is None
+    [(_, moved)] = first.publish(first.arrive(NEW)).moved
+    assert second.blobstore.of_root_peers(moved.digest) is not None
+    (first.root / moved.path).unlink()
+    assert second.read(moved.digest) == OLD

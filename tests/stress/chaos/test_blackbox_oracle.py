@@ -1,0 +1,240 @@
+"""The oracle of the black-box test accepts correct histories and names each kind of violation."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.stress.blackbox import faults, fingerprints
+from tests.stress.blackbox.cluster import ISSUER, SLOTS
+from tests.stress.blackbox.oracle import KEEP, Observation, Oracle, Rule, Version
+from tests.stress.blackbox.run_history import EXTRA_MAX, RunHistory, Snapshot
+from tests.stress.blackbox.scenario import random_plan
+from tests.stress.blackbox.tree_history import TreeHistory
+from tests.support.disks.folders import write_folder
+
+pytestmark = pytest.mark.system
+
+NAME = "model/models/best.pth"
+RUN = "checkpoint/checkpoints/run"
+
+
+def judged(oracle: Oracle, fetched: dict[str, str], copies: int = 2, newest: str | None = None) -> list[Rule]:
+    """Judge a cluster in which `get` returns `fetched`, and in which `copies` disks have those contents."""
+    disks = {f"machine-{number}": set(fetched.values()) for number in range(copies)}
+    seen = Observation(fetched, {RUN: newest} if newest else {}, disks)
+    return [violation.rule for violation in oracle.judge(seen)]
+
+
+def save_checkpoints(oracle: Oracle, count: int) -> list[Version]:
+    return [oracle.wrote(f"{RUN}/step-{step}", "a", f"weights {step}", RUN) for step in range(count)]
+
+
+@pytest.fixture
+def oracle() -> Oracle:
+    """Writer `a` saved three versions of NAME, and the second was acknowledged."""
+    oracle = Oracle()
+    _, second, _ = (oracle.wrote(NAME, "a", content) for content in ("first", "second", "third"))
+    oracle.acknowledged([second], "safe")
+    return oracle
+
+
+@pytest.mark.parametrize(
+    ("fetched", "expected"),
+    [
+        ({NAME: "second"}, []),
+        ({NAME: "third"}, []),
+        ({NAME: "first"}, [Rule.STALE]),
+        ({NAME: "first", f"{NAME}~a": "second"}, [Rule.STALE]),
+        ({"model/models/other.pth": "second"}, [Rule.LOST]),
+        ({}, [Rule.LOST]),
+    ],
+)
+def test_get_must_return_the_acknowledged_version_or_a_later_one(
+    oracle: Oracle, fetched: dict[str, str], expected: list[Rule]
+) -> None:
+    assert judged(oracle, fetched) == expected
+
+
+def test_a_version_that_was_never_acknowledged_may_be_lost() -> None:
+    oracle = Oracle()
+    oracle.wrote(NAME, "a", "first")
+    assert judged(oracle, {}) == []
+
+
+def test_a_late_acknowledgement_of_an_older_version_does_not_lower_the_expectation(oracle: Oracle) -> None:
+    oracle.acknowledged([Version(0, NAME, "a", "first")], "wait")
+    assert judged(oracle, {NAME: "first"}) == [Rule.STALE]
+
+
+def test_a_version_of_another_writer_must_leave_a_conflict_copy(oracle: Oracle) -> None:
+    oracle.wrote(NAME, "b", "foreign")
+    assert judged(oracle, {NAME: "foreign"}) == [Rule.LOST]
+    assert judged(oracle, {NAME: "foreign", f"{NAME}~a": "second"}) == []
+
+
+def test_a_lost_manifest_allows_a_conflict_copy_only_of_a_version_that_was_not_yet_acknowledged(oracle: Oracle) -> None:
+    oracle.history_lost(oracle.required())
+    assert judged(oracle, {NAME: "first", f"{NAME}~a": "second"}) == [Rule.STALE]
+    fourth = oracle.wrote(NAME, "a", "fourth")
+    oracle.history_lost([fourth])
+    oracle.acknowledged([fourth], "safe")
+    assert judged(oracle, {NAME: "second", f"{NAME}~a": "fourth"}) == []
+    assert judged(oracle, {NAME: "second"}) == [Rule.STALE]
+
+
+def test_one_copy_is_too_few(oracle: Oracle) -> None:
+    assert judged(oracle, {NAME: "second"}, copies=1) == [Rule.UNDER_REPLICATED]
+
+
+@pytest.mark.parametrize(("successors", "expected"), [(KEEP - 1, [Rule.UNDER_REPLICATED]), (KEEP, [])])
+def test_a_superseded_checkpoint_needs_one_copy(successors: int, expected: list[Rule]) -> None:
+    oracle = Oracle()
+    oldest, *_, newest = save_checkpoints(oracle, 1 + successors)
+    oracle.acknowledged([oldest], "safe")
+    assert judged(oracle, {oldest.name: oldest.fingerprint}, copies=1, newest=newest.fingerprint) == expected
+
+
+def test_a_full_disk_excuses_only_the_checkpoints_that_were_superseded_by_then() -> None:
+    oracle = Oracle()
+    checkpoints = save_checkpoints(oracle, KEEP + 1)
+    oracle.acknowledged(checkpoints, "safe")
+    assert oracle.required() == checkpoints
+    oracle.disk_was_full()
+    oracle.wrote(f"{RUN}/step-99", "a", "weights 99", RUN)
+    assert oracle.required() == checkpoints[1:]
+
+
+@pytest.mark.parametrize(
+    ("newest", "expected"), [(None, [Rule.STALE]), ("weights 0", [Rule.STALE]), ("weights 1", []), ("weights 2", [])]
+)
+def test_the_newest_checkpoint_is_not_older_than_an_acknowledged_one(newest: str | None, expected: list[Rule]) -> None:
+    oracle = Oracle()
+    checkpoints = save_checkpoints(oracle, 3)
+    oracle.acknowledged(reversed(checkpoints[:2]), "safe")
+    assert judged(oracle, {version.name: version.fingerprint for version in checkpoints}, newest=newest) == expected
+
+
+def test_a_deleted_name_must_not_return(oracle: Oracle) -> None:
+    oracle.deleted(NAME)
+    assert judged(oracle, {}) == []
+    assert judged(oracle, {NAME: "third"}) == [Rule.RESURRECTED]
+    assert judged(oracle, {f"{NAME}~a": "third"}) == [Rule.RESURRECTED]
+
+
+def test_an_uncertain_deletion_allows_both_outcomes(oracle: Oracle) -> None:
+    oracle.deleted(NAME)
+    oracle.possibly_deleted(NAME)
+    assert judged(oracle, {}) == judged(oracle, {NAME: "third"}) == []
+
+
+def test_a_read_is_wrong_unless_a_user_wrote_that_content_under_that_name(oracle: Oracle) -> None:
+    oracle.read(f"{NAME}~a", "first")
+    oracle.read(NAME, "fourth")
+    oracle.wrote(NAME, "a", "fourth")
+    assert oracle.violations() == []
+    oracle.read("model/models/other.pth", "first")
+    oracle.read(NAME, "garbage")
+    assert [violation.rule for violation in oracle.violations()] == [Rule.WRONG, Rule.WRONG]
+
+
+def test_a_repeated_report_is_listed_once(oracle: Oracle) -> None:
+    for _ in range(2):
+        oracle.report(Rule.REAPPEARED, "data/1.npz on a")
+    assert [str(violation) for violation in oracle.violations()] == ["reappeared: data/1.npz on a"]
+
+
+def test_a_checkpoint_with_a_missing_file_has_another_fingerprint(tmp_path: Path) -> None:
+    files = {fingerprints.CHECKPOINT_MARKER: b"{}", "optimizer.pt": b"moments"}
+    assert fingerprints.of_path(write_folder(tmp_path, files)) == fingerprints.of_files(files)
+    (tmp_path / "optimizer.pt").unlink()
+    assert fingerprints.of_path(tmp_path) != fingerprints.of_files(files)
+
+
+def test_a_database_is_identified_by_its_rows_unless_it_is_damaged(tmp_path: Path) -> None:
+    rows = [bytes([number]) * 3000 for number in range(9)]
+    with closing(sqlite3.connect(tmp_path / "whole.db")) as database, database:
+        database.execute("CREATE TABLE games (id INTEGER PRIMARY KEY, moves BLOB)")
+        database.executemany("INSERT INTO games (moves) VALUES (?)", [(row,) for row in rows])
+    with shutil.copy(tmp_path / "whole.db", tmp_path / "cut.db").open("r+b") as file:
+        file.truncate(8192)
+    assert fingerprints.of_path(tmp_path / "whole.db") == fingerprints.of_rows(rows)
+    assert str(fingerprints.of_path(tmp_path / "cut.db")).startswith("a damaged database")
+
+
+def test_unfinished_and_discarded_files_are_not_copies(tmp_path: Path) -> None:
+    paths = [".spore/staging/a/1", ".spore/quarantine/2", ".spore/trash/3", ".spore/versions/4", "games/5", "data/6"]
+    write_folder(tmp_path, dict.fromkeys(paths, b"content"))
+    found = fingerprints.below(tmp_path, skip=[tmp_path / "games"])
+    assert sorted(path.name for path in found) == ["4", "6"]
+
+
+def test_a_random_plan_depends_only_on_its_seed_and_uses_every_fault() -> None:
+    plan = random_plan(seed=1, rounds=200)
+    assert plan == random_plan(seed=1, rounds=200) != random_plan(seed=2, rounds=200)
+    used = {fault for planned in plan for fault, _ in planned.faults}
+    assert used == {*faults.PARTITIONS, *faults.OUTAGES, *faults.DAMAGE, faults.fill_disk}
+    assert {planned.destroy for planned in plan} == {"", *SLOTS} - {ISSUER}
+
+
+def test_a_restored_directory_must_be_at_least_as_new_as_its_last_acknowledgement() -> None:
+    history = TreeHistory("project")
+    for path, fingerprint in (("kept", "1"), ("kept", "2"), ("deleted", "3"), ("deleted", None)):
+        history.changed(path, fingerprint)
+    history.acknowledged()
+    history.changed("later", "4")
+    assert history.judge({"kept": "2"}) == history.judge({"kept": "2", "later": "4"}) == []
+    restores = ({}, {"kept": "1"}, {"kept": "2", "deleted": "3"}, {"kept": "2", "later": "torn"})
+    rules = [[violation.rule for violation in history.judge(tree)] for tree in restores]
+    assert rules == [[Rule.LOST], [Rule.STALE], [Rule.RESURRECTED], [Rule.WRONG]]
+
+
+@pytest.fixture
+def restarted() -> RunHistory:
+    """A run reached step 800, restarted from zero, and exited 0 at step 9."""
+    history = RunHistory("run7")
+    history.saved("good", 800)
+    history.acknowledged("good")
+    history.saved("unconfirmed", 900)
+    for step in range(1, 10):
+        history.saved(f"new {step}", step)
+    history.ended(0, {"last.pt": "new 9"})
+    return history
+
+
+@pytest.mark.parametrize(
+    ("current", "kept", "expected"),
+    [
+        ("new 9", ["new 9", "good"], []),
+        ("new 9", ["new 9", "unconfirmed"], []),
+        ("new 9", ["new 9", "new 8", "new 7"], [Rule.LOST]),
+        ("good", ["new 9", "good"], [Rule.STALE]),
+        ("new 9", ["new 9", "good", "torn"], [Rule.WRONG]),
+        ("new 9", ["good", *(f"new {step}" for step in range(1, KEEP + EXTRA_MAX))], []),
+        ("new 9", ["good", *(f"new {step}" for step in range(1, KEEP + EXTRA_MAX + 1))], [Rule.UNBOUNDED]),
+    ],
+)
+def test_a_run_keeps_its_best_progress_and_its_result_within_the_bound(
+    restarted: RunHistory, current: str, kept: list[str], expected: list[Rule]
+) -> None:
+    violations = restarted.judge({"last.pt": current}, [Snapshot(weights, [weights]) for weights in kept])
+    assert [violation.rule for violation in violations] == expected
+
+
+@pytest.mark.parametrize(("read", "expected"), [("new 9", []), ("torn", [Rule.WRONG]), ("", [Rule.STALE])])
+def test_a_trainer_resumes_from_a_whole_save(restarted: RunHistory, read: str, expected: list[Rule]) -> None:
+    assert [violation.rule for violation in restarted.judge_resumed(read, step=1)] == expected
+
+
+def test_a_renamed_file_needs_its_content_and_copies_under_one_of_its_names(oracle: Oracle) -> None:
+    final = "model/models/final.pth"
+    assert judged(oracle, {final: "third"}) == [Rule.LOST]
+    oracle.renamed(NAME, final)
+    assert judged(oracle, {final: "third"}) == []
+    assert judged(oracle, {final: "third"}, copies=1) == [Rule.UNDER_REPLICATED]
+    assert judged(oracle, {final: "first"}) == [Rule.STALE]
+    assert judged(oracle, {}) == [Rule.LOST]

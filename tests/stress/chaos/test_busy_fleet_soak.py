@@ -1,0 +1,108 @@
+"""Half an hour of play on real agents with shipped intervals: memory, the manifest and the store's files level off.
+
+`TEST_LENGTH` scales the time. A shorter run prints all series, and checks those that have had time to level off.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from itertools import product
+from pathlib import Path
+from statistics import median
+
+import psutil
+import pytest
+
+from node.cli.demo.local_fleet import LocalFleet
+from tests.support.clusters import busy_fleet as busy
+from tests.support.clusters.agents import GENEROUS_SECONDS, process_id
+from tests.support.lengths import scaled
+
+pytestmark = [pytest.mark.processes, pytest.mark.soak]
+
+MINUTES = scaled(30, least=6)
+SAMPLES_PER_MINUTE = 6
+SHAPE = busy.Shape.of(hosts=4, players=2, trainers=1, game_seconds=0.5)
+WORKERS = ("a", "b", "c", "d")  # databases per player: 11 snapshots a second fill the largest caches in 12 minutes
+DATABASE_MIB = 12
+MEMORY = "memory, kB"
+TRASH = "files in the trash"
+SETTLED_MINUTES = 15  # by then the caches are full, and retracted holdings expire as fast as they appear
+EARLY_SERIES = ("records", "places", "present holdings", "stored files")  # level once the writers prune
+# Steady growth adds a third in the last quarter. History adds a few percent: one snapshot a minute for an hour.
+GROWTH_MAX = 1.15
+SLACK = 32  # for small counts, such as the chunk lists of the growing databases
+TRASH_SLACK = 1_000  # at each full hour, the trash keeps one more snapshot of each database, with its parts
+MEMORY_GROWTH_KB_MAX = 8_400  # the allocator may keep one compaction's 8 MiB; 1.6 kB per snapshot of a quarter
+
+
+def count_files(folder: Path) -> int:
+    return sum(len(names) for _, _, names in os.walk(folder))
+
+
+def sample(fleet: LocalFleet, host: str) -> dict[str, int]:
+    node = fleet.nodes[host]
+    process = psutil.Process(process_id(fleet, host))
+    manifest = node.folder / "manifest.db"
+    trashed = count_files(node.root / ".spore/trash")
+    values = {
+        MEMORY: process.memory_info().rss // 1000,
+        "open files": process.num_fds(),
+        "stored files": count_files(node.root / ".spore") - trashed,
+        TRASH: trashed,
+        "manifest's log, kB": manifest.with_suffix(".db-wal").stat().st_size // 1000,
+    }
+    with closing(sqlite3.connect(f"{manifest.as_uri()}?mode=ro", uri=True, timeout=GENEROUS_SECONDS)) as database:
+        queries = {
+            # The size of the file after a checkpoint, which may be rare.
+            "manifest, kB": "SELECT page_count * page_size / 1000 FROM pragma_page_count, pragma_page_size",
+            "present holdings": "SELECT count(*) FROM holdings WHERE present",
+        }
+        for (table,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
+            queries[table] = f"SELECT count(*) FROM {table}"
+        return values | {name: database.execute(query).fetchone()[0] for name, query in queries.items()}
+
+
+def is_level(name: str, values: Sequence[int]) -> bool:
+    """Compare the last quarter with the time before: peaks, because pruning is periodic, but medians of memory."""
+    quarter = len(values) // 4
+    before = values[:-quarter]
+    last = values[-quarter:]
+    if name == MEMORY:
+        return median(last) <= median(before[-quarter:]) + MEMORY_GROWTH_KB_MAX
+    return max(last) <= max(before) * GROWTH_MAX + (TRASH_SLACK if name == TRASH else SLACK)
+
+
+@pytest.mark.timeout(MINUTES * 60 + 900)
+def test_memory_and_the_manifest_level_off_during_play(capsys: pytest.CaptureFixture[str]) -> None:
+    series: dict[tuple[str, str], list[int]] = defaultdict(list)
+    with capsys.disabled(), busy.busy_fleet(SHAPE) as fleet, ExitStack() as stack:
+        players = {}  # by the directory of the trainer's copy
+        for host, worker in product(SHAPE.players, WORKERS):
+            player = busy.DatabasePlayer(fleet.nodes[host].root / busy.GAMES / worker, DATABASE_MIB)
+            players[busy.copy_of(fleet, SHAPE.trainers[0], host) / worker] = stack.enter_context(closing(player))
+        names = list(sample(fleet, SHAPE.hosts[0]))
+        print("\nhost    ", "minute", *names, sep=" | ")
+        for minute in range(1, MINUTES + 1):
+            for _ in range(SAMPLES_PER_MINUTE):
+                busy.play(list(players.values()), SHAPE.game_seconds, 60 / SAMPLES_PER_MINUTE)
+                for host in SHAPE.hosts:
+                    for name, value in sample(fleet, host).items():
+                        series[host, name].append(value)
+            for host in SHAPE.hosts:
+                cells = [f"{series[host, name][-1]:{len(name)}}" for name in names]
+                print(f"{host:8}", f"{minute:6}", *cells, sep=" | ", flush=True)
+
+        def is_delivered() -> bool:
+            return all(player.is_complete(copy) for copy, player in players.items())
+
+        fleet.until(is_delivered, "the trainer has every game", GENEROUS_SECONDS)
+        assert all(player.is_readable(copy) for copy, player in players.items())
+        checked = names if MINUTES >= 2 * SETTLED_MINUTES else EARLY_SERIES
+        print("checked:", "; ".join(checked))
+    growing = [(host, name) for host, name in product(SHAPE.hosts, checked) if not is_level(name, series[host, name])]
+    assert not growing

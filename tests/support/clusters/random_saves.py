@@ -1,0 +1,38 @@
+"""Runs `spore` with random answers in place of the guesses about saves: `python -m tests.support.clusters.random_saves
+agent`.
+
+An answer depends only on the run's directory and the question, as that of a wrong rule would.
+"""
+
+import os
+import runpy
+from random import Random
+
+from node.base.files.paths import parent_of
+from node.capture.watch import snapshotter
+from node.capture.watch.deferral import UNCLOSED, Deferred
+from node.capture.watch.save_gate import SaveGate
+from node.capture.watch.saves import SaveFinder
+from node.saves.checkpoints import SELECTED, framework_at
+
+
+def answer(root, question, choices):
+    return Random(f"{os.path.basename(root)} {question}").choice(choices)
+
+
+def group_of(finder, path):
+    number = answer(finder._root, f"group {path}", [None, (), (1,), (2,)])
+    return None if number is None else (parent_of(path), number)
+
+
+def doubt(gate, save, *_):
+    if answer(gate._root, f"doubt {sorted(save.paths)}", [False, True]):
+        raise Deferred(UNCLOSED, 10.0)
+
+
+if __name__ == "__main__":
+    SaveFinder._key_of = group_of
+    SaveFinder._is_one_save = lambda finder, top, tree: answer(finder._root, f"save {top}", [False, True])
+    SaveGate.require_undoubted = doubt
+    snapshotter.framework_at = lambda root, path: answer(root, path, [None, None, SELECTED, framework_at(root, path)])
+    runpy.run_module("node.cli", run_name="__main__")
