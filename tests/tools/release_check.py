@@ -22,14 +22,19 @@ WORKERS = 6  # in all steps together, as in CI
 STEP_WORKERS_MAX = 4  # more trainers than this starve their agents
 
 
+def _files_of(step: str) -> str:
+    return " ".join(str(path.relative_to(ROOT)) for path in tiers.files_of_step(step))
+
+
 def all_steps(workers: int) -> list[Check]:
     # The seeds use the idle time. Slowing the other steps would waste CPU, because their writers never pause.
     steps = [Check("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py")]
     for name in tiers.RELEASE_STEPS:
-        files = " ".join(str(path.relative_to(ROOT)) for path in tiers.files_of_step(name))
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
-        steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {files}"))
+        steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
+    notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"
+    steps.append(Check("self-play-notices", notices, runs_alone=True))
     return steps
 
 
