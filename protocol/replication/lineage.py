@@ -91,6 +91,20 @@ def states_of(ctx: Context, name: str) -> list[Record]:
     return sorted(live, key=lambda state: state.order, reverse=True)
 
 
+def is_outranked_by_predecessor(ctx: Context, state: Record) -> bool:
+    """Whether another machine with the same node name wrote the newest state of a name without knowing this one.
+
+    That happens if a replacement's clock is behind, and it writes before it has heard of the earlier machine.
+    """
+    states = states_of(ctx, artifact_name(state.name)) if session_of(state) else []
+    newest = next((each for each in states if each.origin == state.origin), state)
+    return bool(session_of(newest)) and newest.order > state.order and not descends(newest, state)
+
+
+def was_written_on(state: Record, store: StoreId) -> bool:
+    return _store_of(state) == store.hex()[:STORE_HEX]
+
+
 def _is_snapshot(record: Record) -> bool:
     return is_index(record.name) and record.kind != WATCH_KIND and bool(text_in(record.meta, PAGES))
 
@@ -149,6 +163,8 @@ class Lineages:
         """
         if record.origin != self.ctx.node:
             return None
+        if session_of(record) not in ("", self._session):
+            self.ctx.clock.restate(record.hlc)  # our next state must outrank it, even if that machine's clock was ahead
         if is_index(record.name) and session_of(record) == self._session:
             if len(self._newest) >= REMEMBERED_MAX:
                 self._newest.clear()

@@ -31,6 +31,7 @@ from protocol.effects import Source
 from protocol.errors import Code, SporeError
 from protocol.events import Declare, Inherit, Put
 from protocol.names import called, is_composite
+from protocol.replication.lineage import is_outranked_by_predecessor
 from protocol.streams import pruning, upload_order
 from protocol.streams.skipping import skipped_among
 from protocol.streams.view import Epoch, StreamView
@@ -139,12 +140,18 @@ class EpochWriter:
     def lost(self) -> list[Digest]:
         """Return the parts of the newest snapshot that must be added again from their source.
 
-        Raises MissingPartsError if the snapshot itself was retired by someone else.
+        They include its index if a predecessor's state outranks it, so that even an unchanged file gets a new snapshot
+        and becomes the name's newest state. Raises MissingPartsError if the snapshot was retired by someone else.
         """
-        records = self.view.whole(self.head) if self.head else []
+        if self.head is None:
+            return []
+        records = self.view.whole(self.head)
         if records is None:
             raise MissingPartsError(self.stream, ())
-        return [record.digest for record in records if self._is_stranded(record)]
+        lost = [record.digest for record in records if self._is_stranded(record)]
+        if self.head.origin == self.ctx.node and is_outranked_by_predecessor(self.ctx, self.head):
+            lost.append(self.head.digest)
+        return lost
 
     # --- snapshots ---
 

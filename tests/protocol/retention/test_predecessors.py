@@ -17,6 +17,7 @@ from protocol.replication.lineage import LINEAGE, SESSION, STORE, UNSEEN, UNSEEN
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.retention.predecessors import retire_history
 from protocol.streams import pruning
+from protocol.streams.writer import EpochWriter
 from protocol.values import SNAPSHOT_MARK, Holding, Record
 from tests.support.core.cores import Bench, fleet, only, place, record, store_of
 
@@ -255,3 +256,37 @@ def test_a_predecessors_file_that_the_user_deletes_at_its_own_path_is_not_delive
     assert beta.core.policy.places_here(old) == is_root_lost
     (publish,) = only(beta.done(e.Follow(1, NAME)), Publish)
     assert [item.path for item in publish.items] == ["x.db"]
+
+
+def test_a_successor_whose_clock_is_behind_takes_another_snapshot_and_gets_no_copy() -> None:
+    old = write(machine("old", 3600), "snapshot", 1)
+    beta = machine("new")
+    early = write(beta, "snapshot", 2)
+    writer = EpochWriter(beta.core.streams, NAME, Random(0), early)
+    assert writer.lost() == []
+    beta.told("alpha", old, *copies(old))
+    for _ in range(35):
+        beta.tick(1_000)
+    assert writer.lost() == [early.digest]
+    writer.committed(write(beta, "snapshot", 3))
+    assert writer.lost() == []
+    assert states_of(beta.core.ctx, NAME)[0] == writer.head
+    assert keeps(beta, old)
+
+
+def test_an_outranked_successor_that_takes_no_other_snapshot_gets_a_copy() -> None:
+    old = write(machine("old", 3600), "snapshot", 1)
+    beta = machine("new")
+    early = write(beta, "snapshot", 2)
+    beta.told("alpha", old, *copies(old))
+    for _ in range(70):
+        beta.tick(1_000)
+    assert keeps(beta, early)
+
+
+def test_an_unchanged_file_of_a_restored_machine_does_not_outrank_its_later_states() -> None:
+    beta = machine("old")
+    imaged, lost = write(beta, "snapshot", 1), write(beta, "snapshot", 2)
+    beta = machine("old", 5, (imaged,))
+    beta.told("alpha", lost, *copies(imaged), *copies(lost))
+    assert EpochWriter(beta.core.streams, NAME, Random(0), imaged).lost() == []
