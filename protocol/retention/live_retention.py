@@ -25,10 +25,10 @@ class LivePolicy:
     all_ms: int = MINUTE_MS  # every snapshot is kept this long, so that no reader loses the one that it has just chosen
     # up to each age, one snapshot per period
     periods: tuple[tuple[int, int], ...] = ((HOUR_MS, MINUTE_MS), (24 * HOUR_MS, HOUR_MS))
-    spare_bytes: int = 64 << 20  # history may take this much, and twice the size of the file
+    spare_bytes: int = 64 << 20  # all kept snapshots may take this much, plus three times the file's size
 
     def kept(self, snapshots: Sequence[Record], epochs: Mapping[str, Epoch], now_ms: int) -> list[Record]:
-        """Return the snapshots to keep."""
+        """Return the snapshots to keep. `EpochWriter.prune` keeps the newest and the newest durable one regardless."""
         affordable = within_space([*snapshots[:1], *self.by_age(snapshots, now_ms)], epochs, self.spare_bytes)
         return [*affordable, *last_compared(snapshots)]
 
@@ -74,7 +74,10 @@ def within_space(snapshots: list[Record], epochs: Mapping[str, Epoch], spare_byt
 
 
 def last_compared(snapshots: Sequence[Record]) -> list[Record]:
-    """Return the last snapshot that was compared with its successors: it has the content from before a reset."""
+    """Return the newest snapshot that has a sample of the database's rows.
+
+    The next check looks for those rows. If the database was recreated since, only this snapshot is sure to have them.
+    """
     return [index for index in snapshots if text_in(index.meta, NOTE)][:1]
 
 

@@ -1,4 +1,13 @@
-"""Prunes what a writer's own pruning leaves: the abandoned attempts of a run, and the history of an idle stream."""
+"""Prunes the snapshots of a watched directory that no writer will prune.
+
+A writer prunes only the history that it continues, and only while it runs. That leaves two groups of snapshots:
+
+- *Abandoned branches.* If a user rolls a run back from step 900 to step 500, the new attempt does not continue the
+  snapshots of steps 600 to 900. The rollback may be a mistake, so the last replicated one is protected for some days.
+- *The history of a finished run.* Its writer kept recent snapshots, and is not there to retire them once they are old.
+
+Each `index` is the record that stands for one snapshot.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +33,7 @@ def abandoned(view: StreamView, stream: str, history: Sequence[Record]) -> list[
     snapshots = order.snapshots_of(view, stream)
     if not history or snapshots[:1] != [history[0]] or not view.is_durable(history[0]):
         return []
-    line = Summary.of(history[0]).line
+    line = Summary.of(history[0]).line  # shared by all directories that descend from one watch
     continued = {index.key for index in history}
     others = [index for index in snapshots if index.key not in continued]
     attempts = [index for index in others if Summary.of(index).command and Summary.of(index).line == line]
@@ -36,9 +45,10 @@ def abandoned(view: StreamView, stream: str, history: Sequence[Record]) -> list[
 
 
 def suspects_among(view: StreamView, branches: Sequence[Record]) -> list[Suspect]:
-    """Return the last durable snapshot of each abandoned branch. Somebody may have relied on it.
+    """Return the snapshots that `WatchPolicy` should protect, because the run may have left them by mistake.
 
-    The newest one with a lost part counts too, because that part's disk may return.
+    They are the last replicated snapshot of each branch. The newest snapshot with a lost part is among them too,
+    because that part's disk may return.
     """
     suspects = [Suspect([index], Cause.ABANDONED) for index in branches if view.has_lost_part(index)][:1]
     seen: set[str] = set()
@@ -56,10 +66,13 @@ def surplus_among(view: StreamView, head: Record, branches: Sequence[Record], ke
 
 
 def _awaited_among(view: StreamView, head: Record, branches: Sequence[Record]) -> list[Record]:
-    """Return the snapshots that are ahead of `head` and stay because their copies may yet arrive.
+    """Return the unreplicated snapshots with more progress than `head` that stay until their upload finishes.
 
-    On full holders they never do, so only these stay: the furthest, the furthest that can be assembled, and each that
-    has more copies than all further ones.
+    An upload to full holders never finishes, so their number must be bounded. These stay:
+
+    - the one with the most progress;
+    - the one with the most progress that can be assembled;
+    - each one that has more copies than all those with more progress.
     """
     ahead = [index for index in branches if not view.was_replicated(index) and progress_of(index) > progress_of(head)]
     ahead.sort(key=progress_of, reverse=True)
@@ -70,9 +83,10 @@ def _awaited_among(view: StreamView, head: Record, branches: Sequence[Record]) -
 def _settle_rollback(
     view: StreamView, stream: str, snapshots: Sequence[Record], epochs: Iterable[Epoch]
 ) -> list[Declare]:
-    """Resolve the conflict between a rollback and a retirement that lists its target.
+    """Settle the case that a user rolled back to a snapshot while another node was retiring that snapshot.
 
-    The protection ends if the run has a durable snapshot that outranks the target. Otherwise the retirement yields.
+    Only the rollback's protection (a `Hold`) then keeps the snapshot. If the run has no later durable snapshot, it
+    still needs this one, so the retirement is corrected. Otherwise the protection is released once it has expired.
     """
     for epoch in epochs:
         for hold in filter(view.retirements.saves_result, epoch.holds):
@@ -91,11 +105,12 @@ def _has_durable_successor(view: StreamView, snapshots: Sequence[Record], positi
 def tidy(view: StreamView, stream: str) -> list[Declare]:
     """Apply the retention policy to a watched directory that nobody has written for a day. Any member may do this.
 
-    It ends the history that a finished run kept for its age, and snapshots whose protection or hold has ended.
+    It retires the snapshots that have become too old for the policy, and those whose protection or hold has ended.
     Call it again after posting its events, because it retires only once the protections are recorded.
     """
     snapshots = order.snapshots_of(view, stream)
-    if not snapshots or view.ctx.scope is not None or not view.is_up_to_date():
+    is_guest = view.ctx.scope is not None
+    if not snapshots or is_guest or not view.is_up_to_date():
         return []
     head = snapshots[0]
     epochs = view.epochs(stream).values()

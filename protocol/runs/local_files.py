@@ -1,6 +1,7 @@
 """Decides between a run's snapshot and the local data that differs from it, before an attempt starts.
 
-No content wins for its later modification time, because a copy or a wrong clock makes any file look new.
+A later modification time never decides, because a copy or a wrong clock makes any file look new. The rules ask instead
+which attempt wrote a file. Two sources tell: this node's record of the directory, and a label in the directory itself.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Attempt:
     ended_ns: int
 
     def covers(self, write: Write) -> bool:
-        """Whether a file has not been written since. A hard link or `chown` changes only its ctime."""
+        """Whether a file was last written before the attempt ended. A hard link or `chown` changes only its ctime."""
         return write.changed_ns <= self.ended_ns or self.began_ns <= write.modified_ns <= self.ended_ns
 
 
@@ -49,7 +50,7 @@ class Directory:
     attempt: Attempt | None = None
     continues: bool = False  # it wrote the snapshot, or was restored from it or from a descendant
     is_superseded: bool = False  # it had the run before another directory continued it, or before a rollback
-    is_remembered: bool = False  # only its own label says so, which an earlier copy of it has too
+    is_remembered: bool = False  # the fields above come only from its label, which an outdated copy of it has too
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,13 +147,13 @@ def choose_checkpoint(local: Local, directory: Directory, snapshot: Snapshot) ->
     if is_own(local, directory):  # whatever its number, because a resumed trainer may count from 1 again
         return Choice.KEEP
     lead = _lead(local.path, snapshot.checkpoints)
-    if lead < 0:
+    if lead < 0:  # the snapshot has a later step
         return Choice.SET_ASIDE
     if local.is_listed or is_abandoned(local, directory, snapshot):
         return Choice.SET_ASIDE
-    if not snapshot.checkpoints:
+    if not snapshot.checkpoints:  # there is nothing else to resume from
         return Choice.KEEP
-    if lead > 0:
+    if lead > 0:  # a later step is progress, unless it would undo a rollback
         return Choice.SET_ASIDE if snapshot.went_back else Choice.KEEP
     return Choice.SET_ASIDE if _invites_resuming(local.path) else Choice.KEEP_AS_OLDER
 

@@ -1,8 +1,9 @@
 """Finds copies that are on the disk but not in the manifest, and repairs the hard links of replicas.
 
-A manifest that was rebuilt, deleted or restored lacks places. The watcher finds only the paths that a kind matches. The
-inventory covers the others: private copies, `peers/`, and files and directories that were added with `put`. It reads a
-file only if the file has the path and the size of a known version, and reports it only if the digest matches.
+A `Place` is the manifest's row that says where this disk has some content. A manifest that was rebuilt, deleted or
+restored lacks such rows. The watcher finds only the paths that a kind matches. The inventory covers the others: private
+copies, `peers/`, and files and directories that were added with `put`. It reads a file only if the file has the path
+and the size of a known version, and reports it only if the digest matches. `replica_links` explains links and markers.
 """
 
 from __future__ import annotations

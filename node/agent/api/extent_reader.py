@@ -1,5 +1,8 @@
 """Streams extents of artifacts in order, from this node's copy or from several holders at once.
 
+An *extent* is a byte range of one artifact. `protocol.links.ranges` divides the extents into *steps*, each of which is
+one read or download. Several steps run ahead of the reader.
+
 If no holder can be dialled, the artifact is fetched whole, which also tries relays, uploads and backups.
 """
 
@@ -61,7 +64,7 @@ class _Stream:
     fill: Fill | None
     window: int  # steps in flight
     has_progress: bool = False  # since `reads` was created
-    buffers: list[memoryview] = field(default_factory=list)  # free; page faults would cost more than the decryption
+    buffers: list[memoryview] = field(default_factory=list)  # kept for reuse, because new pages are slow to touch
 
     def buffer_for(self, step: Step) -> memoryview:
         """A large buffer is mapped, so that its memory returns to the system afterwards."""

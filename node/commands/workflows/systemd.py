@@ -120,5 +120,11 @@ def _enable_linger(unit: Unit) -> str:
 
 
 def _removal(unit: Unit) -> str:
-    whose = "" if unit.system == (os.geteuid() == 0) else " --system" if unit.system else " --user"
-    return f"spore service remove{whose}{f' --name {unit.name}' * (unit.name != 'spore')}"
+    """Return the command with which the current user removes a unit."""
+    command = "spore service remove"
+    is_root = os.geteuid() == 0
+    if unit.system != is_root:
+        command += " --system" if unit.system else " --user"
+    if unit.name != "spore":
+        command += f" --name {unit.name}"
+    return command
