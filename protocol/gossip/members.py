@@ -105,8 +105,8 @@ class Membership:
             self._peer_table.add(node, hosts[node].dial_address or "")
             self._unlisted.pop(node, None)
         self.swim.list_hosts(listed)
-        self._rebuild_rings()
         self.own_row.on_fleet_changed()
+        self._rebuild_rings()  # an unlisted node takes its own failure domain from its row
         self.live.on_fleet_changed()
 
     # --- this node ---

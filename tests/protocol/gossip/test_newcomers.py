@@ -6,10 +6,11 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol.fleet import Host
 from protocol.swim.claims import Ping, first_incarnation
 from protocol.swim.rings import Rings
 from protocol.values import Batch
-from tests.support.core.cores import Bench, member, only, rows_of
+from tests.support.core.cores import Bench, fleet, member, only, rows_of
 
 
 def newcomer(boot: int = 2) -> e.Challenged:
@@ -54,3 +55,11 @@ def test_a_start_builds_the_rings_once_however_many_have_joined_before(monkeypat
     monkeypatch.setattr(Rings, "build", lambda places: sizes.append(len(places)) or build(places))
     alpha.boot()
     assert sizes == [206]
+
+
+@pytest.mark.parametrize("name", ["spot-1", "spot-2", "spot-3"])
+def test_an_unlisted_node_has_the_rings_of_its_peers_from_its_first_start(name: str) -> None:
+    listed = fleet(*(Host(node, provider="lambda") for node in ("alpha", "beta", "gamma")))
+    spot = Bench(name, listed).boot()
+    alpha = Bench("alpha", listed).boot().connect(name)
+    assert spot.core.members.swim.state.rings.b.order == alpha.core.members.swim.state.rings.b.order
