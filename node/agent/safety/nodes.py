@@ -13,7 +13,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.ipc.address import SECOND_NODES, THROWAWAY_MARK, default_folders
+from node.base.ipc.address import SECOND_NODES, SUCCESSOR, THROWAWAY_MARK, default_folder
 from node.external.mirror.endpoint.user_lists import NODES, add_to_list, listed
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # the default of the Ansible role, and of spore-spot.sh for root
@@ -29,17 +29,23 @@ def _is_node(directory: Path) -> bool:
     return os.path.exists(directory / "identity/node.pem")
 
 
+def _is_second(directory: Path) -> bool:
+    """Whether this is the data directory of a second node. The first node may have been abandoned."""
+    first = directory.parent.parent
+    return directory.parent.name == SECOND_NODES and (_is_node(first) or os.path.islink(first / SUCCESSOR))
+
+
 def outermost(directory: Path) -> Path:
     """Return the real path of the data directory that contains a node's."""
     directory = directory.resolve()
-    while is_private(directory) or (directory.parent.name == SECOND_NODES and _is_node(directory.parent.parent)):
+    while is_private(directory) or _is_second(directory):
         directory = directory.parent.parent
     return directory
 
 
 def _users_default() -> list[Path]:
     with suppress(RuntimeError):  # the user has no home directory
-        return [folder.resolve() for folder in default_folders()]
+        return [outermost(default_folder())]
     return []
 
 
@@ -63,6 +69,10 @@ def other_nodes(directory: Path) -> list[Path]:
     found = [outermost(directory)]
     if is_default(directory):
         found += filter(os.path.exists, [*_users_default(), *map(Path, listed(NODES))])
-    for pattern in (f"{SECOND_NODES}/*", f"{PRIVATE_NODES}/[!.]*"):
-        found += [inner for each in found for inner in each.glob(pattern)]
+    pending = [*found]
+    while pending:
+        outer = pending.pop()
+        seconds = [*outer.glob(f"{SECOND_NODES}/*")]
+        found += [*seconds, *outer.glob(f"{PRIVATE_NODES}/[!.]*")]
+        pending += seconds  # a successor can have second nodes of its own
     return sorted(filter(_is_node, {*found} - {directory.resolve()}))

@@ -30,18 +30,12 @@ CLUSTER_RISKS_MAX = 10_000  # rows of `risk --cluster`; nobody reads more
 
 
 def default_folder() -> Path:
-    """Return the data directory that commands use if the user names none."""
-    return default_folders()[-1]
-
-
-def default_folders() -> list[Path]:
-    """Return `~/.spore` or its substitute, followed by the successors that `spore leave --abandon` has chosen."""
-    folders = [next(filter(is_own_folder, substitute_folders()), Path.home() / ".spore")]
-    with suppress(OSError):  # the last directory has no link
-        while True:
-            successor = (folders[-1] / SUCCESSOR).readlink()
-            folders.append(folders[-1] / SECOND_NODES / successor.name)
-    return folders
+    """Return `~/.spore` or its substitute, or else the successor that `spore leave --abandon` has chosen for it."""
+    folder = next(filter(is_own_folder, substitute_folders()), Path.home() / ".spore")
+    while os.path.islink(folder / SUCCESSOR):
+        successor = (folder / SUCCESSOR).readlink()
+        folder = folder / SECOND_NODES / successor.name
+    return folder
 
 
 def substitute_folders() -> list[Path]:

@@ -86,11 +86,11 @@ def abandon_node(directory: Path) -> Path:
     if unit:
         systemd.remove(unit)
     with usage_errors(writing=directory), lock_directory(directory, "something has started it again"):
-        with suppress(FileNotFoundError):  # an interrupted command has renamed it
-            (directory / "identity").rename(directory / "identity.abandoned")
         (directory / SOCKET_NAME).unlink(missing_ok=True)
         (directory / SUCCESSOR).unlink(missing_ok=True)
         (directory / SUCCESSOR).symlink_to(successor.relative_to(directory))
+        # This comes last, because an interrupted command can be repeated only while the directory is a node.
+        (directory / "identity").rename(directory / "identity.abandoned")
     return successor
 
 

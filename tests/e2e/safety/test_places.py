@@ -298,3 +298,17 @@ def test_an_installed_node_stands_for_the_whole_machine(tmp_path, monkeypatch):
     write(tmp_path / ".spore/identity/node.pem", b"")
     assert nodes.other_nodes(tmp_path / "system") == [tmp_path / ".spore"]
     assert nodes.other_nodes(tmp_path / "tutorial") == []
+
+
+@pytest.mark.parametrize("first", [".spore", "system", "named"])
+def test_the_nodes_in_an_abandoned_one_still_answer_for_each_other(tmp_path, monkeypatch, first):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(nodes, "SYSTEM_FOLDER", tmp_path / "system")
+    old = tmp_path / first
+    inner = {old / path for path in ("clusters/a", "clusters/b", "clusters/a/clusters/c", "runs/x-0123abcd")}
+    for node in inner:
+        write(node / "identity/node.pem", b"")
+    (old / "successor").symlink_to("clusters/a")
+    for node in inner:
+        assert set(nodes.other_nodes(node)) == inner - {node}
+        assert nodes.is_default(node) == (first != "named")
