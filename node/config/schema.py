@@ -151,7 +151,7 @@ class SharedSettings(Section):
         "percent", "above this usage and the disk limit, evict copies that enough other nodes confirm"
     )
     trash_percent: Annotated[float | None, _reads(partial(values.read_percent, least=0))] = _setting(
-        "percent", "the most disk space for retired snapshots and versions; set it only once no node runs 0.4.0"
+        "percent", "the most disk space for retired snapshots and versions"
     )
     min_copies: Annotated[int | None, _count(1, 16)] = _setting(
         "count", "remote copies that must be confirmed before an artifact is durable"

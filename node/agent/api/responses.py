@@ -91,7 +91,7 @@ class Archive(TypedDict):
 
 class Taken(Version):
     kind: str
-    copies: int
+    copies: int  # including the origin's
     held: int  # 1 if this node is among the `copies`
     needed: int  # the required receipts
     database: bool  # the file is a live database
@@ -133,7 +133,7 @@ class SaveFacts(TypedDict, total=False):
 class VersionRow(Version, SaveFacts):
     origin: str
     modified_at: float
-    copies: int
+    copies: int  # including the origin's
 
 
 class KeptRow(VersionRow):
@@ -169,7 +169,7 @@ class Where(Version, SaveFacts):
     version: int
     versions: int
     origin: str
-    copies: int
+    copies: int  # including the origin's
     durable: bool
     logged: bool  # it is still in this node's WAL
     holders: list[HolderRow]
@@ -277,7 +277,7 @@ class RiskRow(Version):
 class Progress(TypedDict):
     name: str
     artifacts: int
-    copies: int
+    copies: int  # on other nodes
     needed: int
     why: Reason
     bytes_done: int  # receipts and bytes in flight
@@ -288,7 +288,7 @@ class Progress(TypedDict):
 class Wait(TypedDict):
     name: str
     digest: str
-    copies: int
+    copies: int  # on other nodes
     durable: bool
 
 
@@ -365,7 +365,7 @@ class Plan(TypedDict):
     name: str
     kind: str
     strategy: str
-    copies: int
+    copies: int  # the required number of remote copies
     domains: int
     enough: bool
     holders: list[PlannedHolder]
@@ -379,7 +379,7 @@ class AgeRow(TypedDict):
     name: str
     version_at: float
     age_seconds: float
-    copies: int
+    copies: int  # including the origin's
     needed: int
     stale: list[str]  # the nodes that should hold it and do not
 

@@ -156,7 +156,7 @@ class SaveRow(TypedDict):
     was_stored: bool  # its upload was finished, so parts that it lacks now were lost afterwards
     shares: list[str]  # the id of each host's index, for `part`
     durable: bool
-    copies: int
+    copies: int  # on other nodes
     size: int
     files: int
     time: float
