@@ -11,7 +11,7 @@ import os
 import signal
 import stat
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -135,7 +135,7 @@ def write_of(status: os.stat_result) -> Write:
     return Write(status.st_mtime_ns, status.st_ctime_ns)
 
 
-def later_checkpoint(directory: Path, name: str, folder: Path | str) -> str | None:
+def later_checkpoint(directory: Path, name: str, folder: Path | str, globs: Sequence[str]) -> str | None:
     """Return a checkpoint that was written after a directory's last attempt had ended, or None.
 
     Another program has then put it there. Logs do not count, because no trainer resumes from them.
@@ -143,7 +143,7 @@ def later_checkpoint(directory: Path, name: str, folder: Path | str) -> str | No
     attempt = last_attempt(directory, name, folder)
     if attempt is None:
         return None
-    for found in checkpoints_in(Path(folder)):
+    for found in checkpoints_in(Path(folder), globs):
         with suppress(OSError):
             files = files_in(os.path.join(folder, found.path))
             writes = [write_of(status) for path, status in files.items() if not is_log(path)]

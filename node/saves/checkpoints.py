@@ -16,7 +16,7 @@ from typing import NamedTuple
 from node.base.files.exclusions import OWN_FOLDERS, included_below
 from node.base.files.paths import name_of, with_parents
 from node.base.files.stability import is_database
-from node.saves.checkpoint_globs import matches
+from node.saves.checkpoint_globs import selects
 from node.saves.containers import State, state_of
 from node.saves.contents import save_time_ns
 from node.saves.formats import UNREADABLE, DamagedError, opened
@@ -34,6 +34,7 @@ from node.saves.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_
 from node.saves.namesakes import Objection, weigh_objection
 from node.saves.unclosed import UnclosedFiles
 from protocol.names import INCOMPLETE
+from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
 from protocol.steps import step_of
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.portable.sqlite_files import SIDECARS
@@ -121,19 +122,19 @@ def _is_json(content: bytes) -> bool:
         return False
 
 
-def framework_at(root: str, folder: str) -> Framework | None:
+def framework_at(root: str, folder: str, globs: Sequence[str] = ()) -> Framework | None:
     """Return the framework that writes a directory as one checkpoint, or None if its files are independent.
 
     A directory with a temporary name is a checkpoint that is never whole. The watched directory itself counts only by
     its contents, and not if it merely has a model beside other outputs. A checkpoint's files are stored together or not
-    at all, so that no snapshot has half a save.
+    at all, so that no snapshot has half a save. Any directory that `globs` select is a checkpoint.
     """
     try:
         with os.scandir(os.path.join(root, folder)) as entries:
             names = [entry.name for entry in islice(entries, NAMES_MAX)]
     except OSError:
         return None
-    return framework_with(folder, names)
+    return framework_with(folder, names) or (SELECTED if selects(globs, folder) else None)
 
 
 def framework_with(folder: str, names: list[str]) -> Framework | None:
@@ -268,12 +269,13 @@ def checkpoints_in(directory: Path, globs: Sequence[str] = ()) -> list[Found]:
 
     Any file that a killed command left unclosed is listed too, as a checkpoint that is not whole.
 
-    A restore must know every torn save, because the command may open any of them. Unlike in the `Inventory` of
-    `spore run`, which offers checkpoints to the command, `globs` therefore do not narrow the search.
+    `globs` are those of `--checkpoints`, and add to the checkpoints that spore recognizes. The `Inventory` of
+    `spore run` judges them alike, but offers only the selected ones. A restore must know every torn save, because the
+    command may open any of them.
     """
     root = os.path.realpath(directory)
     found = _find_checkpoints(root, globs)
-    found = _with_unclosed(found, UnclosedFiles.read(root))
+    found = _with_unclosed(found, UnclosedFiles.read(root, globs))
     return sorted(found, key=lambda each: (each.saved_ns, each.step or 0, each.path))
 
 
@@ -286,18 +288,24 @@ def _find_checkpoints(root: str, globs: Sequence[str]) -> list[Found]:
     found: list[Found] = []
 
     def enters(folder: str) -> bool:
-        framework = framework_at(root, folder)
+        framework = framework_at(root, folder, globs)
         if framework is None:
             return not folder.endswith(NEVER_FINISHED)
-        state = inspect(Path(root, folder), framework, is_selected=matches(globs, folder))
+        state = inspect(Path(root, folder), framework, is_selected=selects(globs, folder))
         may_be_finished = state.is_unconfirmed and state.has_optimizer
-        if not (state.is_results or may_be_finished):
+        is_prepared = framework is SELECTED and state.is_empty and step_of(folder) is None  # as by `mkdir out/state`
+        if not (state.is_results or may_be_finished or is_prepared):
             saved_ns = state.saved_ns or state.changed_ns
             found.append(Found(folder, step_of(folder), whole=not state.lacks, saved_ns=saved_ns))
         return False
 
-    for path, entry in included_below(root, _may_have_save, enters):
-        if entry.is_file(follow_symlinks=False) and (save := save_at(Path(root, path), path)):
+    def may_have_save(path: str, entry: os.DirEntry[str]) -> bool:
+        if entry.is_dir(follow_symlinks=False) or may_be_save(path):
+            return True
+        return selects(globs, path) and not _has_own_restore_rule(root, path)
+
+    for path, entry in included_below(root, may_have_save, enters):
+        if entry.is_file(follow_symlinks=False) and (save := save_at(Path(root, path), path, globs)):
             found.append(save)
     return found
 
@@ -320,15 +328,18 @@ def _with_unclosed(checkpoints: list[Found], unclosed: UnclosedFiles) -> list[Fo
     return found
 
 
-def _may_have_save(path: str, entry: os.DirEntry[str]) -> bool:
-    """Whether an entry is a directory, or is named like a save."""
-    return entry.is_dir(follow_symlinks=False) or may_be_save(path)
+def _has_own_restore_rule(root: str, path: str) -> bool:
+    """Whether a file is a log, the user's code or settings, or part of a live database. `model*` may match those."""
+    if is_log(path) or path.endswith(SOURCE_ENDINGS + SETTINGS_ENDINGS + SIDECARS):
+        return True
+    return any(os.path.exists(f"{root}/{path}{suffix}") for suffix in SIDECARS)
 
 
-def save_at(full: Path, path: str) -> Found | None:
+def save_at(full: Path, path: str, globs: Sequence[str]) -> Found | None:
     """Inspect a file that is named like a save. Return None if it is unreadable, or its content is not a save's.
 
-    The search for a checkpoint to resume from uses this, because a name alone does not show that a save is whole.
+    A file that `globs` select may have an unknown format. It is then no save while it is empty or open, because it may
+    be a marker or a lock.
     """
     try:
         with opened(full) as file:
@@ -336,8 +347,11 @@ def save_at(full: Path, path: str) -> Found | None:
             state = state_of(file.fileno(), status.st_size, path)
     except DamagedError:
         return None
-    if state is None and not path.endswith(SAVE_ENDINGS):
+    is_unknown = state is None and not path.endswith(SAVE_ENDINGS)
+    if is_unknown and not (status.st_size and selects(globs, path)):
         return None
     is_damaged = state is not None and bool(state.damage)
     is_whole = not is_damaged and not has_writer(full)
+    if is_unknown and not is_whole:
+        return None
     return Found(path, step_of(path), is_whole, status.st_mtime_ns)

@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
 from node.base.files.paths import is_within, name_of
+from node.saves.checkpoint_globs import selected_around
 from node.saves.formats import DamagedError, opened
 from node.saves.names import may_be_save
 from node.saves.private_directory import private_directory
@@ -72,8 +73,11 @@ class UnclosedFiles:
     marks: dict[str, Mark] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, root: str) -> UnclosedFiles:
-        """Read a directory's record. It is untrusted, so malformed lines are ignored."""
+    def read(cls, root: str, globs: Sequence[str] = ()) -> UnclosedFiles:
+        """Read a directory's record. It is untrusted, so malformed lines are ignored.
+
+        In `mtimes_ns`, a directory that `globs` select replaces its unclosed files.
+        """
         found = cls()
         for path, (mark, recorded) in _last_lines(root).items():
             with suppress(OSError):
@@ -82,7 +86,7 @@ class UnclosedFiles:
                 if signature[compared] != recorded[compared]:
                     continue
                 if mark in (Mark.UNCLOSED, Mark.SUSPECT):
-                    found.mtimes_ns[path] = signature[-1]
+                    found.mtimes_ns[selected_around(globs, path)] = signature[-1]
                 if mark is not Mark.UNCLOSED:
                     found.marks[path] = mark
         return found

@@ -29,10 +29,9 @@ from node.capture.watch.parts import Parts
 from node.capture.watch.save_gate import SaveGate
 from node.capture.watch.scan import NO_STAMP, OUTDATED
 from node.capture.watch.settings import Settings
-from node.saves.checkpoint_globs import matches
+from node.saves.checkpoint_globs import selects
 from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.containers import State, state_of
-from node.saves.frameworks import is_temp_file
 from node.saves.growth import GrowingLogs, stays_empty
 from node.saves.names import SAVE_ENDINGS, is_log, may_be_save
 from node.sqlite.snapshot import SnapshotError
@@ -313,7 +312,7 @@ class Capture:
         """
         fd, path, status, _ = file
         was_save = path in self._listing.index.checkpoints
-        is_selected = matches(self.settings.checkpoint_globs, path) and not is_temp_file(name_of(path))
+        is_selected = selects(self.settings.checkpoint_globs, path)
         has_save_name = is_selected or may_be_save(path)
         replaces_finished = self._is_finished_version(self._listing.get(path))
         if not (has_save_name or replaces_finished or path.endswith(".bin")):

@@ -21,7 +21,7 @@ from node.capture.watch.readiness import QuietTimes, require_abandoned, require_
 from node.capture.watch.scan import Changes, FolderChanges, Scanner
 from node.capture.watch.settings import Settings
 from node.capture.watch.staging import Batch, BatchCheckpoint, CheckpointState, Staging
-from node.saves.checkpoint_globs import matches
+from node.saves.checkpoint_globs import selects
 from node.saves.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, inspect, mark_of
 from node.saves.frameworks import Framework
 from node.saves.names import is_log
@@ -146,7 +146,7 @@ class ChangeReader:
 
     def _checkpoint_batch(self, path: str, framework: Framework, quiet: QuietTimes) -> Batch:
         folder = Path(self._access.root, path)
-        before = inspect(folder, framework, self._unchecked_in(path), matches(self._settings.checkpoint_globs, path))
+        before = inspect(folder, framework, self._unchecked_in(path), selects(self._settings.checkpoint_globs, path))
         changes = self._scan_checkpoint(path)
         has_new_files = any(found.changed for found in changes.folders.values())
         quiet_seconds = quiet.observe(path, before.mark, before.changed_ns)

@@ -54,7 +54,13 @@ async def was_overwritten(context: AgentContext, registration: Registration) -> 
     from node.capture.watch.threads import in_thread
     from node.saves import attempts
 
-    check = partial(attempts.later_checkpoint, context.directory, registration.name, registration.path)
+    check = partial(
+        attempts.later_checkpoint,
+        context.directory,
+        registration.name,
+        registration.path,
+        registration.checkpoint_globs,
+    )
     try:
         path = await asyncio.wait_for(in_thread(check), CHECK_SECONDS)
     except TimeoutError:

@@ -31,7 +31,7 @@ from node.capture.watch.staging import OutsideLinks, Staging, UnfinishedCopies
 from node.capture.watch.unfinished import UnfinishedReader
 from node.capture.watch.update import Update
 from node.saves.checkpoint_globs import matches
-from node.saves.checkpoints import SELECTED, framework_at
+from node.saves.checkpoints import framework_at
 from node.saves.frameworks import Framework
 from node.saves.names import may_be_save
 from node.saves.save_names import resembles_save
@@ -223,13 +223,11 @@ class Snapshotter:
 
     def _split(self, changes: Changes) -> _Work:
         """Assign each changed directory to the outermost checkpoint that contains it, because that is read as one."""
-        framework_of = cache(partial(framework_at, self._access.root))
+        framework_of = cache(partial(framework_at, self._access.root, globs=self.capture.settings.checkpoint_globs))
         work = _Work(checkpoints={}, folders={})
         for folder, found in changes.folders.items():
             for candidate in ("", *with_parents(folder)):
                 framework = framework_of(candidate)
-                if framework is None and candidate and matches(self.capture.settings.checkpoint_globs, candidate):
-                    framework = SELECTED
                 if framework is not None:
                     work.checkpoints[candidate] = framework
                     break

@@ -12,9 +12,10 @@ from node.commands.restore.attempt_label import AttemptLabel
 from node.commands.restore.interrupted import interrupted_save
 from node.commands.restore.source import Source
 from node.saves.attempts import files_in, last_attempt, write_of
+from node.saves.checkpoint_globs import selected_around
 from node.saves.checkpoints import Found
 from node.saves.inspection import has_writer
-from node.saves.names import is_log
+from node.saves.names import is_log, is_log_in_checkpoint
 from protocol.runs import local_files
 from protocol.runs.local_files import Choice, Directory, Local, Snapshot
 from storage.snapshots.entries import ASIDE, RESTORING
@@ -30,10 +31,16 @@ class LocalData:
     checkpoints: dict[str, Found]
     directory: Directory
     snapshot: Snapshot
+    globs: Sequence[str]  # of `--checkpoints`
 
     @staticmethod
     def of(
-        root: str, source: Source, listing: Listing, checkpoints: Collection[Found], rows: Sequence[dict[str, Any]]
+        root: str,
+        source: Source,
+        listing: Listing,
+        checkpoints: Collection[Found],
+        rows: Sequence[dict[str, Any]],
+        globs: Sequence[str],
     ) -> LocalData:
         """`rows` describes the snapshot of `source`, followed by the earlier ones."""
         inode = source.continuing_directories.get(root)
@@ -53,14 +60,15 @@ class LocalData:
         if remembered.continues and remembered.attempt and not was_judged:
             killed_at = None if label.ended_ns else remembered.attempt.ended_ns / 1e9
             for path in interrupted_save(root, listing, killed_at, remembered.attempt):
-                by_path[path] = Found(path, step=None, whole=False, saved_ns=0)
+                torn = selected_around(globs, path)
+                by_path[torn] = Found(torn, step=None, whole=False, saved_ns=0)
         snapshot = Snapshot(
             checkpoints=tuple(listing.index.checkpoints),
             taken_ns=int(row["time"] * 1e9),
             is_partial=row["partial"],
             went_back=local_files.went_back(row["checkpoint"], [each["checkpoint"] for each in earlier]),
         )
-        return LocalData(root, listing, by_path, directory, snapshot)
+        return LocalData(root, listing, by_path, directory, snapshot, globs)
 
     def choose(self, path: str, sidecars: Collection[str] = ()) -> Choice:
         """Decide about a path that differs from the snapshot. A database and its `sidecars` are one unit."""
@@ -68,6 +76,9 @@ class LocalData:
             return self._choose_checkpoint(self.checkpoints[path])
         if is_log(path) and has_writer(Path(self.root, path)):
             return Choice.KEEP  # the shell or the scheduler has opened it for the attempt that is starting
+        around = self.checkpoints.get(selected_around(self.globs, path))
+        if around is not None and not around.whole and not is_log_in_checkpoint(path):
+            return Choice.SET_ASIDE  # a table or a text is part of the torn save
         statuses = [os.lstat(f"{self.root}/{each}") for each in (path, *sidecars)]
         statuses += self._files(path).values()
         local = self._described(path, statuses, [path], self.listing.get(path) is not None)

@@ -11,7 +11,7 @@ import os
 import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -106,6 +106,7 @@ def restore(
     keep_newer: bool = False,
     keep_extra: bool = False,
     leave: Collection[str] = (),
+    globs: Sequence[str] = (),
     only: Selection | None = None,
     salvage: bool = False,
     retired: Row | None = None,
@@ -119,7 +120,7 @@ def restore(
 
     Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
     `keep_newer`, `protocol.runs.local_files` decides what stays, and torn checkpoints are moved aside. The
-    checkpoints in `leave` stay as they are unless the snapshot has them.
+    checkpoints in `leave` stay as they are unless the snapshot has them. `globs` are those of `--checkpoints`.
 
     With the data directory that has the `records` of earlier restores, their unchanged files are replaced or deleted,
     and logs grow in place. A caller that `follows` will call again: its patterns need not match yet, and it waits for
@@ -136,6 +137,7 @@ def restore(
     job = _Job(
         directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn, records, follows
     )
+    job.globs = globs
     job.is_retired = retired is not None
     rows = [retired] if retired else job.candidates(at, node, snapshot)
     try:
@@ -236,6 +238,7 @@ class _Job:
     warn: Callable[[str], None]
     records: Path | None = None
     follows: bool = False
+    globs: Sequence[str] = ()
     root: str = ""
     is_retired: bool = False
     lock: BinaryIO = field(init=False)
@@ -359,10 +362,11 @@ class _Job:
         unfinished = rename_unfinished(listing)
         drop_collisions(work, source, listing)
         own = self._own(source, listing)
-        checkpoints = (
-            [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
-        )
-        local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier]) if self.keep_newer else None
+        checkpoints = []
+        local = None
+        if self.keep_newer:
+            checkpoints = [each for each in checkpoints_in(Path(self.root), self.globs) if each.path not in own]
+            local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier], self.globs)
         plan = Planner(self.root, listing, own, aside.is_current, local).plan()
         plan.related |= not {*plan.extra}.isdisjoint(aside.earlier_paths)
         plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)

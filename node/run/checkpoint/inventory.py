@@ -12,7 +12,6 @@ import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,10 +19,9 @@ from node.base.files.exclusions import included_below
 from node.capture.watch.read_probe import state_among
 from node.run.checkpoint.contents import Contents, contents_of
 from node.saves.attempts import files_in
-from node.saves.checkpoint_globs import matches
-from node.saves.checkpoints import NEVER_FINISHED, SELECTED, framework_at, inspect, is_cut_off, mark_of, save_at
-from node.saves.frameworks import Framework, is_temp_file
-from node.saves.inspection import has_writer
+from node.saves.checkpoint_globs import selects
+from node.saves.checkpoints import NEVER_FINISHED, framework_at, inspect, mark_of, save_at
+from node.saves.frameworks import Framework
 from node.saves.names import may_be_save
 from node.saves.unclosed import UnclosedFiles
 from protocol.errors import SporeError
@@ -102,12 +100,6 @@ class _Result(NamedTuple):
     checkpoint: Checkpoint | None
 
 
-class _FileState(Enum):
-    WHOLE = auto()
-    UNFINISHED = auto()
-    NO_SAVE = auto()
-
-
 class Inventory:
     """Finds the checkpoints that `globs` select or, without any, those that a watch recognizes."""
 
@@ -155,7 +147,7 @@ class Inventory:
         scan = Scan()
         for root in self._roots:
             self._scan_root(root, scan)
-        unclosed = {root: UnclosedFiles.read(str(root)) for root in self._roots}
+        unclosed = {root: UnclosedFiles.read(str(root), self._globs) for root in self._roots}
         scan.checkpoints = [each for each in scan.checkpoints if not unclosed[each.root].tearing(each.path)]
         return scan
 
@@ -164,8 +156,8 @@ class Inventory:
 
         The files of a checkpoint are no checkpoints themselves, unless `--checkpoints` selects them instead of it.
         """
-        is_selected = bool(folder) and matches(self._globs, folder)
-        framework = framework_at(str(root), folder) or (SELECTED if is_selected else None)
+        is_selected = selects(self._globs, folder)
+        framework = framework_at(str(root), folder, self._globs)
         if framework is None:
             return True
         found = self._inspect_directory(Checkpoint(root, folder), framework)
@@ -206,13 +198,13 @@ class Inventory:
             elif entry.is_file(follow_symlinks=False):
                 scan.has_files = True
                 found = self._inspect_file(Checkpoint(root, path)) if self._is_candidate_file(path) else None
-                if found is not None and found.whole:
+                if found is not None:
                     scan.checkpoints.append(found)
 
     def _is_candidate_file(self, path: str) -> bool:
         """Whether a file's name makes it worth inspecting: the user's globs decide, or else the usual names."""
         if self._globs:
-            return matches(self._globs, path)
+            return selects(self._globs, path)
         return may_be_save(path) and not is_setting(path)
 
     def _reuse_last_result(self, path: Path, mark: int) -> bool:
@@ -239,7 +231,7 @@ class Inventory:
             return self._describe_without_opening(path)
         if self._reuse_last_result(path, mark_of(path)):
             return self._results[path].checkpoint
-        inspection = inspect(path, framework, is_selected=matches(self._globs, candidate.path))
+        inspection = inspect(path, framework, is_selected=selects(self._globs, candidate.path))
         files = files_in(str(path))
         found = replace(
             candidate,
@@ -277,10 +269,11 @@ class Inventory:
         return unopened.checkpoint
 
     def _inspect_file(self, candidate: Checkpoint) -> Checkpoint | None:
-        """Describe a checkpoint file, whole or not. Returns None if it is gone, or is no save.
+        """Describe a whole checkpoint file. Returns None if it is gone, unfinished or no save.
 
         An unchanged file keeps its last result, because opening the restored checkpoint again would pass for the
-        command's read.
+        command's read. An empty file is not opened either: the command may be truncating the restored checkpoint, which
+        inotify reports only when the truncation has ended.
         """
         path = candidate.absolute
         try:
@@ -296,36 +289,16 @@ class Inventory:
             # A write changes the stat first, and inotify reports it last. An open in between would pass for a read.
             self._results[path] = self._last_results[path]
             return self._results[path].checkpoint
-        state = self._state_of_file(candidate, status.st_size)
+        save = save_at(path, candidate.path, self._globs) if status.st_size else None
         found = None
-        if state is not _FileState.NO_SAVE:
-            is_whole = state is _FileState.WHOLE
-            contents = contents_of(path) if is_whole else Contents.UNKNOWN
-            found = Checkpoint(
-                candidate.root, candidate.path, status.st_mtime_ns, status.st_size, contents, is_whole, mark
+        if save is not None and save.whole:
+            found = replace(
+                candidate, saved_ns=status.st_mtime_ns, size=status.st_size, contents=contents_of(path), mark=mark
             )
+        elif save is not None or self._globs:
+            return None  # this is not remembered, because the file may become whole when its writer closes it
         self._results[path] = _Result(mark, found)
         return found
-
-    def _state_of_file(self, candidate: Checkpoint, size: int) -> _FileState:
-        """Decide whether a file is a finished save. One that the user's globs select may be in any format.
-
-        An empty file is not opened. The command may be truncating the restored checkpoint, which inotify reports only
-        when the truncation has ended. An open before that would pass for the command's read.
-        """
-        if size == 0:
-            return _FileState.UNFINISHED
-        path = candidate.absolute
-        if not self._globs:
-            save = save_at(path, candidate.path)
-            if save is None:
-                return _FileState.NO_SAVE
-            return _FileState.WHOLE if save.whole else _FileState.UNFINISHED
-        if is_temp_file(path.name):
-            return _FileState.NO_SAVE
-        if is_cut_off(path) or has_writer(path):
-            return _FileState.UNFINISHED
-        return _FileState.WHOLE
 
 
 def state_files(checkpoint: Checkpoint) -> list[str]:

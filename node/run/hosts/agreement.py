@@ -49,6 +49,7 @@ class Agreement:
         self._known = known
         self._whole = whole
         self._folder = resumption.folder
+        self._globs = resumption.globs
         self._saves = Saves(resumption.directory, resumption.name, resumption.folder)
         self._chooser = Chooser(resumption, self._saves)
 
@@ -68,7 +69,7 @@ class Agreement:
             return Start(continued, checkpoint)
         self._try_restore(lambda _: discard_save_downloads(self._folder))
         if save_paths:  # the restore of the snapshot has left the local shares alone, and none of them is used
-            resumption.report_set_aside(set_aside_torn(self._folder))
+            resumption.report_set_aside(set_aside_torn(self._folder, globs=self._globs))
         return Start(continued)
 
     def _restore_newest_save(self, save_paths: set[str]) -> str | None:
@@ -78,7 +79,8 @@ class Agreement:
         chooses again, because a holder may have gone.
         """
         chooser = self._chooser
-        local = [found.path for found in checkpoints_in(self._folder) if found.whole and found.path not in save_paths]
+        checkpoints = checkpoints_in(self._folder, self._globs)
+        local = [found.path for found in checkpoints if found.whole and found.path not in save_paths]
         listing = chooser.listing_of(chooser.newest_available_snapshot())
         recipient = Recipient(may_take_host_files=self._resumption.force)
         while saves := chooser.choose_saves(listing, local):
@@ -121,12 +123,14 @@ class Agreement:
         """
         folder = self._folder
         own = replace(self._resumption, name=watch_name(self._resumption.name, job.host))
-        shares = shares_in(folder)
+        shares = shares_in(folder, self._globs)
         # Machines may swap their ranks, so the directory may still have another host's checkpoints.
-        self._try_restore(partial(plain_checkpoints.assign_to_host, folder, own.directory, job.host, shares))
+        self._try_restore(
+            partial(plain_checkpoints.assign_to_host, folder, self._globs, own.directory, job.host, shares)
+        )
         continued = own.restore(self._known.absent_nodes, wrote_last=False, leave=shares)
-        self._try_restore(lambda _: plain_checkpoints.convert_copies_file(folder))
-        checkpoints = plain_checkpoints.own_checkpoints(folder, shares_in(folder))
+        self._try_restore(lambda _: plain_checkpoints.convert_copies_file(folder, self._globs))
+        checkpoints = plain_checkpoints.own_checkpoints(folder, self._globs, shares_in(folder, self._globs))
         steps = plain_checkpoints.steps_of(checkpoints)
         rendezvous.post(offered=True, steps=steps, step_ids=own_steps.step_ids_of(checkpoints), earlier=own.exists())
         return continued
@@ -177,7 +181,7 @@ class Agreement:
         discard_save_downloads(self._folder)
         if point.snapshot:
             source = Source(self._resumption.directory, self._resumption.name, point.snapshot)
-            plain_checkpoints.copy_newest(source, self._folder, job.host == 0, aside)
+            plain_checkpoints.copy_newest(source, self._folder, self._globs, job.host == 0, aside)
         else:
             self._set_aside_unusable(point, aside)
 
@@ -200,9 +204,9 @@ class Agreement:
 
         They are those after the agreed step, and shares that are incomplete or belong to a save that was not chosen.
         """
-        shares = shares_in(self._folder)
+        shares = shares_in(self._folder, self._globs)
         save_paths = {row["path"] for row in self._saves.rows()}
-        checkpoints = checkpoints_in(self._folder)
+        checkpoints = checkpoints_in(self._folder, self._globs)
         later = _later_paths(checkpoints, point)
         for found in checkpoints:
             is_unusable_share = found.path in shares and (found.path in save_paths or not found.whole)

@@ -41,7 +41,7 @@ UNNUMBERED = -1  # in place of a step
 STEPS_MAX = 16  # in a note; hosts that lag further behind each other have no step in common
 
 
-def own_checkpoints(folder: Path, shares: Collection[str]) -> list[Found]:
+def own_checkpoints(folder: Path, globs: Sequence[str], shares: Collection[str]) -> list[Found]:
     """Return the whole checkpoints that this host wrote alone: no shares of saves, and no copies from the first.
 
     The host offers their steps to the first host. A copy among them would make it look as if every host wrote
@@ -49,13 +49,15 @@ def own_checkpoints(folder: Path, shares: Collection[str]) -> list[Found]:
     """
     copied_ns = _recorded_copies(folder)
     own = []
-    for found in checkpoints_in(folder):
+    for found in checkpoints_in(folder, globs):
         if found.whole and found.path not in shares and not _is_copy(found, copied_ns):
             own.append(found)
     return own
 
 
-def assign_to_host(folder: Path, data: Path, host: int, shares: Collection[str], aside: Aside) -> None:
+def assign_to_host(
+    folder: Path, globs: Sequence[str], data: Path, host: int, shares: Collection[str], aside: Aside
+) -> None:
     """Record which host a directory serves. If it served another before, move that host's checkpoints aside.
 
     Machines may swap their ranks between attempts, and a host must not resume from another host's state.
@@ -66,23 +68,23 @@ def assign_to_host(folder: Path, data: Path, host: int, shares: Collection[str],
     except DamagedError:
         previous = read_label(folder, data, HOST_LABEL)
     if previous not in (number, b""):  # without a number, the directory is new or has served a run on one host
-        aside.move(found.path for found in own_checkpoints(folder, shares) if found.path)
+        aside.move(found.path for found in own_checkpoints(folder, globs, shares) if found.path)
     write_label(folder, data, HOST_LABEL, number)
     (folder / HOST).unlink(missing_ok=True)
 
 
-def convert_copies_file(folder: Path) -> None:
+def convert_copies_file(folder: Path, globs: Sequence[str]) -> None:
     """Replace `.spore-copies`, which release 0.4.0 always wrote, with marks if that is possible. Raises OSError."""
     if (folder / COPIES).exists():
-        _mark_copies(folder, _unchanged_copies(folder))
+        _mark_copies(folder, globs, _unchanged_copies(folder, globs))
 
 
-def _mark_copies(folder: Path, paths: Collection[str]) -> None:
+def _mark_copies(folder: Path, globs: Sequence[str], paths: Collection[str]) -> None:
     """Mark checkpoints as copies, so that the next attempt does not offer them as this host's own."""
     for path in paths:
         for file, status in files_in(str(folder / path)).items():
             set_mtime(file, _marked(path, status.st_mtime_ns))
-    copies = [found for found in checkpoints_in(folder) if found.path in paths]
+    copies = [found for found in checkpoints_in(folder, globs) if found.path in paths]
     unmarked_ns = {found.path: found.saved_ns for found in copies if not _is_copy(found, {})}
     if unmarked_ns:
         replace_file(folder / COPIES, json.dumps(unmarked_ns).encode(), mode=0o644)
@@ -132,7 +134,7 @@ def newest_in(listing: Listing) -> list[str]:
     return [*named_last, *same_step, newest]
 
 
-def copy_newest(source: Source, folder: Path, is_first_host: bool, aside: Aside) -> None:
+def copy_newest(source: Source, folder: Path, globs: Sequence[str], is_first_host: bool, aside: Aside) -> None:
     """Make the newest checkpoints of the first host's snapshot the newest in this host's directory.
 
     The download comes first, so a failure changes nothing. Only copies that an earlier call made are deleted; other
@@ -140,7 +142,7 @@ def copy_newest(source: Source, folder: Path, is_first_host: bool, aside: Aside)
     """
     listing = source.listing()
     staging = Path(private_folder(str(folder), RESTORING), "copy")
-    earlier_copies = _unchanged_copies(folder)
+    earlier_copies = _unchanged_copies(folder, globs)
     wanted = _entries_by_checkpoint(listing, newest_in(listing))
     missing = [path for path, entries in wanted.items() if not _has_all_files(folder, entries)]
     missing_entries = [entry for path in missing for entry in wanted[path]]
@@ -159,16 +161,16 @@ def copy_newest(source: Source, folder: Path, is_first_host: bool, aside: Aside)
         point_trackers(folder, path)
 
     if not is_first_host:
-        _mark_copies(folder, wanted)
+        _mark_copies(folder, globs, wanted)
     shutil.rmtree(staging)
     with suppress(OSError):
         staging.parent.rmdir()
 
 
-def _unchanged_copies(folder: Path) -> set[str]:
+def _unchanged_copies(folder: Path, globs: Sequence[str]) -> set[str]:
     """Return the copies from the first host that this host has not saved over since. They are safe to delete."""
     copied_ns = _recorded_copies(folder)
-    inner = [found for found in checkpoints_in(folder) if found.path]  # "" is the run's directory itself
+    inner = [found for found in checkpoints_in(folder, globs) if found.path]  # "" is the run's directory itself
     return {found.path for found in inner if _is_copy(found, copied_ns)}
 
 

@@ -168,9 +168,9 @@ class Saves:
             yield from client.blocks()
 
 
-def shares_in(folder: Path) -> list[str]:
+def shares_in(folder: Path, globs: Sequence[str]) -> list[str]:
     """Return the local checkpoints that are only this host's share of a save, because they have files of ranks."""
-    return [found.path for found in checkpoints_in(folder) if _has_file_of_a_rank(folder / found.path)]
+    return [found.path for found in checkpoints_in(folder, globs) if _has_file_of_a_rank(folder / found.path)]
 
 
 def _has_file_of_a_rank(checkpoint: Path) -> bool:

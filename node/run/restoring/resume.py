@@ -112,7 +112,7 @@ class Resumption:
         """Whether the directory's label says that it continues a snapshot, and it has a whole checkpoint."""
         label = AttemptLabel.read(self.folder, self.directory, self.name)
         continues = label.relation_to(row, self.folder, self.directory).continues
-        return continues and any(found.whole for found in checkpoints_in(self.folder))
+        return continues and any(found.whole for found in checkpoints_in(self.folder, self.globs))
 
     def _require_no_partial_restore(self) -> None:
         """Refuse a directory for which `spore restore` lacked files. A checkpoint in it may only look whole."""
@@ -141,7 +141,9 @@ class Resumption:
         That is no error yet, because the caller decides whether to wait for absent nodes or to start without a restore.
         """
         try:
-            restored = restore(self.directory, self.name, self.folder, keep_newer=True, leave=leave, warn=self.say)
+            restored = restore(
+                self.directory, self.name, self.folder, keep_newer=True, leave=leave, globs=self.globs, warn=self.say
+            )
         except CommandError as error:
             if error.code in (Code.UNAVAILABLE, Code.HOLDERS_DOWN):
                 return None
@@ -153,9 +155,9 @@ class Resumption:
         """Whether the directory needs no restore, because it has this checkpoint whole and has no later one."""
         if (self.folder / PUBLISHING).exists():  # an interrupted restore left only a part of the directory
             return False
-        if later_checkpoint(self.directory, self.name, self.folder) is not None:
+        if later_checkpoint(self.directory, self.name, self.folder, self.globs) is not None:
             return False
-        return any(found.whole and found.path == checkpoint for found in checkpoints_in(self.folder))
+        return any(found.whole and found.path == checkpoint for found in checkpoints_in(self.folder, self.globs))
 
     def absent_nodes(self) -> list[str]:
         """Return the persistent nodes that are down now."""

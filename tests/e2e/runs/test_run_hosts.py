@@ -168,6 +168,17 @@ def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_wr
     assert resumes_on_empty_disks(hosts, "first")[1] == last
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["state-{}.foo", "state-{}/actor.foo"])
+def test_hosts_agree_on_selected_checkpoints(hosts: list[Machine], path: str) -> None:
+    name = f"selected-{len(path)}"
+    options = ("--checkpoints", "state-*")
+    own = [{path.format(1): b"host %d" % host} for host in range(2)]
+    saves(hosts, name, [own[0] | {path.format(2): b"ahead"}, own[1]], options=options)
+    saves(hosts, name, [{}, {}], options=options)
+    assert [files_of(machine) for machine in hosts] == own
+
+
 def spore(machine: Machine, *words: object) -> str:
     command = [*SPORE, *map(str, words)]
     return subprocess.run(command, env=machine.env, cwd=ROOT, check=True, capture_output=True, text=True).stdout

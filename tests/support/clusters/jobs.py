@@ -17,13 +17,15 @@ def start(machine: Machine, host: int, name: str, script: str, *options: object)
     return machine.start(name, command, "--host-rank", host, "--again", *options)
 
 
-def saves(hosts: Sequence[Machine], name: str, shares: Sequence[Files], code: int = 0) -> None:
+def saves(
+    hosts: Sequence[Machine], name: str, shares: Sequence[Files], code: int = 0, options: Sequence[str] = ()
+) -> None:
     """Run a job in which each host writes some files and exits."""
     for host, (machine, files) in enumerate(zip(hosts, shares, strict=True)):
         shutil.rmtree(machine.disk / "next", ignore_errors=True)
         (machine.disk / "next").mkdir()
         write_folder(machine.disk / "next", files)
-        start(machine, host, name, f'echo "from $SPORE_RESUME_FROM."; cp -r ../../next/. .; exit {code}')
+        start(machine, host, name, f'echo "from $SPORE_RESUME_FROM."; cp -r ../../next/. .; exit {code}', *options)
     assert [machine.wait() for machine in hosts] == [code] * 2, [machine.said() for machine in hosts]
 
 

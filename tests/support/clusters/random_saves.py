@@ -34,5 +34,7 @@ if __name__ == "__main__":
     SaveFinder._key_of = group_of
     SaveFinder._is_one_save = lambda finder, top, tree: answer(finder._root, f"save {top}", [False, True])
     SaveGate.require_undoubted = doubt
-    snapshotter.framework_at = lambda root, path: answer(root, path, [None, None, SELECTED, framework_at(root, path)])
+    snapshotter.framework_at = lambda root, path, globs: answer(
+        root, path, [None, None, SELECTED, framework_at(root, path, globs)]
+    )
     runpy.run_module("node.cli", run_name="__main__")

@@ -14,6 +14,7 @@ import pytest
 
 from node.commands.restore.attempt_label import ALIVE, LABEL, AttemptLabel
 from node.commands.restore.labels import write_label
+from node.run.checkpoint.inventory import Inventory
 from node.saves.private_directory import make_private_directory
 from node.saves.unclosed import record_unclosed
 from protocol.composites import Position
@@ -48,10 +49,10 @@ class Volume:
     def label(self, name: str) -> None:
         AttemptLabel(name, "own", 5, {"parent": 3}, recorded_ns=time.time_ns()).write(self.folder, self.data)
 
-    def restore(self, epoch: str = "other") -> list[str]:
+    def restore(self, epoch: str = "other", globs: tuple[str, ...] = ()) -> list[str]:
         """Return the paths that were set aside."""
         with patch.object(Position, "parse", return_value=Position(epoch, 3)):
-            result = self.watched.restore(self.folder, keep_newer=True)
+            result = self.watched.restore(self.folder, keep_newer=True, globs=globs)
         assert all(Path(result.aside, path).exists() for path in result.set_aside)
         return sorted(result.set_aside)
 
@@ -117,6 +118,32 @@ def test_a_mount_point_needs_no_sign_of_life(tmp_path: Path) -> None:
 )
 def test_an_interrupted_save_is_replaced_whole(tmp_path: Path, saved: dict[str, bytes], set_aside: list[str]) -> None:
     assert Volume(tmp_path, saved=saved).restore() == set_aside
+
+
+@pytest.mark.parametrize("name", ["critic.foo", "critic.txt"])
+def test_a_selected_directory_with_an_unclosed_file_is_replaced_whole(tmp_path: Path, name: str) -> None:
+    paths = ["mine/actor.foo", f"mine/{name}"]
+    volume = Volume(tmp_path, dict.fromkeys(paths, RAW_OLD), dict.fromkeys(paths, RAW_NEW))
+    record_unclosed(str(volume.folder), paths[1:])
+    assert not Inventory([volume.folder], ["mine"]).scan().checkpoints
+    volume.restore(globs=("mine",))
+    assert [(volume.folder / path).read_bytes() for path in paths] == [RAW_OLD] * 2
+
+
+@pytest.mark.parametrize(("optimizer", "seen"), [(RAW_NEW, SAVED), (RAW_NEW[:3000], STORED)], ids=["whole", "short"])
+def test_a_selected_directory_has_one_save(tmp_path: Path, optimizer: bytes, seen: dict[str, bytes]) -> None:
+    states = (STORED, SAVED | {"optimizer.bin": optimizer})
+    volume = Volume(tmp_path, *({f"mine/{name}": files[name] for name in files} for files in states))
+    volume.restore(globs=("mine",))
+    assert {path.name: path.read_bytes() for path in volume.folder.glob("mine/*")} == seen
+
+
+def test_a_wide_glob_costs_no_log_commit_marker_or_edit(tmp_path: Path) -> None:
+    stored = dict.fromkeys(["mine.log", "mine.db", "mine.py"], b"old")
+    volume = Volume(tmp_path, stored, {"mine.log": b"older", "mine.db-wal": b"commit", "mine.done": b""})
+    write(volume.folder / "mine.py", b"edited")
+    (volume.folder / "mine").mkdir()
+    assert volume.restore(globs=("mine*",)) == []
 
 
 def test_the_save_before_an_interrupted_one_stays(tmp_path: Path) -> None:
