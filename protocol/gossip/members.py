@@ -190,7 +190,7 @@ class Membership:
         """
         if store in self.live.working_stores():
             return True
-        row = self.current_row(node)
+        row = self._current_row(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
     def copy_conditions(self) -> object:
@@ -203,16 +203,15 @@ class Membership:
 
     def maintains(self, node: NodeId, store: StoreId) -> bool:
         """Whether `node` would retract a lost copy in `store` itself: it is up or briefly down, and has that store."""
-        row = self.current_row(node)
+        row = self._current_row(node)
         return self.is_around(node) and (row is None or row.store == store)
 
     def is_replaced(self, node: NodeId, store: StoreId) -> bool:
         """Whether `node` now has another store, and no live node has this one."""
-        row = self.current_row(node)
+        row = self._current_row(node)
         return row is not None and row.store != store and store not in self.live.working_stores()
 
-    def current_row(self, node: NodeId) -> Member | None:
-        """Like `row`, but return this node's own row as it is now, even if that has not been committed."""
+    def _current_row(self, node: NodeId) -> Member | None:
         return self.own if node == self.ctx.node else self._rows.get(node)
 
     def mark_audited(self, nodes: Iterable[NodeId], brief: bool = False) -> None:

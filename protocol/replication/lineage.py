@@ -101,10 +101,6 @@ def is_outranked_by_predecessor(ctx: Context, state: Record) -> bool:
     return bool(session_of(newest)) and newest.order > state.order and not descends(newest, state)
 
 
-def was_written_on(state: Record, store: StoreId) -> bool:
-    return _store_of(state) == store.hex()[:STORE_HEX]
-
-
 def _is_snapshot(record: Record) -> bool:
     return is_index(record.name) and record.kind != WATCH_KIND and bool(text_in(record.meta, PAGES))
 

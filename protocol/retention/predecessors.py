@@ -17,7 +17,7 @@ from protocol.composites import AFTER, artifact_name, is_index, position_of
 from protocol.events import Declare
 from protocol.names import called, is_composite, name_apart
 from protocol.replication import conflicts
-from protocol.replication.lineage import descends, kept_label, session_of, states_of, was_written_on
+from protocol.replication.lineage import descends, kept_label, session_of, states_of
 from protocol.retention.live_retention import LivePolicy
 from protocol.streams import pruning
 from protocol.streams.marks import is_paged
@@ -195,8 +195,6 @@ class Predecessors:
         last = last_states(view, former_states(view, states))
         missing = [state for state in last if _needs_copy(view, state, states[0])]
         for state in missing:
-            if check.pause_ms < RETRY_MS_MAX and _is_from_successor(view, state, states[0]):
-                continue  # its writer will take a new snapshot, and a copy would deliver its rows twice
             is_ours = state.origin == self._ctx.node or self._ctx.holds(state.digest)
             is_overdue = check.pause_ms > conflicts.WRITER_MS  # its holders may run an older release
             if (is_ours or is_overdue) and _is_stored(view, state):
@@ -218,14 +216,6 @@ class Predecessors:
             self._ctx.report("warning", "begun_anew", f"{message} {called(copies[-1].name)}")
 
         self._ctx.commit(Batch(rows), done)
-
-
-def _is_from_successor(view: StreamView, state: Record, newest: Record) -> bool:
-    """Whether a node's present machine wrote a snapshot, although another machine's state has a later timestamp."""
-    member = view.members.current_row(state.origin)
-    if member is None or not is_index(state.name):
-        return False
-    return was_written_on(state, member.store) and not was_written_on(newest, member.store)
 
 
 def _needs_copy(view: StreamView, state: Record, newest: Record) -> bool:

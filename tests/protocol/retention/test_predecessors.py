@@ -258,15 +258,13 @@ def test_a_predecessors_file_that_the_user_deletes_at_its_own_path_is_not_delive
     assert [item.path for item in publish.items] == ["x.db"]
 
 
-def test_a_successor_whose_clock_is_behind_takes_another_snapshot_and_gets_no_copy() -> None:
+def test_a_successor_whose_clock_is_behind_takes_another_snapshot() -> None:
     old = write(machine("old", 3600), "snapshot", 1)
     beta = machine("new")
     early = write(beta, "snapshot", 2)
     writer = EpochWriter(beta.core.streams, NAME, Random(0), early)
     assert writer.lost() == []
     beta.told("alpha", old, *copies(old))
-    for _ in range(35):
-        beta.tick(1_000)
     assert writer.lost() == [early.digest]
     writer.committed(write(beta, "snapshot", 3))
     assert writer.lost() == []
@@ -279,8 +277,7 @@ def test_an_outranked_successor_that_takes_no_other_snapshot_gets_a_copy() -> No
     beta = machine("new")
     early = write(beta, "snapshot", 2)
     beta.told("alpha", old, *copies(old))
-    for _ in range(70):
-        beta.tick(1_000)
+    beta.tick(1_000)
     assert keeps(beta, early)
 
 
