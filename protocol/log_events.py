@@ -166,7 +166,7 @@ LogEvent = Literal[
     "mirror_read",  # A remote user fetched files.
     "mirror_conflict",  # A mirror met a conflict.
     "mirror_refused",  # A remote user was refused.
-    "mount_failed",  # A file of a bucket mount could not be uploaded.
+    "mount_failed",  # A file of a bucket mount could not be uploaded, or a deleted one stays in the bucket.
     "mirror_fault",  # A mirror endpoint printed an unexpected error.
     "sent",  # A `send_to` delivery succeeded.
     "not_sent",  # A `send_to` delivery is waiting.

@@ -17,7 +17,7 @@ from pathlib import Path
 from node.commands.workflows.mirror_output import note
 from node.commands.workflows.task_settings import TaskSettings
 from node.external.bucket_jobs.local import download
-from node.external.bucket_jobs.mounts import objects_in, too_large, upload_files
+from node.external.bucket_jobs.mounts import NOT_DELETED, objects_in, too_large, upload_files
 from node.external.mirror.addresses import read_address
 from node.external.mirror.endpoint.access import is_ours, login_access
 from node.external.mirror.endpoint.channel import ChannelBrokenError
@@ -161,6 +161,7 @@ class BucketMounts:
         self.urls.add(url)
         if not is_allowed:
             raise UnsupportedMountError(f"the nodes may not write to {url}; {CONFIGURE}")
+        note(f"in {place}, unlike with SkyPilot, {NOT_DELETED}")
         if self._dry:
             note(f"{url} would be mounted at {place}")
             return None

@@ -116,7 +116,8 @@ class _MountSync(DestinationSync):
             for outcome in self._passes():
                 seconds = SCAN_SECONDS
                 self.outcome = outcome._replace(changes={})
-                if outcome.changes or not reported:  # the first pass may have only failures and warnings
+                has_news = outcome.changes or self._result["warnings"].keys() - self._warned
+                if has_news or not reported:  # the first pass may have only failures
                     on_result(self, outcome)
                 reported = True
             if self.why != before:

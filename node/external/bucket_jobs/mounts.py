@@ -1,7 +1,10 @@
 """Keeps a directory and a bucket alike in both directions, in place of the FUSE mount of a SkyPilot task.
 
 A file that a job wrote is uploaded once it is closed. An object is downloaded if its file is missing or unmodified.
-Nothing is deleted. If both have changed, the later version gets the name, and `.spore/versions/` keeps the other.
+If both have changed, the later version gets the name, and `.spore/versions/` keeps the other.
+
+No object is deleted, and the user is warned about that. A scan cannot distinguish a rotation from a cleared disk, and
+a job deletes its old checkpoint before the new one has reached the bucket.
 
 A backup's `folder` cannot serve as a mount: it stores a checkpoint directory as a tar, and would replicate and upload
 again whatever was downloaded into it.
@@ -44,6 +47,10 @@ BATCH_FILES_MAX = 2_000  # bounds the work that is repeated after an interruptio
 THREADS = 8
 REPLACED = "another writer has replaced its object; `spore mirror --task` downloads that version"
 A_LINK = "it is a symlink, which a bucket cannot store"
+NOT_DELETED = (
+    "deleted files stay in the bucket, so rotated checkpoints return on the next machine and can fill its disk; "
+    "delete their objects too, or use `spore run`, which follows a rotation"
+)
 
 Files = Mapping[str, MountedFile]
 
@@ -70,10 +77,12 @@ class MountPass:
         self._files = {name: MountedFile(*fields) for name, fields in self._scan["files"].items()}
         self._was_used = any(file.etag for file in self._files.values())
         self._warnings = dict.fromkeys(self._scan["links"], A_LINK)
+        self.has_deleted: bool = self._scan["has_deleted"]  # some file is gone, and its object may remain
         self.outcome = Outcome({}, {}, self._scan["left"])
 
     def result(self) -> Head:
-        return {"outcome": self.outcome, "warnings": self._warnings, "count": self._scan["count"]}
+        general = {".": NOT_DELETED} if self.has_deleted else {}
+        return {"outcome": self.outcome, "warnings": general | self._warnings, "count": self._scan["count"]}
 
     def push(self, unfinished: UnfinishedFiles) -> None:
         pending = {name: file.etag for name, file in self._files.items() if file.written}
@@ -114,6 +123,7 @@ class MountPass:
             needed_bytes += info.size - (file.size if file else 0)
             if needed_bytes > self._scan["room"]:
                 return {"": too_large(self._bucket, self._scan["room"])}
+        self.has_deleted = not etags.keys().isdisjoint(deleted)
         self._warnings = unfinished_elsewhere(self._bucket, self._scan["writer"], etags) | self._warnings
         wanted = {name: MountedFile(info.size, stamp_ns(info), etag=info.etag) for name, info in objects.items()}
         for batch in _batches(wanted):

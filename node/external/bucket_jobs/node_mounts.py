@@ -18,7 +18,15 @@ from typing import TYPE_CHECKING
 from node.base.host.atomic_files import replace_file
 from node.external.bucket_jobs.job_records import MOUNTS_FILE
 from node.external.bucket_jobs.jobs import TransferError
-from node.external.bucket_jobs.mounts import SCAN_SECONDS, SCAN_SHARE, Files, MountPass, download_objects, upload_files
+from node.external.bucket_jobs.mounts import (
+    NOT_DELETED,
+    SCAN_SECONDS,
+    SCAN_SHARE,
+    Files,
+    MountPass,
+    download_objects,
+    upload_files,
+)
 from node.external.bucket_jobs.permissions import allowed
 from node.external.bucket_jobs.rpc_client import AgentRateLimiter
 from node.external.bucket_jobs.runner import TRANSFER_ERRORS
@@ -57,6 +65,7 @@ class NodeMounts:
         self._locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)  # by path; "" is for the file
         self._unfinished: defaultdict[str, UnfinishedFiles] = defaultdict(UnfinishedFiles)
         self._mounts: dict[str, Head] = {}
+        self._warned_of_deletion: set[str] = set()  # by path
         try:
             self._mounts = json.loads(self._file.read_bytes())
         except FileNotFoundError:
@@ -132,6 +141,9 @@ class NodeMounts:
                         work.confirm()
             except TRANSFER_ERRORS as error:
                 return {f"is not confirmed by {url}: {reason(error)}": [path]}
+        if work.has_deleted and path not in self._warned_of_deletion:
+            self._warned_of_deletion.add(path)
+            self._warn(f"{path} is a mount of {url}: {NOT_DELETED}")
         unstored = defaultdict(list)
         for name, why in work.outcome.left.items():
             unstored[f"is not in {url}: {why}"].append(f"{path}/{name}")

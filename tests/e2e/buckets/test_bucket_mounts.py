@@ -104,6 +104,10 @@ def test_a_node_mounts_a_bucket_after_the_printed_command(tmp_path: Path, monkey
         store.write(f"{url}/last.pt", b"six")
         assert not fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
 
+        shutil.rmtree(out / "checkpoint-1")
+        log = fleet.nodes["gpu"].log
+        fleet.until(lambda: "deleted files stay" in log.read_text(), "the agent warns", GENEROUS_SECONDS)
+
         shutil.rmtree(out)
         write(fleet.nodes["gpu"].folder, {"workspace/other/secret": b"private"})
         out.symlink_to(fleet.nodes["gpu"].folder / "workspace/other")
@@ -151,6 +155,8 @@ def test_a_job_moves_between_ssh_hosts(tmp_path: Path, monkeypatch: pytest.Monke
                 write(one, saved)
                 while store.contents(url) != saved:
                     assert live.stdout.readline()
+                (one / "best").unlink()
+                next(line for line in live.stdout if "deleted files stay in the bucket" in line)
             finally:
                 live.terminate()
         assert store.contents(url) == saved
@@ -203,6 +209,12 @@ def test_half_a_checkpoint_and_a_huge_bucket_are_reported(tmp_path: Path, monkey
         assert "warning: optimizer: another machine" in mirror("two")
         assert "warning" not in mirror("one") + mirror("two")
         assert store.sdk.list_objects_v2(Bucket="halves")["KeyCount"] == 2
+
+        (tmp_path / "one/out/model").unlink()
+        assert re.match(r"(?s)exit 0.*warning: \.: deleted files stay in the bucket", mirror("one"))
+        assert "model" in store.contents("s3://halves")
+        store.sdk.delete_object(Bucket="halves", Key="model")
+        assert "warning" not in mirror("one")
 
         store.gate.rule = inflate
         assert re.match(r"(?s)exit 1.*has room for", mirror("three"))

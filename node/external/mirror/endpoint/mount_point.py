@@ -90,10 +90,12 @@ class MountPoint:
                 status = self._place.folder.status(name) if entry.kind == FILE else None
                 if status:
                     files[name] = self._described(name, status, has_log=not entry.mark)
-        rows = self._place.index.rows if everything else {}
+        rows = self._place.index.rows
+        deleted = {name: row.digest for name, row in rows.items() if name not in files and row.mark == OBJECT}
         return {
             "files": {name: file for name, file in files.items() if everything or file.touched},
-            "deleted": {name: row.digest for name, row in rows.items() if name not in files},
+            "deleted": deleted if everything else {},
+            "has_deleted": deleted != {},
             "left": self.tree.left.copy(),
             "links": [name for name, entry in self.tree.entries.items() if entry.kind == LINK],
             "count": len(files),
