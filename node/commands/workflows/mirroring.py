@@ -111,7 +111,7 @@ def _plan(
         if any(read_address(f"{host}:").path for host in hosts):
             raise MirrorError("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
         pairs, left = task_pairs(task, hosts, read_envs(envs), directory, dry, configure, stated["excludes"])
-        note("unlike SkyPilot, spore propagates deletions, and ~ on a node means its workspace")
+        note("unlike SkyPilot, spore propagates deletions of local files, and ~ on a node means its workspace")
     elif envs or configure:
         raise MirrorError("--env and --configure apply to a SkyPilot task; pass --task too")
     elif len(places) < 2:
@@ -263,7 +263,7 @@ def run_fetch(
     facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
     facts |= {"state_directory": place.state_path}
     facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
-    facts |= {"warnings": warnings_of({} if dry else dict.fromkeys(_dangling(place), LINK_LEAVES))}
+    facts |= {"warnings": warnings_of({} if dry else place.warnings | dict.fromkeys(_dangling(place), LINK_LEAVES))}
     facts["warnings"] += artifact_warnings(said["source"], place.root, place.index.rows)
     return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))
 

@@ -62,6 +62,7 @@ class DestinationSync:
         self._began = 0.0, 0
         self._claimed = False
         self._warned: dict[str, str] = {}
+        self._remote_warnings: dict[str, str] = {}
 
     def offer(self, paths: Iterable[str], reconcile: bool = False, everything: bool = False) -> None:
         with self._changed:
@@ -118,6 +119,7 @@ class DestinationSync:
                 opened = channel.open(request | self._options._asdict())
                 self.path = opened["path"]
                 self.state_directory = opened.get("state", "")
+                self._remote_warnings |= opened.get("warnings", {})
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
                     raise MirrorError(f"the destination {self.path} is the source itself, or is inside it")
                 # otherwise two mirrors would keep taking over from each other
@@ -175,7 +177,7 @@ class DestinationSync:
         return (self._moved_bytes() - self._began[1]) / max(time.monotonic() - self._began[0], 0.001)
 
     def _warnings(self) -> dict[str, str]:
-        return self.tree.warnings()
+        return self._remote_warnings | self.tree.warnings()
 
     def new_warnings(self) -> dict[str, str]:
         """Return the warnings that were added since the last call."""

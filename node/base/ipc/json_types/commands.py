@@ -181,7 +181,7 @@ class MirrorDestination(TypedDict):
     changes: list[MirrorChange]
     conflicts: list[MirrorConflict]
     left_out: list[PathReason]
-    warnings: list[PathReason]  # symlinks whose targets are not copied, and paths that a rule above the source ignores
+    warnings: list[PathReason]  # possible problems with the copy, such as a symlink whose target is not copied
 
 
 class MirrorResult(TypedDict):

@@ -13,5 +13,5 @@ verifies them in `staging`, and `commit` renames them into place. The index, sta
 MODULES = (
     "channel", "sqlite_files", "attributes", "drive_cache", "spellings", "gitignore", "disk", "access", "folder",
     "tree", "globs", "source_file", "index", "user_lists", "moves", "state", "fetched", "sender", "destination",
-    "staging_areas", "staging", "generations", "commit", "receiver", "mount_point", "service",
+    "staging_areas", "staging", "generations", "commit", "unknown_paths", "receiver", "mount_point", "service",
 )  # fmt: skip

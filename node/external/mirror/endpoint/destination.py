@@ -14,12 +14,14 @@ from node.external.mirror.endpoint.channel import ChannelBrokenError, EndpointEr
 from node.external.mirror.endpoint.disk import digest_of
 from node.external.mirror.endpoint.folder import Folder, descend, is_git_index
 from node.external.mirror.endpoint.index import NAME, Row, SyncIndex
-from node.external.mirror.endpoint.moves import remove, short_hash
+from node.external.mirror.endpoint.moves import is_same_mount, remove, short_hash
 from node.external.mirror.endpoint.sender import SyncOptions
 from node.external.mirror.endpoint.state import (
     IDENTITY,
+    INDEX_LOST,
     LOCK,
     OWNER,
+    drawback_of,
     existing_states,
     identity_of,
     lock,
@@ -79,6 +81,8 @@ class Destination:
         self._free: set[str] = set()  # directories known not to be inside another user's mirror
         self.index = SyncIndex()
         self.exists = True
+        self.is_index_lost = False  # an earlier mirror may have sent files that the index does not list
+        self.warnings: dict[str, str] = {}  # by path
 
     def enter(self, stack: ExitStack) -> None:
         """Lock the destination for one batch, waiting if it is locked. A dry run creates and locks nothing."""
@@ -121,6 +125,9 @@ class Destination:
                 if not self.only:
                     os.mkdir(name, self._mode, dir_fd=parent.descriptor)
         state = make_state(self.path, self.access, self.whole)
+        is_first_copy = not read_entry(state, IDENTITY)
+        if is_first_copy and (drawback := drawback_of(state, self.path)):
+            self.warnings["."] = drawback
         migrate_into(state, self.path, self.access)
         return state
 
@@ -160,8 +167,10 @@ class Destination:
 
     def _claim(self, first: bool) -> None:
         owner = os.fsdecode(get_attribute(self.path, OWNER_ATTRIBUTE))
-        if self.state_path and owner in ("", self.owner):
-            owner = read_entry(self.state_path, OWNER)
+        was_mirrored = owner != ""
+        recorded_owner = self.state_path and read_entry(self.state_path, OWNER)
+        if owner in ("", self.owner):
+            owner = recorded_owner
         if owner not in ("", self.owner):
             login = owner[: -len(self._source) - 1] if owner.endswith(f":{self._source}") else ""
             only_host_differs = bool(login) and login.rpartition("@")[0] == self.who.rpartition("@")[0]
@@ -173,10 +182,19 @@ class Destination:
                 )
             if only_host_differs:
                 self._inherit(short_hash(owner))
-        if not self.options.dry:
-            write_entry(self.state_path, OWNER, self.owner)
-            if not self.only:
-                set_attribute(self.folder.descriptor, OWNER_ATTRIBUTE, os.fsencode(self.owner))
+        if self.options.dry:
+            self.is_index_lost = was_mirrored and not recorded_owner
+            return
+        if not self.only:
+            set_attribute(self.folder.descriptor, OWNER_ATTRIBUTE, os.fsencode(self.owner))
+            if not recorded_owner and (was_mirrored or self._may_lose_state_unnoticed()):
+                write_entry(self.state_path, INDEX_LOST, "1")
+        write_entry(self.state_path, OWNER, self.owner)
+        self.is_index_lost = read_entry(self.state_path, INDEX_LOST) != ""
+
+    def _may_lose_state_unnoticed(self) -> bool:
+        """Return whether the destination's volume holds neither its state nor the attribute that names its owner."""
+        return not (is_same_mount(self.state_path, self.path) or get_attribute(self.path, OWNER_ATTRIBUTE))
 
     def _inherit(self, writer: str) -> None:
         """Take over the files sent under another host name. They are `found`, because that may be another machine."""

@@ -15,6 +15,7 @@ from typing import Any, Mapping, NamedTuple
 from node.external.mirror.endpoint.folder import READING, Folder, descend, joined
 
 NAME = "ledger"
+UNKNOWN = "unknown"  # the writer of a path that already existed when a lost index was replaced
 SPARE_ROWS = 10_000  # the file is compacted at twice the live rows plus this many
 _WRITING = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
 

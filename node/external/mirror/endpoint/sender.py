@@ -84,7 +84,9 @@ class Sender:
         self._fetched = FetchedFiles()
         missing = [path for path in found if path not in entries]
         if paths is None and self._options.mirror:
-            missing = self.channel.ask({"do": "unoffered"})["paths"]
+            answer = self.channel.ask({"do": "unoffered"})
+            unknown = answer.get("unknown", {})  # 0.5.0 and older keep their index in the destination
+            missing = answer["paths"] + [path for path in unknown if not self._tree.would_skip(path, unknown[path])]
         # still delete git metadata: a ref file that `git gc` packed would hide the newer ref
         if not self._options.delete:
             missing = [path for path in missing if self._options.mirror and _is_live_git_metadata(path, known)]

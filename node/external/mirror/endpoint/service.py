@@ -82,7 +82,7 @@ def _receive(channel: Channel, request: Head, access: Access) -> None:
     if place.options.mirror and not (place.options.dry or access.who):  # an agent knows where its mirrors may write
         add_to_list(DESTINATIONS, place.path)
     receiver = Receiver(channel, place, partial(_log_commit, place))
-    channel.send({"path": place.path, "owner": place.owner, "state": place.state_path})
+    channel.send({"path": place.path, "owner": place.owner, "state": place.state_path, "warnings": place.warnings})
     receiver.serve()
 
 

@@ -24,6 +24,7 @@ from node.external.mirror.endpoint.user_lists import FOLDER as USER_FOLDER
 
 # entries of a state directory
 LOCK, OWNER, IDENTITY, DESTINATION, STAGING = "lock", "owner", "identity", "destination", "staging"
+INDEX_LOST = "index-lost"  # exists until a mirror has listed the paths that an earlier index may have had
 _KEPT_IN_ROOT = re.compile(rf"(.*{re.escape(STATE)}/[^/]+)/(?:{KEPT})[^/]*(.*)", re.DOTALL)
 _KEPT_INSIDE = re.compile(rf"(.*)/{re.escape(STATE)}(/(?:{KEPT}).*)", re.DOTALL)
 
@@ -66,6 +67,22 @@ def make_state(path: str, access: Access, whole: bool = False) -> str:
             return state
     _create(last, path)
     return last
+
+
+def drawback_of(state: str, path: str) -> str:
+    """Return a warning if a destination is too close to the top of its volume for a good state directory."""
+    root, above = os.path.dirname(state), os.path.dirname(path)
+    if not is_same_mount(state, path):
+        return (
+            f"its index and replaced files are kept on another disk, in {state}; "
+            "if the volume outlives that disk, as on a pod, copy to a subdirectory of the volume instead"
+        )
+    if root == f"{above}/{root_name()}":
+        return (
+            f"its index and replaced files are kept in {root}; if a program takes each directory in {above} "
+            "for a class or a run, move those directories one level deeper, and copy there instead"
+        )
+    return ""
 
 
 def migrate_into(state: str, path: str, access: Access) -> None:

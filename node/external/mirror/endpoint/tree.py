@@ -92,6 +92,10 @@ class Tree:
     def _is_skipped(self, path: str) -> bool:
         return path in self.left or path in self.ignored
 
+    def would_skip(self, path: str, mode: int) -> bool:
+        """Return whether a mirror's rules ignore a path that only the destination has. They read only its type."""
+        return self._skips(path, os.stat_result((mode,) + (0,) * 9))
+
     def respelled(self, paths: list[str]) -> list[str]:
         """Return the paths that the tree has only in another case. A case-insensitive disk still finds those."""
         unknown = [path for path in paths if not (path in self.entries or any(map(self._is_skipped, ancestors(path))))]

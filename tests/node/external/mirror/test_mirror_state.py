@@ -21,6 +21,9 @@ from node.external.mirror.endpoint.destination import Destination
 from node.external.mirror.endpoint.fetched import FETCHED
 from node.external.mirror.endpoint.receiver import APPENDED_THERE, Receiver
 from node.external.mirror.endpoint.state import beside
+from node.external.mirror.endpoint.tree import Tree
+from node.external.mirror.endpoint.unknown_paths import UNKNOWN_ORIGIN
+from node.external.mirror.ignore_rules import Rules
 from node.external.mirror.outputs import outputs
 from tests.support.components.mirrors import everything, far_end, mirrored, read, state_of, write
 from tests.support.disks.loop_disks import MIB, small_disk
@@ -191,6 +194,50 @@ def test_a_mount_point_resumes_without_the_home_directory_and_ends_clean(here: P
     shutil.rmtree(Path.home() / ".local")
     assert mirrored(here, volume).facts()["bytes"] < 1.1 * MIB
     assert_continues(here, volume)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("has_attributes", [True, False])
+def test_a_mount_point_that_lost_its_index_is_not_equal(
+    here: Path, volume: Path, has_attributes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_attributes:
+        monkeypatch.delattr(os, "setxattr")
+    first = mirrored(write(here, {"old/c": b"3"}), write(volume, {"lost+found": None})).facts()
+    assert first["state"] == "equal"
+    assert "on another disk" in next(remarks(first))
+    shutil.rmtree(Path.home() / ".local")
+    shutil.rmtree(here / "old")
+    (here / "lib/b").unlink()
+    assert mirrored(here, volume, delete=False).facts()["state"] == "equal"
+    write(volume, {"later output": b"1"})
+    for _ in range(2):
+        sync = mirrored(here, volume)
+        assert sync.facts()["state"] == "behind"
+        assert sync.outcome.left == dict.fromkeys(["lib/b", "old"], UNKNOWN_ORIGIN)
+    (volume / "lib/b").unlink()
+    rules = Rules(str(here), ["old/"])
+    tree = Tree(str(here), rules.skips)
+    tree.entering = rules.enter
+    assert mirrored(tree, volume).facts()["state"] == "equal"
+    assert read(volume)["old/c"] == b"3"
+
+
+def test_a_lost_index_is_noticed_by_a_dry_run_and_after_a_send(here: Path, there: Path) -> None:
+    shutil.rmtree(state_of(there))
+    (here / "lib/b").unlink()
+    assert mirrored(here, there, dry=True).outcome.left == {"lib/b": UNKNOWN_ORIGIN}
+    mirrored(here, there, mirror=False, delete=False)
+    assert mirrored(here, there).outcome.left == {"lib/b": UNKNOWN_ORIGIN}
+
+
+@pytest.mark.root
+def test_the_first_copy_names_a_state_root_beside_it_and_the_remedy_works(here: Path, volume: Path) -> None:
+    assert f"each directory in {volume} " in next(remarks(mirrored(here, volume / "cat").facts()))
+    assert mirrored(here, volume / "cat").facts()["warnings"] == []
+    os.renames(volume / "cat", volume / "data/cat")
+    assert mirrored(here, volume / "data/cat").facts()["warnings"] == []
+    assert os.listdir(volume / "data") == ["cat"]
 
 
 @pytest.mark.root
