@@ -8,7 +8,7 @@ from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, UNREADABLE, N
 from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
 from protocol.clock import age_ms
 from protocol.gossip.members import Membership
-from protocol.gossip.routine_rows import RECENT_MS
+from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
@@ -55,7 +55,7 @@ def has_no_live_copy(view: StreamView, record: Record) -> bool:
         return True
     writer = members.own if record.origin == ctx.node else members.row(record.origin)
     kind = ctx.kind(record.name)
-    may_be_batched = kind is not None and kind.namespace == "node" and age_ms(record.hlc, ctx.now_ms) < RECENT_MS
+    may_be_batched = has_routine_rows(kind) and age_ms(record.hlc, ctx.now_ms) < RECENT_MS
     may_upload = writer is not None and members.is_alive(record.origin) and (writer.at_risk_count or may_be_batched)
     return not may_upload and not is_composite(record.name)
 

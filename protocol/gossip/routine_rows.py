@@ -18,12 +18,20 @@ from protocol.catalog_cache import BoundedCache
 from protocol.clock import stamp_ms
 from protocol.composites import retired_epoch, retirement_of
 from protocol.context import Context
+from protocol.fleet import Kind
 from protocol.gossip.members import Membership
 from protocol.names import is_kept_stream
 from protocol.values import DELETED_BYTES, Digest, Hlc, Holding, Record, Rows, State, text_in
 
 RECENT_MS = 30_000  # an older row was missed, and the rules already expect every node to know its holders
 EXPIRY_SECONDS_MIN = 3_600  # with a shorter `expire_after`, a late snapshot could make its stream look idle
+
+
+def has_routine_rows(kind: Kind | None) -> bool:
+    """Whether any row about an artifact of this kind can be routine."""
+    if kind is None or kind.namespace != "node":
+        return False
+    return kind.expire_after_seconds is None or kind.expire_after_seconds >= EXPIRY_SECONDS_MIN
 
 
 class RoutineRows:
@@ -58,17 +66,11 @@ class RoutineRows:
             return False
         retired = retired_epoch(record.name)
         if retired is None:
-            return self.covers_name(record.name) and not is_kept_stream(record.name)
+            return has_routine_rows(self.ctx.kind(record.name)) and not is_kept_stream(record.name)
         retirement = retirement_of(record)
         is_writers_pruning = retirement is not None and retirement.through is None and bool(retirement.kept)
         stream, _ = retired
-        return is_writers_pruning and self.covers_name(stream)
-
-    def covers_name(self, name: str) -> bool:
-        kind = self.ctx.kind(name)
-        if kind is None or kind.namespace != "node":
-            return False
-        return kind.expire_after_seconds is None or kind.expire_after_seconds >= EXPIRY_SECONDS_MIN
+        return is_writers_pruning and has_routine_rows(self.ctx.kind(stream))
 
     def _is_routine_holding(self, holding: Holding) -> bool:
         if not self._is_recent(holding.seq):

@@ -30,6 +30,7 @@ from protocol.clock import COUNTER_BITS
 from protocol.composites import artifact_name
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
+from protocol.gossip.routine_rows import has_routine_rows
 from protocol.names import called, is_composite, is_folder, is_incomplete
 from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
@@ -59,7 +60,7 @@ async def ask_core(agent: Agent, event: Callable[[int], e.Event]) -> f.Answer:
 async def refresh(agent: Agent, pattern: str = "", seconds: float = REFRESH_SECONDS_MAX) -> None:
     """Wait for the rows in the fleet's batches, unless a name or a glob cannot concern them."""
     kind = agent.fleet.kind_of(pattern)
-    if (kind is not None and kind.namespace != "node") or not agent.core.read_barrier.is_needed(agent.now_ms()):
+    if (kind is not None and not has_routine_rows(kind)) or not agent.core.read_barrier.is_needed(agent.now_ms()):
         return
     is_own = kind is not None and pattern.startswith(f"{kind.name}/{agent.node}/")
     with suppress(TimeoutError):
