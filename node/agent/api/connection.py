@@ -24,7 +24,7 @@ from node.base.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.base.ipc.folder_names import names_folder, shown
 from node.base.ipc.interface import JsonObject, PutRequest, SocketApi
 from node.base.ipc.requests import BadRequestError, Id, Request, read_request
-from node.base.ipc.routes import READING, ROUTES
+from node.base.ipc.routes import ROUTES
 from protocol.errors import Code, Reason, code_of, reason_of, with_codes
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError
@@ -242,8 +242,9 @@ class Connection:
         await asyncio.sleep(0)  # do not overtake an earlier small put, which waits one loop iteration
         with self._answering(request.id):
             command, arguments = request.command, self._arguments(request)
-            if command in READING:
-                await self._api.refresh(arguments.get(READING[command]) or "")
+            selector = ROUTES[command].reads
+            if selector is not None:
+                await self._api.refresh(arguments.get(selector) or "")
             # `rm` resolves the name itself, and the name of a `take` does not include the kind.
             if arguments.get("name") and command not in ("rm", "take", "saves"):
                 arguments["name"] = self._api.record_name(arguments["name"])

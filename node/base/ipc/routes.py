@@ -15,6 +15,7 @@ COPIES_MAX = 10_000  # no fleet is larger
 SECONDS_MAX = 10 * 365 * 86_400.0  # a client that wants to wait longer passes 0, which means no timeout
 SIZE_MAX = (1 << 63) - 1  # the largest file size, and the largest integer in SQLite
 PUT_BYTES_MAX = 1 << 50  # 1 PiB; a larger size is a client's mistake, and the agent does not wait for its bytes
+ANY_NAME = ""  # as `Route.reads`: no argument limits the names that the command reads
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,8 @@ class Route:
     arguments: Mapping[str, Argument]
     owners_only: bool = False  # it destroys data or admits nodes, as do `verify` with `rebuild` and `put` with `origin`
     takes_user: bool = False  # the method also receives the caller's user id, which is 0 for root and the agent's user
+    # If set, the command first waits for the fleet's batched rows. This is the argument that selects its names.
+    reads: str | None = None
 
 
 _TEXT = Argument(str)
@@ -127,6 +130,7 @@ ROUTES: Mapping[str, Route] = {
             "skip": Argument(list, None),
         },
         takes_user=True,
+        reads="name",
     ),
     # Returns the name for a path, and ingests the path in place if a kind matches it under that name.
     "take": Route(
@@ -146,6 +150,7 @@ ROUTES: Mapping[str, Route] = {
         {
             "glob": _TEXT,  # ranked as by `get --newest`
         },
+        reads="glob",
     ),
     # Finds the full name for a path or a suffix. Every other request takes exact names.
     "resolve": Route(
@@ -155,11 +160,12 @@ ROUTES: Mapping[str, Route] = {
             "path": _WORD,  # that text as an absolute path, with no symlink before its last component
             "exists": _FLAG,  # the path exists, so a file that is not ingested yet resolves too
         },
+        reads="text",
     ),
     # Stores the newest version at its path in this node's root.
-    "here": Route("conflict", {"name": _TEXT}),
+    "here": Route("conflict", {"name": _TEXT}, reads="name"),
     # Lists artifacts.
-    "ls": Route("listing", {"glob": _GLOB}),
+    "ls": Route("listing", {"glob": _GLOB}, reads="glob"),
     # Lists one page of artifacts, by name.
     "browse": Route(
         "listing",
@@ -168,6 +174,7 @@ ROUTES: Mapping[str, Route] = {
             "after": _WORD,  # the last name of the previous page
             "limit": Argument(int, 100, 1_000),  # the page size, at most 1,000
         },
+        reads="glob",
     ),
     # Reads byte ranges without a local copy.
     "read": Route(
@@ -180,6 +187,7 @@ ROUTES: Mapping[str, Route] = {
             "ranges": Argument(list, None),
         },
         takes_user=True,
+        reads="name",
     ),
     # Lists one directory of an artifact or a snapshot. The first row describes `name`.
     "files": Route(
@@ -189,13 +197,14 @@ ROUTES: Mapping[str, Route] = {
             "version": _WORD,  # as for `read`
         },
         takes_user=True,
+        reads="name",
     ),
     # Lists the files of a directory artifact.
-    "contents": Route("get", {"name": _TEXT}),
+    "contents": Route("get", {"name": _TEXT}, reads="name"),
     # Lists an artifact's holders.
-    "where": Route("listing", {"name": _TEXT}),
+    "where": Route("listing", {"name": _TEXT}, reads="name"),
     # Lists the kept versions.
-    "versions": Route("listing", {"name": _TEXT}),
+    "versions": Route("listing", {"name": _TEXT}, reads="name"),
     # Finds the databases that contain a row.
     "find": Route(
         "find",
@@ -208,6 +217,7 @@ ROUTES: Mapping[str, Route] = {
             "timeout_seconds": Argument(float, 60.0, SECONDS_MAX),
         },
         takes_user=True,
+        reads="glob",
     ),
     # Counts the rows of each database.
     "counts": Route(
@@ -219,6 +229,7 @@ ROUTES: Mapping[str, Route] = {
             "timeout_seconds": Argument(float, 60.0, SECONDS_MAX),  # as for `find`
         },
         takes_user=True,
+        reads="glob",
     ),
     # Reports the replication progress of an artifact or of the whole backlog.
     "progress": Route(
@@ -236,6 +247,7 @@ ROUTES: Mapping[str, Route] = {
             "version": _WORD,  # a digest prefix: delete only this version
         },
         owners_only=True,
+        reads="name",
     ),
     # Deletes a run or its older saves. Returns no row if the arguments do not select the run.
     "rm_run": Route(
@@ -259,6 +271,7 @@ ROUTES: Mapping[str, Route] = {
             "older_seconds": _DURATION,  # the minimum age
         },
         owners_only=True,
+        reads="glob",
     ),
     # Lists the artifacts that `spore rm` would delete.
     "matching": Route(
@@ -268,6 +281,7 @@ ROUTES: Mapping[str, Route] = {
             # List the artifacts that `expire` would delete; `pattern` is then a glob.
             "older_seconds": Argument(float, None, SECONDS_MAX),
         },
+        reads="pattern",
     ),
     # Deletes the listed names, unless they have changed.
     "rm_listed": Route(
@@ -277,6 +291,7 @@ ROUTES: Mapping[str, Route] = {
             "inputs": _FLAG,  # also the watched directories that runs hold as inputs
         },
         owners_only=True,
+        reads=ANY_NAME,
     ),
     # Lists the trash of all nodes.
     "trash": Route(
@@ -292,6 +307,7 @@ ROUTES: Mapping[str, Route] = {
             "names": Argument(list),  # full names
         },
         owners_only=True,
+        reads=ANY_NAME,
     ),
     # Restores from the trash.
     "undelete": Route(
@@ -302,6 +318,7 @@ ROUTES: Mapping[str, Route] = {
             "replace": _FLAG,  # make it the newest version, even if the name has a live one
         },
         owners_only=True,
+        reads="pattern",
     ),
     # Says which records are worth adopting.
     "missing": Route(
@@ -311,6 +328,7 @@ ROUTES: Mapping[str, Route] = {
             # When the disk last received deletions, in ms since 1970; 0: the records were never replicated.
             "left_ms": Argument(int, 0, SIZE_MAX),
         },
+        reads=ANY_NAME,
     ),
     # Like `missing`, for the records of streams. Adds those whose content the cluster has.
     "adopt_records": Route(
@@ -320,6 +338,7 @@ ROUTES: Mapping[str, Route] = {
             "left_ms": Argument(int, 0, SIZE_MAX),  # as for `missing`
         },
         owners_only=True,
+        reads=ANY_NAME,
     ),
     # On a node without peers, adds the snapshots that its buckets have of a stream, and copies its holds and lease in
     # both directions. Fails if a bucket cannot be listed.
@@ -340,6 +359,7 @@ ROUTES: Mapping[str, Route] = {
             "domains": _COPIES,  # failure domains to wait for; 0: as many as possible
             "timeout_seconds": _SECONDS,  # the longest wait; 0: no limit
         },
+        reads="name",
     ),
     # Waits until every bucket that takes the artifact has it.
     "outside": Route(
@@ -348,6 +368,7 @@ ROUTES: Mapping[str, Route] = {
             "name": _TEXT,
             "timeout_seconds": _SECONDS,  # the longest wait; 0: no limit
         },
+        reads="name",
     ),
     # Uploads the at-risk artifacts now.
     "flush": Route(
@@ -398,6 +419,7 @@ ROUTES: Mapping[str, Route] = {
             "undo": _FLAG,  # accept replicas again
         },
         owners_only=True,
+        reads=ANY_NAME,
     ),
     # Lists the at-risk artifacts.
     "risk": Route(
@@ -405,6 +427,7 @@ ROUTES: Mapping[str, Route] = {
         {
             "cluster": _FLAG,  # cover the whole cluster
         },
+        reads=ANY_NAME,
     ),
     # Lists the files in the root and in watched directories that are not replicated.
     "unprotected": Route("unprotected", {}),
@@ -460,7 +483,7 @@ ROUTES: Mapping[str, Route] = {
         takes_user=True,
     ),
     # Lists the snapshots of a name, the current one first.
-    "snapshots": Route("watch", {"name": _TEXT}),
+    "snapshots": Route("watch", {"name": _TEXT}, reads="name"),
     # Lists the retired snapshots and saves that a node or a bucket still has. `part` then serves them, without ranges.
     "retired": Route(
         "retired",
@@ -478,6 +501,7 @@ ROUTES: Mapping[str, Route] = {
             "snapshot": _WORD,  # the snapshot's id; by default, the current one
         },
         takes_user=True,
+        reads="name",
     ),
     # Ends a hold.
     "release": Route(
@@ -496,6 +520,7 @@ ROUTES: Mapping[str, Route] = {
             "snapshot": _TEXT,  # the snapshot's id
         },
         takes_user=True,
+        reads="name",
     ),
     # Fetches a snapshot's index or part.
     "part": Route(
@@ -735,7 +760,7 @@ ROUTES: Mapping[str, Route] = {
     ),
     # --- Placement ---
     # Explains an artifact's placement.
-    "plan": Route("policy", {"name": _TEXT}),
+    "plan": Route("policy", {"name": _TEXT}, reads="name"),
     # Keeps a copy on a node.
     "pin": Route(
         "policy",
@@ -744,17 +769,19 @@ ROUTES: Mapping[str, Route] = {
             "node": _WORD,  # the node; none: this one
             "pinned": Argument(bool, True),  # false removes the pin
         },
+        reads="name",
     ),
     # Sends an artifact to every eligible node.
-    "broadcast": Route("broadcast", {"name": _TEXT}),
+    "broadcast": Route("broadcast", {"name": _TEXT}, reads="name"),
     # Reports a broadcast's progress.
-    "delivery": Route("broadcast", {"name": _TEXT}),
+    "delivery": Route("broadcast", {"name": _TEXT}, reads="name"),
     # Reports the age of each kind's newest data.
     "age": Route(
         "policy",
         {
             "glob": _GLOB,  # a prefix filter
         },
+        reads="glob",
     ),
     # Suggests moves and corrections.
     "recommend": Route("policy", {}),
@@ -768,6 +795,7 @@ ROUTES: Mapping[str, Route] = {
             "priority": _WORD,  # `low`, `normal`, `high` or `critical`; none: unchanged
             "timeout_seconds": _SECONDS,  # the longest wait; 0: no limit
         },
+        reads="glob",
     ),
     # Exports a file for another node's rsync.
     "lend": Route(
@@ -916,17 +944,8 @@ ROUTES: Mapping[str, Route] = {
             "keep_token": _FLAG,  # the token that it joined with stays usable
         },
         owners_only=True,
+        reads=ANY_NAME,
     ),
 }
 COMMANDS = {command: route.arguments for command, route in ROUTES.items()}
 OWNERS_ONLY = frozenset(command for command, route in ROUTES.items() if route.owners_only)
-
-# The commands that first wait for the fleet's batched rows, each with the argument that selects its names, if any.
-READING: Mapping[str, str] = {
-    **dict.fromkeys(("get", "here", "files", "contents", "where", "versions", "snapshots", "wait", "outside"), "name"),
-    **dict.fromkeys(("rm", "hold", "rollback", "plan", "pin", "broadcast", "delivery", "read"), "name"),
-    **dict.fromkeys(("latest", "ls", "browse", "find", "counts", "expire", "age", "sync"), "glob"),
-    **dict.fromkeys(("risk", "drain", "remove", "missing", "adopt_records", "rm_listed", "erase"), ""),
-    **dict.fromkeys(("matching", "undelete"), "pattern"),
-    "resolve": "text",
-}

@@ -10,7 +10,7 @@ import pytest
 from node.agent.api.service import Service
 from node.base.ipc.errors import ApiError
 from node.base.ipc.interface import PutRequest
-from node.base.ipc.routes import ROUTES
+from node.base.ipc.routes import ANY_NAME, ROUTES
 from protocol.errors import Code
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError
@@ -28,6 +28,7 @@ def test_each_command_has_a_handler_that_accepts_its_arguments(command: str) -> 
     service.close()
     signature = inspect.signature(PutRequest if command == "put" else method)
     signature.bind(**dict.fromkeys(names - {"check"}))  # the connection handles `check` itself
+    assert route.reads in (None, ANY_NAME, *route.arguments)
 
 
 def test_every_why_is_sent_with_its_code(tmp_path: Path) -> None:
