@@ -131,4 +131,8 @@ class ReadBarrier:
         if self.rumors.batches.has_follower:
             self.flood()
         oldest_ms = self.ctx.now_ms - REMEMBERED_MS
-        self._floods = {question: flood for question, flood in self._floods.items() if flood.began_ms > oldest_ms}
+        while self._floods:
+            question = next(iter(self._floods))
+            if self._floods[question].began_ms > oldest_ms:
+                break
+            del self._floods[question]
