@@ -63,7 +63,6 @@ from protocol.shutdown.audits import AUDIT, Audits
 from protocol.shutdown.drain import NodeDrain
 from protocol.shutdown.evacuation import PLAN, Evacuation
 from protocol.shutdown.sequence import Shutdown
-from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams.upload_order import parts_in_turn, turns
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Message as SwimMessage
@@ -380,7 +379,7 @@ class NodeCore:
         self.anti_entropy.catch_up(event.since_ms, event.run)
 
     def _on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
-        if message.count == PREFIX_CELLS:  # the peer is catching up, and our deferred rows would differ in each round
+        if message == m.CATCH_UP_REQUEST:  # our deferred rows would differ in each round
             self.rumors.commit_deferred()
         self.anti_entropy.on_cells_wanted(peer, message)
 

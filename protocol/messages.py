@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from protocol.errors import Code, Reason, code_in
-from protocol.sketch.cells import Cells
+from protocol.sketch.cells import PREFIX_CELLS, Cells
 from protocol.swim import claims
 from protocol.values import (
     ChunkRange,
@@ -108,9 +108,15 @@ class CellsMessage:
 
 @dataclass(frozen=True, slots=True)
 class CellsWanted:
-    """Requests a longer sketch of `count` cells, because the last was too short to reveal the differing rows."""
+    """Requests a longer sketch of `count` cells, because the last was too short to reveal the differing rows.
+
+    A node that is catching up begins a comparison with `CATCH_UP_REQUEST`. Every later round asks for more cells.
+    """
 
     count: int
+
+
+CATCH_UP_REQUEST = CellsWanted(PREFIX_CELLS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,7 +126,7 @@ class AntiEntropy:
         """Request every connected peer's sketch, so that `level_with` has an answer after one round trip."""
         self._hurry_until_ms = self.ctx.now_ms + CATCH_UP_MS
         for peer in self.members.sessions:
-            self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
+            self.ctx.send(peer, m.CATCH_UP_REQUEST)
 
     def is_listing(self, since_ms: int, run: str = "") -> bool:
         """Whether a peer that is not yet in `level_with` is still sending a listing. Only a guest receives those."""
