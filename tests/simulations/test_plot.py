@@ -108,7 +108,7 @@ def test_the_command_writes_the_file_and_the_file_names_the_command(tmp_path: Pa
     assert done.exit_code == 0
     said = " ".join(words(ElementTree.parse(target).getroot()))
     assert f"--plot {target}" in said
-    assert re.search(r"PASSED: of \d+ accepted artifacts none was lost \(3 nodes\)", said)
+    assert re.search(r"PASSED: \d+ artifacts accepted, none lost \(3 nodes\)", said)
 
 
 def test_an_unwritable_file_gives_a_one_line_error(tmp_path: Path) -> None:

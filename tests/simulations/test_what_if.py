@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from functools import cache
 from itertools import pairwise
@@ -324,13 +325,13 @@ def test_losses_are_printed_before_the_time_limited_search_for_remedies(tmp_path
     losses, tried = result.stdout.split("No setting that was tried", 1)
     assert "lost artifact" in losses
     assert "Not everything was tried in 0.0 s: `--remedies 10m` gives it more time." in tried
-    assert result.stdout.splitlines()[-1].startswith("FAILED: of ")
+    assert re.fullmatch(r"FAILED: \d+ artifacts accepted, \d+ would have been lost", result.stdout.splitlines()[-1])
 
 
 def test_a_passing_what_if_run_exits_with_0() -> None:
     result = simulate("--hosts", str(HOSTS), "--fill", "vultr-sp-1")
     assert result.exit_code == 0
-    assert result.stdout.splitlines()[-1].startswith("PASSED: of ")
+    assert re.match(r"PASSED: \d+ artifacts accepted, none lost", result.stdout.splitlines()[-1])
 
 
 def test_a_broken_rule_is_reported_with_the_smallest_run_that_breaks_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -116,7 +116,7 @@ def test_missing_convergence_is_reported_but_passes_without_the_option(tmp_path:
     result = simulate(tmp_path, "--kill t[12]:1 --operations 1")
     assert result.exit_code == 0
     assert "obstacle: " in result.stdout
-    assert result.stdout.endswith("none was lost, but the cluster did not converge\n")
+    assert result.stdout.endswith("none lost, but the cluster did not converge\n")
 
 
 def test_late_convergence_fails_and_the_printed_command_repeats_it(tmp_path: Path) -> None:

@@ -241,13 +241,13 @@ def _fleet(hosts: Path) -> Fleet:
 
 
 def _verdict(facts: dict[str, Any]) -> str:
-    accepted = counted(facts["accepted"], "accepted artifact")
+    accepted = counted(facts["accepted"], "artifact")
     if facts["passed"]:
-        return f"PASSED: of {accepted} none was lost{'' if facts['converged'] else ', but ' + _convergence(facts)}"
+        return f"PASSED: {accepted} accepted, none lost{'' if facts['converged'] else ', but ' + _convergence(facts)}"
     if facts["violations"]:
         return f"FAILED: {counted(len(facts['violations']), 'invariant violation')}"
     if facts["lost"]:
-        return f"FAILED: of {accepted} {facts['lost']} would have been lost"
+        return f"FAILED: {accepted} accepted, {facts['lost']} would have been lost"
     return f"FAILED: {_convergence(facts)}, so it misses --converge-within"
 
 
