@@ -14,7 +14,7 @@ from random import Random
 from typing import NamedTuple
 
 from protocol.core import TICK_MS
-from protocol.errors import Reason
+from protocol.errors import Code, Reason
 from protocol.fleet import Fleet
 from protocol.scope import GuestScope
 from protocol.values import NodeId, StoreId
@@ -228,13 +228,16 @@ class World:
             Alerts(self.env, self.nodes | self.guests, self.seed).run()
         self.schedule.run_until(self.options.busy_ms)
         self.faults.heal()
+        if self.options.what_if:
+            self.convergence.count_sends()
         self.settle()
         if isinstance(self.clients, Clients) and self.options.operations and not self.oracle.records:
             self.clients.put_once()  # the faults prevented every write, and an empty run proves nothing
             self.settle()
         if self.verdict.has_outdated_paths():  # content that has just arrived gets its other paths on the next tick
             self.schedule.run_until(self.schedule.now_ms + 2 * TICK_MS)
-        self.verdict.judge(must_agree=not self.network_obstacles)
+        can_connect = all(obstacle.code is not Code.PEER_UNREACHABLE for obstacle in self.network_obstacles)
+        self.verdict.judge(must_agree=can_connect)
         self.writers.judge(self.verdict.living())
         self.jobs.judge(self.verdict.living())
         self.runs.judge(self.verdict.living())
@@ -269,6 +272,8 @@ class World:
                 steady = self._totals()
         if self.options.what_if and steady is None:
             self.network_obstacles = list(self.convergence.network_obstacles())
+            if loop := self.convergence.resend_loop():
+                self.oracle.violation(loop, Failure.WASTE)
         if not self.network_obstacles:
             self._report_unconverged()
 

@@ -6,6 +6,7 @@ and connected. Chunks that arrived before a failure stay in staging.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -77,6 +78,8 @@ class Streams:
         self._busy_until_ms: dict[NodeId, float] = {}  # when each node will have served its queued pulls
         self._cut: dict[tuple[NodeId, int], None] = {}  # cancelled pulls
         self.sent_bytes: dict[NodeId, int] = {}  # bytes served to pulls, by source
+        # How often each chunk was sent, by sender, receiver, digest and index. None while no check needs it.
+        self.chunk_sends: Counter[tuple[NodeId, NodeId, Digest, int]] | None = None
 
     def _paced_ms(self, sender: NodeId, size_bytes: int) -> int:
         """Return the time to send these bytes. Concurrent sends share the node's egress limit evenly."""
@@ -95,6 +98,11 @@ class Streams:
         self.payload_bytes += size_bytes
         sender.meter.sent_bytes += size_bytes
         receiver.meter.received_bytes += size_bytes
+
+    def _count_chunks(self, sender: NodeId, receiver: NodeId, record: Record, run: ChunkRange) -> None:
+        if self.chunk_sends is not None:
+            for index in range(run.first, run.first + run.count):
+                self.chunk_sends[sender, receiver, record.digest, index] += 1
 
     def _has_sent(self, sender: NodeId) -> None:
         self._sending[sender] -= 1
@@ -171,6 +179,8 @@ class Streams:
             run.sender.count_hit("stream_stalled")
             self.network.schedule.after(STALL_MS, self._end, run, "the stream stalled")
             return
+        for record, part in step.parts:
+            self._count_chunks(run.sender.name, run.receiver.name, record, part)
         self._send(run.sender.name, run.receiver.name, step.size_bytes, self._take, run, step)
 
     def _take(self, run: Run, step: Step) -> None:
@@ -260,6 +270,7 @@ class Streams:
         if server != source:
             self._count(self.nodes[source], self.nodes[server], asked.size_bytes)
         self._count(self.nodes[server], node, asked.size_bytes)
+        self._count_chunks(source, node.name, record, _whole(record))
         if not self.deltas.take(node, self.nodes[source], record, asked):
             self._from_next(node, effect, [source, *sources])
         elif node.blobstore.write(record, _whole(record)):
@@ -277,6 +288,7 @@ class Streams:
             why = f"{effect.source} cannot be reached"
             node.later(2 * there_ms, node.handle, Pulled(effect.number, why, unreached=True))
             return
+        self._count_chunks(effect.source, node.name, effect.record, effect.run)
         self._request(node, effect, self._ask(node, effect.source, effect.record, effect.run), there_ms)
 
     def _request(self, node: SimNode, effect: Pull, asked: Asked, there_ms: int) -> None:

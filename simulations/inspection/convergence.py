@@ -18,6 +18,9 @@ from simulations.fakes.node import SimNode
 
 NAMED_MAX = 8  # hosts in one reason
 SATURATED_SHARE = 0.5  # an uplink that is busy at this share of all polls explains a delay
+DRAINED_MS = 60_000  # once all uplinks have been idle for this long, they no longer explain it
+SENDS_MAX = 2  # of one chunk between two healthy hosts: a cancelled request may be repeated
+MEAN_SENDS_MAX = 1.1  # such repetitions are rare
 
 
 class Convergence:
@@ -28,10 +31,26 @@ class Convergence:
         self.deliveries = env.deliveries
         self._polls = 0
         self._busy_polls: Counter[NodeId] = Counter()
+        self._last_busy_ms = 0
+        self._chunk_sends: Counter[tuple[NodeId, NodeId, Digest, int]] = Counter()
+
+    def count_sends(self) -> None:
+        """Begin to count how often each chunk is sent. Call this after the last fault, because faults cause retries."""
+        self.env.streams.chunk_sends = self._chunk_sends
 
     def poll_uplinks(self) -> None:
         self._polls += 1
-        self._busy_polls.update(filter(self.env.streams.is_busy, self.nodes))
+        for name in filter(self.env.streams.is_busy, self.nodes):
+            self._busy_polls[name] += 1
+            self._last_busy_ms = self.env.schedule.now_ms
+
+    def resend_loop(self) -> str | None:
+        """Describe the chunk that was sent most often, if the workload cannot have needed that."""
+        are_many_repeated = self._chunk_sends.total() > MEAN_SENDS_MAX * len(self._chunk_sends)
+        for (sender, receiver, digest, index), sends in self._chunk_sends.most_common(1):
+            if sends > SENDS_MAX or are_many_repeated:
+                return f"{sender} sent chunk {index} of {digest.hex()[:12]} to {receiver} {sends} times without a fault"
+        return None
 
     def unconverged(self) -> list[str]:
         """Describe the shortfalls that the nodes can still make up."""
@@ -42,10 +61,15 @@ class Convergence:
         return list(dict.fromkeys(reason for reason in self._shortfalls() if reason.code is not Code.IN_PROGRESS))
 
     def network_obstacles(self) -> Iterator[Reason]:
-        """Yield the limits of the network that explain why the time for convergence ran out."""
+        """Yield the limits of the network that explain why the time for convergence ran out.
+
+        An uplink is such a limit only if the hosts were sending until the end, and were not repeating themselves.
+        """
         living = {name for name, node in self.nodes.items() if node.up}
         if len(living) > 1 and living.issubset(self.env.network.fault_state.deaf):
             yield Reason(Code.PEER_UNREACHABLE, "no surviving host has an `address`, so they cannot connect")
+        if self.resend_loop() or self.env.schedule.now_ms - self._last_busy_ms > DRAINED_MS:
+            return
         for name, polls in self._busy_polls.items():
             if polls >= SATURATED_SHARE * self._polls:
                 remedy = "raise its bandwidth limits, write less, or allow more time with --converge-within"

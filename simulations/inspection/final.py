@@ -289,7 +289,7 @@ class Verdict:
     # --- safety at the end of the run ---
 
     def judge(self, must_agree: bool = True) -> None:
-        """Check every promise. Nodes need not agree if their network has kept them from converging."""
+        """Check every promise. Nodes need not agree if they cannot connect to each other."""
         if not self.living():
             self.oracle.violation("no node is alive at the end: the run proves nothing")
             return

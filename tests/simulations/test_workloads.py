@@ -17,7 +17,9 @@ from node.capture.live import capture, pacing, pruner, resets
 from node.cli.app import spore
 from node.cli.workload import read_write
 from node.config import load_fleet
+from protocol.events import Arrived
 from protocol.replication.policy import Policy
+from protocol.transfers.inbound import Inbound
 from simulations import Case, Request, run_case
 from simulations.shrink import shrink
 from simulations.workloads import live_file
@@ -134,6 +136,25 @@ def test_a_shrunk_workload_is_a_valid_command() -> None:
     failed = replace(run_case(case), violations=("broken",))
     smallest, _ = shrink(case, failed, lambda _: failed)
     assert smallest == replace(case, seconds=4)  # --write excludes --operations
+
+
+def test_a_resend_loop_is_not_blamed_on_the_uplink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    on_arrived = Inbound.on_arrived
+
+    def discard(inbound: Inbound, event: Arrived) -> None:
+        on_arrived(inbound, replace(event, complete=()))
+
+    monkeypatch.setattr(Inbound, "on_arrived", discard)
+    report = report_of(tmp_path, "--write p:game:900kB:1m:files --seconds 6", p={"bandwidth_limit": "70 kB/s"})
+    assert (report["passed"], report["converged"], report["obstacles"]) == (False, False, [])
+    assert "times without a fault" in report["violations"][0]
+
+
+def test_an_uplink_that_has_drained_excuses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Policy, "wants", lambda *_: False)
+    report = report_of(tmp_path, "--write p:game:16MB:1m:files --seconds 6", p={"bandwidth_limit": "70 kB/s"})
+    assert (report["passed"], report["converged"], report["obstacles"]) == (False, False, [])
+    assert "and lacks it" in report["violations"][0]
 
 
 def test_a_missing_delivery_without_an_obstacle_is_a_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
