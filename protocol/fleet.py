@@ -28,6 +28,7 @@ OUTPUT_KIND = "output"  # the kind of files in a bucket's `folder` that match no
 WATCH_KIND = "watch"  # the kind of watched directories
 FILE_KIND = "file"  # the kind of a put that names no kind and matches none
 LIVE = "live"  # the schedule of a bucket that receives every version at once
+RESUME_POINTS = 2.0  # hysteresis of the disk cap in percentage points, so that one deletion does not toggle acceptance
 BANDWIDTH_VARIABLE = "SPORE_SYNC_BANDWIDTH_MBPS"
 
 Namespace = Literal["cluster", "node"]
@@ -145,6 +146,11 @@ class Routing:
     def disk_cap_percent(self) -> float:
         """The disk usage in percent above which no replicas are accepted: the stricter of the two limits."""
         return min(self.max_disk_usage_percent, 100.0 - self.min_free_disk_percent)
+
+    @property
+    def disk_resume_percent(self) -> float:
+        """The disk usage in percent below which a full disk accepts replicas again."""
+        return self.disk_cap_percent - RESUME_POINTS
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from protocol.replication.deletion import is_ours
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.series import Series, series_in, series_of
-from protocol.replication.space_check import RESUME_POINTS, would_fit
+from protocol.replication.space_check import would_fit
 from protocol.replication.undeletion import UNDELETED_MARK
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import (
@@ -139,7 +139,7 @@ class Rotation:
             return NO_SPACE.search(refusal) is not None
         if not row.capacity_bytes:
             return False
-        if 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes:
+        if 100 * row.used_bytes >= routing.disk_resume_percent * row.capacity_bytes:
             return True
         if row.capacity_bytes - row.used_bytes - pending.record.size < routing.min_free_bytes:
             return True

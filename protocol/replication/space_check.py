@@ -8,8 +8,6 @@ from protocol.messages import room_in
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import NodeId, Record
 
-RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
-
 
 def would_fit(
     backlog: ReplicationBacklog,
@@ -54,7 +52,7 @@ def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Reco
     cap_bytes = int(row.capacity_bytes * routing.disk_cap_percent / 100)
     room_bytes = min(cap_bytes, row.capacity_bytes - routing.min_free_bytes) - row.used_bytes
     if not row.accepting:
-        reopens = row.used_bytes - freed_bytes < cap_bytes - row.capacity_bytes * RESUME_POINTS / 100
+        reopens = 100 * (row.used_bytes - freed_bytes) < routing.disk_resume_percent * row.capacity_bytes
         if routing.max_bytes is not None:  # it may have reached that limit
             room_bytes = min(0, room_bytes)
         return room_bytes + freed_bytes if reopens else 0

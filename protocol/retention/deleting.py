@@ -19,7 +19,6 @@ from protocol.events import Declare, Inherit
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.replication.rotation import Rotation
-from protocol.replication.space_check import RESUME_POINTS
 from protocol.retention import erasure
 from protocol.shares.records import is_shared
 from protocol.streams import holding, pruning
@@ -245,7 +244,7 @@ def may_help(view: StreamView, row: Member) -> bool:
         return True
     parts = view.ctx.catalog.below(f"{PART_KIND}/{WATCH_KIND}", EPOCH_RECORDS_MAX)
     other_bytes = row.used_bytes - sum({part.digest: part.size for part in parts}.values())
-    reopens = 100 * other_bytes < (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes
+    reopens = 100 * other_bytes < routing.disk_resume_percent * row.capacity_bytes
     return reopens or len(parts) == EPOCH_RECORDS_MAX
 
 
@@ -254,5 +253,5 @@ def _is_full_here(view: StreamView) -> bool:
     row, routing = view.members.own, view.ctx.routing
     if row.accepting or not 0 < row.used_bytes <= row.capacity_bytes:
         return False
-    is_capped = 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes
+    is_capped = 100 * row.used_bytes >= routing.disk_resume_percent * row.capacity_bytes
     return is_capped or row.capacity_bytes - row.used_bytes < routing.min_free_bytes

@@ -19,13 +19,12 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from protocol.errors import Code, Reason
-from protocol.fleet import Routing
+from protocol.fleet import RESUME_POINTS, Routing
 from protocol.messages import with_room
 from protocol.values import Digest
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 
-RESUME_POINTS = 2.0  # hysteresis in percentage points, so that one deletion does not toggle acceptance
 RESUME_SHARE = 8  # local ingestion resumes an eighth of `min_free_bytes` above where it stopped
 DEFAULTS = Routing()  # `protocol.fleet` defines the default thresholds
 BLOCK_BYTES = 4096  # files occupy whole blocks, which matters for many small files

@@ -11,7 +11,8 @@ import tempfile
 from pathlib import Path
 
 from node.cli.demo.local_fleet import ROUTING
-from storage.blobstore.disk_space import RESUME_POINTS, disk_usage
+from protocol.fleet import RESUME_POINTS
+from storage.blobstore.disk_space import disk_usage
 from storage.files import FileLayer
 
 USED_PERCENT_MAX = ROUTING["max_disk_usage_percent"] - RESUME_POINTS
