@@ -20,6 +20,7 @@ from node.external.mirror.endpoint.service import describe_source
 from node.external.mirror.endpoint.source_file import BEING_WRITTEN
 from node.external.mirror.endpoint.staging import DAMAGED
 from node.external.mirror.endpoint.tree import FOLDER, LINK_LEAVES, Tree
+from node.external.mirror.endpoint.unknown_paths import UNKNOWN_ORIGIN
 from node.external.mirror.errors import MirrorError, mirror_reason, skip_reason
 from protocol.errors import NO_REASON, Code, Reason
 
@@ -63,6 +64,7 @@ class DestinationSync:
         self._claimed = False
         self._warned: dict[str, str] = {}
         self._remote_warnings: dict[str, str] = {}
+        self._unknown_paths: list[str] = []
 
     def offer(self, paths: Iterable[str], reconcile: bool = False, everything: bool = False) -> None:
         with self._changed:
@@ -162,6 +164,8 @@ class DestinationSync:
         self.state, self._sending = "sending", len(self.tree.entries if paths is None else paths)
         self._began = time.monotonic(), self._moved_bytes()
         outcome = sender.batch(paths)
+        if self._options.delete:
+            self._unknown_paths = sender.unknown_paths
         left = {path: why for path, why in self.outcome.left.items() if paths is not None and path not in paths}
         self.outcome = Outcome(self.outcome.changes, self.outcome.kept | outcome.kept, left | outcome.left)
         if outcome.changes and not self._options.dry:
@@ -177,7 +181,7 @@ class DestinationSync:
         return (self._moved_bytes() - self._began[1]) / max(time.monotonic() - self._began[0], 0.001)
 
     def _warnings(self) -> dict[str, str]:
-        return self._remote_warnings | self.tree.warnings()
+        return self._remote_warnings | dict.fromkeys(self._unknown_paths, UNKNOWN_ORIGIN) | self.tree.warnings()
 
     def new_warnings(self) -> dict[str, str]:
         """Return the warnings that were added since the last call."""

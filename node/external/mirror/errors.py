@@ -9,14 +9,13 @@ from node.external.mirror.endpoint.receiver import APPENDED_THERE, KEPT_THERE
 from node.external.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
 from node.external.mirror.endpoint.spellings import SAME_NAME
 from node.external.mirror.endpoint.staging import DAMAGED
-from node.external.mirror.endpoint.unknown_paths import UNKNOWN_ORIGIN
 from protocol.errors import Code, Reason, SporeError, code_of
 
 # The endpoint protocol carries only the text of the reason why a path was skipped.
 _SKIP_CODES = {
     **dict.fromkeys((BEING_WRITTEN, DAMAGED), Code.FILE_CHANGING),
     **dict.fromkeys((BUSY, DATABASE_IN_USE, OPEN_THERE), Code.FILE_IN_USE),
-    **dict.fromkeys((*KEPT_THERE, APPENDED_THERE, FETCHED, UNKNOWN_ORIGIN), Code.CONFLICT),
+    **dict.fromkeys((*KEPT_THERE, APPENDED_THERE, FETCHED), Code.CONFLICT),
     SAME_NAME: Code.CONFLICT,
 }
 

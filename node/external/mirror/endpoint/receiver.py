@@ -13,12 +13,12 @@ from node.external.mirror.endpoint.commit import DATABASE_IN_USE, OPEN_THERE, Co
 from node.external.mirror.endpoint.destination import A_FOLDER, A_LINK, Destination
 from node.external.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, digest_of, is_settled
 from node.external.mirror.endpoint.generations import clone_and_swap
-from node.external.mirror.endpoint.index import UNKNOWN, Row
+from node.external.mirror.endpoint.index import Row
 from node.external.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, INLINE, NEW, SAME, Outcome, Want
 from node.external.mirror.endpoint.spellings import SAME_NAME, Spellings
 from node.external.mirror.endpoint.staging import DAMAGED, Assembly, SpaceBudget, Staged, Staging, set_mode_and_mtime
 from node.external.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
-from node.external.mirror.endpoint.unknown_paths import UNKNOWN_ORIGIN, unknown_paths
+from node.external.mirror.endpoint.unknown_paths import unknown_paths
 
 SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop must not keep the destination locked
 CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
@@ -339,10 +339,6 @@ class Batch:
         place, outcome, rows = self._place, self._outcome, self._rows
         self._outcome, self._rows = Outcome({}, {}, {}), {}
         ours = [path for path in gone if place.own_row(path)]
-        for path in gone:
-            row = place.index.rows.get(path)
-            if row and row.writer == UNKNOWN and place.folder.status(path):
-                outcome.left[path] = UNKNOWN_ORIGIN
         if self._dry:
             self._predict(ours, outcome)
             return outcome

@@ -66,6 +66,7 @@ class Sender:
     def __init__(self, channel: Channel, tree: Tree, options: SyncOptions) -> None:
         self.channel, self._tree, self._options = channel, tree, options
         self.done_bytes = self.total_bytes = 0  # of the current batch
+        self.unknown_paths: list[str] = []  # only the destination has them, and a lost index may have listed them
         self._files: list[Any] = []
         self._contents = bytearray()
         self._keepalive_at = time.monotonic()
@@ -86,7 +87,8 @@ class Sender:
         if paths is None and self._options.mirror:
             answer = self.channel.ask({"do": "unoffered"})
             unknown = answer.get("unknown", {})  # 0.5.0 and older keep their index in the destination
-            missing = answer["paths"] + [path for path in unknown if not self._tree.would_skip(path, unknown[path])]
+            missing = answer["paths"]
+            self.unknown_paths = [path for path in unknown if not self._tree.would_skip(path, unknown[path])]
         # still delete git metadata: a ref file that `git gc` packed would hide the newer ref
         if not self._options.delete:
             missing = [path for path in missing if self._options.mirror and _is_live_git_metadata(path, known)]

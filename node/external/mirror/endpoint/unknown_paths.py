@@ -1,6 +1,6 @@
 """Finds the paths that a mirror may have sent before its index was lost, as when a pod's volume outlives its home.
 
-Such a path may also be a job's output, so the mirror reports it and never deletes it.
+Such a path may also be a job's output, so the mirror warns about it. It neither deletes the path nor fails.
 """
 
 from __future__ import annotations
@@ -42,9 +42,7 @@ def unknown_paths(place: Destination, offered: set[str]) -> dict[str, int]:
             rows[path] = UNKNOWN_ROW if status else None
             if status and path not in offered:
                 modes[path] = status.st_mode
-    if place.options.dry:
-        known.update(dict.fromkeys(modes, UNKNOWN_ROW))
-    else:
+    if not place.options.dry:
         place.index.note(place.state, rows)
         remove(place.state, INDEX_LOST)
     return modes

@@ -196,9 +196,13 @@ def test_a_mount_point_resumes_without_the_home_directory_and_ends_clean(here: P
     assert_continues(here, volume)
 
 
+def unknown_in(sync) -> list[str]:
+    return sorted(each["path"] for each in sync.facts()["warnings"] if each["why"] == UNKNOWN_ORIGIN)
+
+
 @pytest.mark.root
 @pytest.mark.parametrize("has_attributes", [True, False])
-def test_a_mount_point_that_lost_its_index_is_not_equal(
+def test_a_mount_point_that_lost_its_index_names_the_paths_that_may_be_stale(
     here: Path, volume: Path, has_attributes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_attributes:
@@ -209,26 +213,26 @@ def test_a_mount_point_that_lost_its_index_is_not_equal(
     shutil.rmtree(Path.home() / ".local")
     shutil.rmtree(here / "old")
     (here / "lib/b").unlink()
-    assert mirrored(here, volume, delete=False).facts()["state"] == "equal"
+    assert unknown_in(mirrored(here, volume, delete=False)) == []
     write(volume, {"later output": b"1"})
     for _ in range(2):
         sync = mirrored(here, volume)
-        assert sync.facts()["state"] == "behind"
-        assert sync.outcome.left == dict.fromkeys(["lib/b", "old"], UNKNOWN_ORIGIN)
+        assert sync.facts()["state"] == "equal"
+        assert unknown_in(sync) == ["lib/b", "old"]
     (volume / "lib/b").unlink()
     rules = Rules(str(here), ["old/"])
     tree = Tree(str(here), rules.skips)
     tree.entering = rules.enter
-    assert mirrored(tree, volume).facts()["state"] == "equal"
+    assert unknown_in(mirrored(tree, volume)) == []
     assert read(volume)["old/c"] == b"3"
 
 
 def test_a_lost_index_is_noticed_by_a_dry_run_and_after_a_send(here: Path, there: Path) -> None:
     shutil.rmtree(state_of(there))
     (here / "lib/b").unlink()
-    assert mirrored(here, there, dry=True).outcome.left == {"lib/b": UNKNOWN_ORIGIN}
+    assert unknown_in(mirrored(here, there, dry=True)) == ["lib/b"]
     mirrored(here, there, mirror=False, delete=False)
-    assert mirrored(here, there).outcome.left == {"lib/b": UNKNOWN_ORIGIN}
+    assert unknown_in(mirrored(here, there)) == ["lib/b"]
 
 
 @pytest.mark.root
