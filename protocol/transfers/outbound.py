@@ -348,7 +348,7 @@ class Outbound:
 
     def _pump_lane(self, node: NodeId, lane: PeerQueue) -> None:
         while lane.small and len(lane.counted()) < OFFERS_PER_PEER:
-            self._offer(node, lane, self._gather(lane.small), large=False)
+            self._offer(node, lane, self._gather(lane), large=False)
         while lane.large and lane.examined != self._state_of(lane):
             if not self._offer_large(node, lane):
                 lane.examined = self._state_of(lane)
@@ -421,12 +421,15 @@ class Outbound:
         offers = [offer for lane in self.lanes.values() for offer in lane.counted()]
         return max(0, self.ctx.routing.max_concurrent_syncs - sum(offer.large for offer in offers))
 
-    def _gather(self, queue: deque[RecordKey]) -> list[Record]:
+    def _gather(self, lane: PeerQueue) -> list[Record]:
+        """Take the next batch of small artifacts, without those in an open offer, whose upload a new one would end."""
+        offered = {record.key for offer in lane.offers.values() if not offer.asked for record in offer.records}
+        queue = lane.small
         records: list[Record] = []
         size = 0
         while queue and len(records) < BATCH_COUNT and (size < BATCH_BYTES or not records):
             pending = self.backlog.open.get(queue.popleft())
-            if pending is not None:
+            if pending is not None and pending.record.key not in offered:
                 records.append(pending.record)
                 size += pending.record.size
         return records

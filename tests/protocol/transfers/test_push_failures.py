@@ -367,3 +367,15 @@ def test_transfers_of_two_runs_never_share_a_number() -> None:
         alpha.accepted(NAME, 5)
         numbers.append(transfer_to(alpha, "beta"))
     assert numbers[0] != numbers[1]
+
+
+def test_an_artifact_is_not_offered_again_until_its_running_upload_has_failed() -> None:
+    alpha = ready("beta")
+    made = alpha.accepted(NAME, 5)
+    take(alpha, "beta")
+    alpha.told("beta", Holding("beta", store_of("beta"), made.digest, made.hlc, present=False))
+    alpha.tick()
+    assert offered_to(alpha, made) == ["beta"]
+    alpha.done(e.Uploaded(transfer_to(alpha, "beta"), "the connection was reset"))
+    alpha.tick(REFUSED_MS)
+    assert offered_to(alpha, made) == ["beta", "beta"]
