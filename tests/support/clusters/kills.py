@@ -36,13 +36,12 @@ from blake3 import blake3
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError, CommandError
-from node.capture.live.files import WHOLE_BYTES_MAX
 from node.capture.root.open_files import SIZE_BYTES_MIN
 from node.cli.demo.game import SelfPlay
 from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
 from node.sqlite.header import HEADER_BYTES
 from storage.portable.framing import request_line
-from tests.support.clusters.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
+from tests.support.clusters.promises import Attempt, Promises, broken_databases, broken_promises
 from tests.support.clusters.tallies import (
     AIMED_CHUNKS_MAX,
     AIMS,
@@ -340,7 +339,7 @@ def run(kills: int, seed: int, folder: Path) -> tuple[list[str], dict[str, int]]
         problems += _faults(fleet)
         problems += left_behind(fleet)
         fleet.stop()
-        problems += _unrecorded_copies(fleet)
+        problems += _differing_copies(fleet)
     counts = killer.counts + promises.counts + Counter(fleet.counts())
     counts["games played"] = play.games
     counts["names"] = len(promises.unreplicated())
@@ -405,25 +404,15 @@ def _hashes(fleet: LocalFleet, name: str) -> dict[Path, str]:
     return found
 
 
-def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
-    """Report published copies of the database that are not a version in their node's manifest.
-
-    A long run grows the database beyond the size that has whole versions. Its copies must then equal the source.
-    """
+def _differing_copies(fleet: LocalFleet) -> Iterator[str]:
+    """Report published copies of the database that differ from the source, to which nobody writes any more."""
+    with closing(sqlite3.connect(fleet.nodes[WRITER].root / DATABASE)) as connection:
+        source = connection.serialize()
     for name in (name for name in HOSTS if name != WRITER):
         copy = fleet.nodes[name].root / f"peers/{WRITER}" / DATABASE
-        known = recorded_versions(fleet.nodes[name], f"game/{WRITER}/{DATABASE}")
-        if not copy.exists():
-            continue
-        content = copy.read_bytes()
-        if len(content) > WHOLE_BYTES_MAX:
-            with closing(sqlite3.connect(fleet.nodes[WRITER].root / DATABASE)) as connection:
-                source = connection.serialize()
-            # the header is skipped, because each copy has its own journal mode and change counter
-            if content[HEADER_BYTES:] != source[HEADER_BYTES:]:
-                yield f"the copy of {DATABASE} at {name} differs from its source"
-        elif blake3(content).hexdigest() not in known:
-            yield f"the copy of {DATABASE} at {name} is not a recorded version"
+        # the header is skipped, because each copy has its own journal mode and change counter
+        if copy.exists() and copy.read_bytes()[HEADER_BYTES:] != source[HEADER_BYTES:]:
+            yield f"the copy of {DATABASE} at {name} differs from its source"
 
 
 def _faults(fleet: LocalFleet) -> Iterator[str]:
