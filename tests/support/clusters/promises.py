@@ -11,12 +11,11 @@ import sqlite3
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.cli.demo.game import count_games
-from node.cli.demo.local_fleet import LocalFleet, Node
+from node.cli.demo.local_fleet import LocalFleet
 
 COPIES = 2  # receipts from other stores; the default of `min_copies`
 SIDECARS = ("-wal", "-shm", "-journal")
@@ -116,13 +115,6 @@ def broken_databases(fleet: LocalFleet, origin: str, path: str, wanted: int) -> 
             continue
         if games != wanted:
             yield f"the copy of {path} at {node} has {games} games of {wanted}"
-
-
-def recorded_versions(node: Node, name: str) -> set[str]:
-    """Return the plain BLAKE3 hash of every live version of a name in a stopped node's manifest."""
-    with closing(sqlite3.connect(f"file:{node.folder / 'manifest.db'}?mode=ro", uri=True)) as connection:
-        rows = connection.execute("SELECT blake3 FROM records WHERE name = ? AND state = 0", (name,)).fetchall()
-    return {bytes(row[0]).hex() for row in rows}
 
 
 def _is_private(path: Path) -> bool:
