@@ -88,6 +88,11 @@ def test_an_unsupported_request_says_to_upgrade_whatever_its_text(agent: Agent) 
     assert spore("risk").stderr.endswith("(never heard of it); upgrade it, and restart it [unsupported_request]\n")
 
 
+def test_an_agent_whose_code_was_replaced_needs_a_restart(agent: Agent) -> None:
+    agent.api.fault = ModuleNotFoundError("No module named 'node.mirror'")
+    assert spore("risk").stderr.endswith("since the agent started, run `spore restart` [internal_error]\n")
+
+
 @pytest.mark.parametrize(
     ("words", "says"),
     [
