@@ -161,12 +161,12 @@ class Search:
 
     def _go_back(self, database: Database) -> bool:
         """Switch to the previous version, if any. A dead node may have replicated all versions except its last."""
-        name, view = database.record.name, self._context.core.streams
-        versions = (
-            view.snapshots(called(name)) if is_composite(name) else standing(self._context.manifest.versions(name))
-        )
+        name = called(database.record.name)
+        view = self._context.core.streams
+        versions = [*view.snapshots(name), *standing(self._context.manifest.versions(name))]  # a small one has both
+        versions.sort(key=lambda version: version.order, reverse=True)
         earlier = (version for version in versions if version.order < database.record.order)
-        older = next((version for version in earlier if not is_composite(name) or view.is_available(version)), None)
+        older = next((each for each in earlier if not is_composite(each.name) or view.is_available(each)), None)
         if older is not None:
             database.record, database.tried = older, {}
         return older is not None

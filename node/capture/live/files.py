@@ -345,8 +345,10 @@ class LiveFiles(LiveStreams):
         if index is None:
             return None
         records = self.replicas.held(index)
-        if not records:
-            return partial(open_snapshot, self._context.blobstore, [], lambda: NoUpdate.NOT_KEPT)
+        # A small database may have an ordinary replica, beside which a search must not create a second file.
+        may_update = marks.LARGE_MARK in index.meta or called(index.name) in self.replicas.files.notes
+        if not (records and may_update):
+            return partial(open_snapshot, self._context.blobstore, records or [], lambda: NoUpdate.NOT_KEPT)
         return partial(open_snapshot, self._context.blobstore, records, self.replicas.updater(records))
 
     def lags(self) -> dict[str, float]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +105,31 @@ def test_a_node_without_replicas_finds_a_game_and_reports_unreachable_databases(
         assert "but it may be there" in said
         assert "not searched (a: it is down):\n  game/a/other.db\n" in said
         assert "game/a/other.db (older version " in fleet.spore("desk", "find", "game-7").stdout
+
+
+def test_a_row_of_a_small_database_is_found_once_it_is_in_the_plain_file() -> None:
+    hosts = {"a": {}, "b": {"role": "training"}}
+    kinds = {"kinds": {"game": {"rows": "games.id", "roles": ["training"]}}}
+    with running(hosts, kinds, auto_sync_interval_seconds=3600, snapshot_seconds_min=3600) as fleet:
+        source = fleet.nodes["a"].root / "games/hex8_2p.db"
+        replica = fleet.nodes["b"].root / "peers/a/games/hex8_2p.db"
+
+        def delivered() -> int:
+            with (
+                suppress(sqlite3.OperationalError),
+                closing(sqlite3.connect(f"file:{replica}?mode=ro", uri=True)) as db,
+            ):
+                return db.execute("SELECT count(*) FROM games").fetchone()[0]
+            return 0
+
+        with closing(play(source)):
+            for rows in (1, 2, 3):
+                play(source, f"game-{rows}").close()
+                fleet.until(lambda rows=rows: delivered() == rows, "the row is delivered", GENEROUS_SECONDS)
+                assert [each["rows"] for each in fleet.rows("b", "counts")] == [rows]
+                assert fleet.ask("b", "find", key=f"game-{rows}")["found_count"] == 1
+            fleet.kill("a")
+        assert fleet.ask("b", "find", key="game-3")["found_count"] == 1
 
 
 def test_a_directory_and_a_database_without_a_snapshot_are_not_reported_as_searched(tmp_path: Path) -> None:

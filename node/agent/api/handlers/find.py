@@ -129,12 +129,14 @@ class FindHandler:
                 yield page
 
     def _searchable(self, record: Record) -> Record:
-        """Return a small database's whole version, and a large one's newest snapshot that another node can search."""
-        if not marks.is_paged(record) or marks.LARGE_MARK not in record.meta:
+        """Return a database's newest snapshot that another node can search, or its whole version if that is newer."""
+        if not marks.is_paged(record):
             return in_one_piece(self.agent, record)
         view = self.agent.core.streams
         arrived = (index for index in view.snapshots(called(record.name))[:ARRIVING_MAX] if view.remote_copies(index))
-        return next(arrived, record)
+        snapshot = next(arrived, record)
+        whole = in_one_piece(self.agent, record)
+        return whole if whole.order > snapshot.order else snapshot
 
     async def _without_version(self, questions: dict[str, RowQuery], glob: str | None) -> list[r.NameReason]:
         """List this node's selected databases that have no snapshot yet. Such databases on other nodes are unknown."""
@@ -150,7 +152,7 @@ class FindHandler:
             if is_folder(database.record.name):
                 database.why = Reason(Code.UNSUPPORTED_FILE, "it is a directory, and only single files are searched")
             elif user:
-                await require_readable(self.agent, database.record, user)
+                await require_readable(self.agent, in_one_piece(self.agent, database.record), user)
         except ApiError:
             database.why = Reason(Code.PERMISSION_DENIED, "it is a private file of another user here")
         return not database.why
