@@ -156,14 +156,19 @@ def _about(name: str, why: Reason) -> Reason:
 def is_ignored(group: FileGroup, patterns: Sequence[str]) -> bool:
     """Whether an ignore pattern covers all files of an unprotected group, of which only one name is known."""
     if group.files == 1:
-        return any(fnmatchcase(group.example, pattern) for pattern in patterns)
+        return ignores_file(group.example, patterns)
     return ignores_directory(group.folder, patterns)
 
 
+def ignores_file(path: str, patterns: Sequence[str]) -> bool:
+    """Whether an ignore pattern matches a path. A `*` also matches slashes."""
+    return any(fnmatchcase(path, pattern) for pattern in patterns)
+
+
 def ignores_directory(folder: str, patterns: Sequence[str]) -> bool:
-    """Whether an ignore pattern covers any file in a directory, which is absolute or relative to the root."""
-    any_file = f"{folder}/\0" if folder else "\0"
-    return any(fnmatchcase(any_file, pattern) for pattern in patterns)
+    """Whether a pattern covers every possible file in a directory, which is absolute or relative to the root."""
+    prefix = f"{folder}/" if folder else ""
+    return any(pattern.endswith("*") and fnmatchcase(prefix, pattern) for pattern in patterns)
 
 
 def survives(confirmed: Collection[PlacementCandidate], needs_persistent: bool) -> bool:

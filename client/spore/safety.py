@@ -153,5 +153,6 @@ def _verdict_of_older_agent(
 
 def _is_ignored(group: JsonObject, patterns: tuple[str, ...]) -> bool:
     """Whether an ignore pattern covers a whole group of unreplicated files, of which the agent names only one."""
-    named = group["example"] if group["files"] == 1 else f"{group['folder']}/\0".lstrip("/")
-    return any(fnmatchcase(named, pattern) for pattern in patterns)
+    is_single = group["files"] == 1
+    named = group["example"] if is_single else f"{group['folder']}/".lstrip("/")
+    return any(fnmatchcase(named, pattern) for pattern in patterns if is_single or pattern.endswith("*"))

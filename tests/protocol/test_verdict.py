@@ -62,6 +62,11 @@ def test_a_pattern_must_cover_every_file_of_a_group(ignore, safe):
     assert (verdict.safe, verdict.unprotected) == (safe, () if safe else (LOGS,))
 
 
+@pytest.mark.parametrize("pattern", ["logs/?", "logs/[!a]*", "*[!g]"])
+def test_a_wildcard_that_matches_only_some_names_does_not_cover_a_directory(pattern):
+    assert not decide(replace(PROVEN, files=FileReport(True, unprotected=[LOGS]), ignore=[pattern])).safe
+
+
 @pytest.mark.parametrize(("ignore", "safe"), [((), False), (("logs/*",), False), (("*",), True)])
 def test_only_the_pattern_for_everything_waives_an_incomplete_scan(ignore, safe):
     assert decide(replace(PROVEN, files=FileReport(), ignore=ignore)).safe is safe

@@ -331,7 +331,7 @@ class UnprotectedGroup(TypedDict):
     example: str  # one path
     add: str  # the line for the hosts file, if any
     watch: NotRequired[str]  # a shell command that protects the files; it first moves a directory out of the root
-    ignore: str  # a pattern with which `safe` accepts their loss
+    ignore: list[str]  # the patterns with which `safe` accepts their loss
 
 
 class Unprotected(TypedDict):

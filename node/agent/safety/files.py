@@ -19,7 +19,7 @@ from node.agent.safety.repair import DIFFERS, verify_watch
 from node.agent.safety.unknown_content import unadopted
 from node.agent.verifier import root
 from node.capture.root.barrier import ingest_barrier
-from node.capture.root.unprotected import IN_PROGRESS, Group
+from node.capture.root.unprotected import IN_PROGRESS, Group, without_ignored
 from node.capture.watch.sources import StoredDirectory
 from node.capture.watch.threads import in_thread
 from protocol.errors import Code, Reason
@@ -84,7 +84,7 @@ class FileCheck:
     def recount(self, until: float) -> None:
         """Make file scans reread every directory instead of using their cache, until monotonic time `until`."""
         if (watcher := self._agent.ingestor.watcher) is not None:
-            watcher.unprotected.recount(until)
+            watcher.unprotected.recount(until, self._ignore)
 
     async def ingest(self, until: float, *, unfinished: bool) -> None:
         """Record the files in the storage root and snapshot the watched directories, by loop time `until`.
@@ -224,6 +224,8 @@ class FileCheck:
             found += await self._forgotten_files()
         self.sizes |= {group.example: group.size_bytes for group in found if group.whole or group.files == 1}
         found = [group for group in found if group.reason not in IN_PROGRESS]  # `pending` has those that matter
+        if self._ignore:
+            found = await in_thread(partial(without_ignored, found, self._ignore))
         found += self._failed_files(found)
         found += self._watched
         self._surveyed = [group for group in found if everywhere or group.reason in FAULTS]

@@ -38,7 +38,7 @@ from protocol.errors import Code, Reason, SporeError
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, snapshot_id, stream_of, taken_at
 from protocol.values import Digest, Record
-from protocol.verdict import ignores_directory
+from protocol.verdict import ignores_directory, ignores_file
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -232,13 +232,15 @@ class Places:
                 yield path
 
     def _report(self, top: str, shown: str, files: Iterable[str], why: Reason) -> None:
-        """Group the files that are not accounted for by their directory directly below the place."""
+        """Group the files that are neither accounted for nor ignored by their directory directly below the place."""
         by_folder = defaultdict(list)
         for file in sorted({*files} - self._accounted):
+            self._accounted.add(file)
+            if ignores_file(shown + file[len(top) :], self._ignore):
+                continue
             first, has_more, _ = file[len(top) + 1 :].partition("/")
             by_folder[f"{shown}/{first}" if has_more else shown].append(file)
         for folder, paths in by_folder.items():
-            self._accounted.update(paths)
             group = Group(folder, "no kind", why, shown + paths[0][len(top) :], len(paths), _size(paths))
             common = top if top in self._names else os.path.commonpath(paths)
             self._add(group, common, shown)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import Literal
 
 from node.capture.root.patterns import SIDECAR_SUFFIXES, reserved, sidecar_base
+from protocol.verdict import ignores_directory
 from storage.mounts import may_be_remote
 
 FOLDERS_MAX = 10_000  # about 10 MB; files in further directories are not counted
 CHECKED_FOLDERS_MAX = 200_000  # the limit during a safety check: as many as a scan can queue
+OVERTIME_SECONDS = 5.0  # the last steps of a safety check may run after its deadline
 GLOBS_MAX = 8  # suggested per directory; more are suggested once these are configured
 AGAIN_MAX = 100  # names rechecked per directory; with more, the whole directory is listed every time
 BESIDE_MAX = 8  # more sibling directories than this are reported as one group
@@ -40,6 +42,7 @@ class Folder:
     files: int = 0
     size_bytes: int = 0
     example: str = ""
+    sizes: dict[str, int] | None = None  # by path; recorded only for a safety check, to save memory
     globs: dict[str, None] = field(default_factory=dict)  # globs that match the unmatched files
     below: dict[str, None] = field(default_factory=dict)  # subdirectories that may contain matching files
     aside: list[str] = field(default_factory=list)  # subdirectories that cannot
@@ -76,14 +79,19 @@ class Count:
         self._next: dict[str, Folder] = {}
         self._stale_ns = 0  # directories that were counted before this are counted again
         self._checking_until = 0.0
+        self._ignore: Sequence[str] = ()  # the patterns of the latest safety check that had any
+        self._ignoring_until = 0.0
         self.folders: dict[str, Folder] = {}  # from the last complete pass
         self.replica_folders: tuple[str, ...] = ()
         self.complete = True  # False if the directory limit was reached
 
-    def recount(self, until: float) -> None:
+    def recount(self, until: float, ignore: Sequence[str]) -> None:
         """Invalidate the cached counts, which miss in-place writes, and raise the directory limit until time
-        `until`.
+        `until`. Meanwhile, record the paths that the `ignore` patterns have to be matched against.
         """
+        if ignore:
+            self._ignore = ignore
+            self._ignoring_until = until
         self._stale_ns, self._checking_until = time.time_ns(), max(until, self._checking_until)
 
     def begin(self, path: str) -> Folder:
@@ -96,12 +104,20 @@ class Count:
         folder = self.folders.get(path)
         if folder is None or folder.state != state or folder.due_seconds <= now_seconds or self._is_outdated(folder):
             folder = Folder(path, state, time.time_ns(), now_seconds)
+            folder.sizes = {} if self._needs_paths(path, now_seconds) else None
         folder.unchanged = folder.counted and len(folder.again) <= AGAIN_MAX and status.st_dev == self._device
         if self.full:
             folder.counted = True
         else:
             self._next[path] = folder
         return folder
+
+    def _needs_paths(self, path: str, now_seconds: float) -> bool:
+        """Whether a safety check needs a directory's paths: to suggest patterns for the root, or to apply its own."""
+        if not path:
+            return now_seconds < self._checking_until + OVERTIME_SECONDS
+        top = path.partition("/")[0]  # no group spans two top-level directories
+        return now_seconds < self._ignoring_until + OVERTIME_SECONDS and not ignores_directory(top, self._ignore)
 
     def _is_outdated(self, folder: Folder) -> bool:
         """Return whether a directory's cached count is stale, as when its example file has since been recorded."""
@@ -149,8 +165,10 @@ class Count:
         folder.files += 1
         folder.size_bytes += status.st_size
         folder.example = folder.example or path
+        if folder.sizes is not None:
+            folder.sizes[path] = status.st_size
         if len(folder.globs) < GLOBS_MAX:
-            folder.globs[_glob_of(entry.name)] = None
+            folder.globs[glob_of(entry.name)] = None
 
     def pass_link(self, path: str) -> None:
         """Report a symlink whose target is outside the root. A target inside is counted at its own path."""
@@ -176,11 +194,13 @@ class Unmatched:
     files: int = 0
     size_bytes: int = 0
     globs: dict[str, None] = field(default_factory=dict)
+    sizes: dict[str, int] = field(default_factory=dict)  # by path, as far as they were recorded
 
     def add(self, other: Folder | Unmatched) -> None:
         self.files += other.files
         self.size_bytes += other.size_bytes
         self.globs |= other.globs
+        self.sizes |= other.sizes or {}
 
     def paths(self) -> list[str]:
         """Return globs that a user could configure to cover these files without matching files of other kinds."""
@@ -238,7 +258,7 @@ def _above(path: str) -> str:
     return path.rpartition("/")[0]
 
 
-def _glob_of(name: str) -> str:
+def glob_of(name: str) -> str:
     """Return a glob such as `*.log` for a name. A dotfile needs its literal name."""
     stem, _, ending = name.rpartition(".")
     return f"*.{_literal(ending)}" if stem and not name.startswith(".") else _literal(name)

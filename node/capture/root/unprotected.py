@@ -12,10 +12,10 @@ import asyncio
 import os
 import stat
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Literal
 
@@ -23,6 +23,7 @@ from node.capture.root.scan import Gone, Refused, State, StatsAt
 from node.capture.root.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from node.saves.growth import GrowingLogs
 from protocol.errors import NO_REASON, Code, Reason, code_of
+from protocol.verdict import ignores_file
 from storage.blobstore.leases import OpenState
 
 BLOCKED_MAX = 5_000  # about 2 MB, and 0.1 s to verify them all
@@ -65,6 +66,21 @@ class Group:
     paths: tuple[str, ...] = ()  # globs that would match these files
     watch: str = ""  # outside the root: the command that protects them
     ignore: str = ""  # a pattern that dismisses them together with other groups
+    sizes: dict[str, int] = field(default_factory=dict)  # by path; it may lack some or all of the files
+
+
+def without_ignored(groups: Iterable[Group], patterns: Sequence[str]) -> list[Group]:
+    """Remove the files that an ignore pattern matches. A group stays whole unless all of its paths are known."""
+    remaining = []
+    for group in groups:
+        if not group.sizes or len(group.sizes) != group.files:
+            remaining.append(group)
+            continue
+        left = {path: size for path, size in group.sizes.items() if not ignores_file(path, patterns)}
+        if left:
+            size_bytes = sum(left.values())
+            remaining.append(replace(group, example=min(left), files=len(left), size_bytes=size_bytes, sizes=left))
+    return remaining
 
 
 class Unprotected:
@@ -199,9 +215,9 @@ class Unprotected:
         await self.now()
         return [group.example for group in self.groups if group.reason == "unreadable" and group.example in denied]
 
-    def recount(self, until: float) -> None:
+    def recount(self, until: float, ignore: Sequence[str]) -> None:
         for count in (self.count, self._aside):
-            count.recount(until)
+            count.recount(until, ignore)
 
     async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
         """Update the list within `seconds`, or return False. `everywhere` includes the directories that scans skip."""
@@ -250,6 +266,7 @@ class Unprotected:
             group = groups.setdefault((folder, whole, reason), first)
             group.files += blocked.files
             group.size_bytes += size_bytes
+            group.sizes[path] = size_bytes
             group.since = min(group.since or blocked.since, blocked.since)
         return groups.values()
 
@@ -314,4 +331,4 @@ def _fault(full: str, rights: int) -> Category:
 def _group(found: Unmatched) -> Group:
     whole, paths = found.extent != "files", tuple(found.paths())
     sums = (found.files, found.size_bytes)
-    return Group(found.folder, "no kind", NO_KIND, found.example, *sums, whole=whole, paths=paths)
+    return Group(found.folder, "no kind", NO_KIND, found.example, *sums, whole=whole, paths=paths, sizes=found.sizes)

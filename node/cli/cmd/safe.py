@@ -119,7 +119,7 @@ def _print_unsafe(facts: dict[str, Any]) -> None:
 
 def _print_dismissal(facts: dict[str, Any], arguments: dict[str, Any], directory: Path) -> None:
     """Print the same question with the patterns that dismiss the unprotected files. An older agent states none."""
-    patterns = [group["ignore"] for group in facts["unprotected"] if "ignore" in group]
+    patterns = [pattern for group in facts["unprotected"] for pattern in group.get("ignore", ())]
     if not patterns:
         return
     words = ["spore", "safe", *(f"--{flag}" for flag in ("local", "outside") if flag in arguments)]

@@ -93,6 +93,29 @@ def test_safe_reports_files_that_match_no_kind_unless_they_may_be_lost(fleet: Lo
     fleet.spore("a", "safe", "--ignore", "notes/*")
 
 
+def test_ignore_patterns_excuse_exactly_the_files_that_they_match() -> None:
+    with running({"a": {}}) as fleet:
+        node = fleet.nodes["a"]
+        in_root = ["play.py", "guide.py", "src/a.py", "src/b.py", "src/deep/c.py", "src/deep/lost.db"]
+        outputs = [node.folder / "workspace/job" / name for name in ("a.py", "b.py")]
+        for path in [*(node.root / name for name in in_root), *outputs]:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text("text")
+
+        def left(*patterns: str) -> list[tuple[str, int, int]]:
+            answer = fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS, ignore=list(patterns))
+            assert answer["safe"] == (not answer["unprotected"])
+            return [(group["example"], group["files"], group["bytes"]) for group in answer["unprotected"]]
+
+        assert left("*.py") == [("src/deep/lost.db", 1, 4)]
+        assert left("*.py", "src/deep/*") == []
+        assert left("play.py", "src/*", "workspace/*") == [("guide.py", 1, 4)]
+        assert left("play.py", "guide.py", "src/*", "*/a.py") == [("workspace/job/b.py", 1, 4)]
+        advice = fleet.spore("a", "safe", check=False).stdout
+        assert "--ignore guide.py --ignore play.py" in advice
+        assert "'*'" not in advice
+
+
 @pytest.mark.parametrize(("path", "seconds"), [("checkpoints/just-before", 0.0), ("checkpoints/on-sigterm", 1.0)])
 def test_a_checkpoint_that_is_being_written_when_shutdown_starts_is_saved(
     fleet: LocalFleet, path: str, seconds: float

@@ -14,11 +14,13 @@ from pathlib import Path
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.safety.advice import name_for
+from node.capture.root.unmatched import glob_of
 from node.capture.root.unprotected import WAITING, Group
 from protocol.errors import Code, Reason
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND
 
 ROWS_MAX = 1_000  # the largest groups; the totals include all
+NAMED_MAX = 20  # more top-level files than this are dismissed by their extensions, to keep the command short
 KIND_CHARACTERS_MAX = 28  # a kind's name has at most 32, and may need a numeric suffix
 NOT_SCANNED = r.Unprotected(files=0, bytes=0, complete=False)
 WAL_FULL = Reason(Code.WAL_FULL, "waits for space in the write-ahead log")
@@ -63,7 +65,7 @@ class UnprotectedHandler:
             "since": group.since,
             "example": group.example,
             "add": line,
-            "ignore": group.ignore or _pattern_of(group),
+            "ignore": _patterns_of(group),
         }
         if group.watch:
             row["watch"] = group.watch
@@ -80,8 +82,14 @@ class UnprotectedHandler:
         return command
 
 
-def _pattern_of(group: Group) -> str:
-    return glob.escape(group.example) if group.files == 1 else os.path.join(glob.escape(group.folder), "*")
+def _patterns_of(group: Group) -> list[str]:
+    """Return the ignore patterns that dismiss a group. For top-level files, `*` would dismiss all other groups too."""
+    if group.ignore or group.files == 1:
+        return [group.ignore or glob.escape(group.example)]
+    if group.folder:
+        return [os.path.join(glob.escape(group.folder), "*")]
+    patterns = {glob.escape(name) if group.files <= NAMED_MAX else glob_of(name) for name in group.sizes}
+    return sorted(patterns or group.paths)[:ROWS_MAX]
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:
