@@ -99,16 +99,19 @@ def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
     with running(HOSTS, {"kinds": kinds}, env=env) as fleet:
         shells = Shells(fleet, tmp_path)
         shutil.copy(example, shells.roots["trainer-1"])
-        shells.follow("Describe the fleet")
+        shells.follow("Describe the fleet", on="trainer-1")
         try:
             shells.follow("Add rented players")
             check_games(shells)
             for trainer in ("trainer-1", "trainer-2", "trainer-1"):
                 check_promotion(shells, trainer)
             shells.follow("See what is undelivered")
+            shells.run("spot-7", "mkdir -p .git src/__pycache__")
+            shells.run("spot-7", "echo code | tee {.,src}/{a,b}.py src/__pycache__/a.pyc .git/{HEAD,config}")
             shells.follow("Clean up")
             read_games = guide_function("read_games")
             fleet.until(lambda: list(read_games(shells.roots["trainer-2"])) == ["player"], "the copies are deleted")
+            assert read_games(shells.roots["spot-7"])["spot-7"] == "e4"
         finally:
             shells.run("spot-7", "spore stop --now || true")
     assert not shells.unused
