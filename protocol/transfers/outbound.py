@@ -423,13 +423,13 @@ class Outbound:
 
     def _gather(self, lane: PeerQueue) -> list[Record]:
         """Take the next batch of small artifacts, without those in an open offer, whose upload a new one would end."""
-        offered = {record.key for offer in lane.offers.values() if not offer.asked for record in offer.records}
+        in_flight = {record.key for offer in lane.offers.values() if not offer.asked for record in offer.records}
         queue = lane.small
         records: list[Record] = []
         size = 0
         while queue and len(records) < BATCH_COUNT and (size < BATCH_BYTES or not records):
             pending = self.backlog.open.get(queue.popleft())
-            if pending is not None and pending.record.key not in offered:
+            if pending is not None and pending.record.key not in in_flight:
                 records.append(pending.record)
                 size += pending.record.size
         return records
