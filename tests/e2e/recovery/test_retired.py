@@ -43,7 +43,7 @@ def train(fleet, project: Path, count: int, resume=False) -> str:
     node, outputs = fleet.nodes["a"], str(project / "outputs")
     release = node.prefix if node.prefix[:1] == ("env",) else ("env",)
     spore = [*release, f"SPORE_DIR={node.folder}", sys.executable, "-m", "node.cli"]
-    trainer = [sys.executable, "-c", TRAINER, outputs, "run"]
+    trainer = [sys.executable, "-P", "-c", TRAINER, outputs, "run"]  # -P: import nothing from an older release
     done = fleet.run([*spore, "run", "--name", "run", "--dir", outputs, "--keep-last", "1", "--", *trainer])
     assert done.returncode == 3, done.stderr
     return done.stdout
