@@ -597,6 +597,23 @@ def unseeded_models(call):
         resumes(partial(script, save_strategy="steps", eval_strategy="epoch"), term=18)
 
 
+def reseeded_model(call):
+    """Each `torch.seed()` gives another number, also in forks, and the model that follows it resumes."""
+
+    def script():
+        in_fork(lambda: see(torch.seed()))
+        in_fork(lambda: see(torch.seed()))
+        assert torch.seed() != torch.seed() == torch.initial_seed()
+        torch.manual_seed(torch.seed())
+        call(Net(), rows(3))
+
+    shutil.rmtree("out", ignore_errors=True)
+    killed, resumed = (run(script, kill=kill) for kill in (5, None))
+    assert "warning" not in resumed.said, resumed.said
+    assert resumed.steps < alone(script).steps
+    assert len({str(seed) for seed in killed.seen[:2] + resumed.seen[:2]}) == 4
+
+
 def split_of_datasets(call):
     import datasets
 

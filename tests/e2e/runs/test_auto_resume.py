@@ -57,7 +57,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     [
         pytest.param(
             "directory_listing loader_workers sweep folds stages early_stopping changed_settings"
-            " renamed_tensors unseeded_split changed_model",
+            " renamed_tensors unseeded_split reseeded_model changed_model",
             id="short",
         ),
         pytest.param(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 from importlib import import_module
 
 from . import SEEDS
@@ -32,6 +32,8 @@ class Process:
         self.target = target  # tells the children of `multiprocessing` apart
         self.salt = os.urandom(8)  # for its forks; it is never restored
         self.torch_seed = 0
+        self.reseed_count = 0  # the calls of `torch.seed`
+        self.has_begun_training = False
         self.has_resumed = False
         fresh = _fresh_seed() if inherited is None else _fresh_seed() // HALF * HALF + inherited
         saved = None
@@ -63,6 +65,7 @@ class Process:
 
     def begin_call(self, resumes: bool) -> None:
         """Stop repeating an earlier attempt, if the process turns out not to resume its checkpoint."""
+        self.has_begun_training = True
         self.has_resumed |= resumes
         if self.is_restored and not self.has_resumed:
             self.is_restored = False
@@ -87,6 +90,28 @@ def patch(module: Any) -> None:
             current = getattr(sys.modules.get("multiprocessing.process"), "_current_process", None)
             process = Process(getattr(current, "name", "MainProcess"))
         process.start(module.__name__, process.seed)
+        if module.__name__ == "torch":
+            _patch_reseeding(module)
+
+
+def _patch_reseeding(torch: Any) -> None:
+    """Derive the results of `torch.seed()` from the process's seed, until its first training call.
+
+    That function takes a new seed from the operating system (torch/random.py). Chemprop calls it before it creates its
+    model (chemprop/cli/train.py), whose initial weights would then differ in each attempt.
+    """
+    original = torch.seed
+
+    @wraps(original)
+    def seed() -> int:
+        if process is None or process.has_begun_training:
+            return int(original())
+        process.reseed_count += 1
+        process.start("torch", hash((process.seed, process.reseed_count)))
+        return process.torch_seed
+
+    torch.seed = seed
+    torch.random.seed = seed  # pickle finds the function by this name
 
 
 def _after_fork() -> None:
