@@ -3,6 +3,7 @@
 - The best progress that was reported durable stays restorable for seven days.
 - So do the start of the newest attempt and the end of the longest, unless a newer save needs their space.
 - Every node chooses the snapshot that the last successful attempt ended with, or one of a later attempt.
+- The same holds for a failed attempt whose flush completed, even if a displaced writer's saves arrive late.
 - An attempt that has caught up with the cluster loses its lease only to a later one that has too.
 - A held snapshot stays whole.
 - A deleted run does not return, unless a user undoes the deletion.
@@ -108,6 +109,7 @@ class RunRules:
         self._best_until_ms = 0
         self._floor: RunSnapshot | None = None  # no node may choose a snapshot from before this one
         self._floor_rank = 0
+        self._floor_at_start: dict[str, RunSnapshot | None] = {}  # by the attempt's token
         self._deleted: list[RunSnapshot] = []  # the first snapshot of each deleted line
         self.intruder = ""  # a hostile guest; it may write the current snapshot, and only its quota bounds its own
 
@@ -129,6 +131,7 @@ class RunRules:
         inherited = self.attempts[knew].rank if knew in self.attempts else 0
         rank = len(self.attempts) + 1 if has_caught_up else inherited
         self.attempts[token] = TrueAttempt(token, node, rank, has_caught_up)
+        self._floor_at_start[token] = self._floor
         return self.attempts[token]
 
     def committing(
@@ -172,6 +175,18 @@ class RunRules:
             self.parts.reported_durable(index)
         self._floor = snapshot if is_durable else None
         self._floor_rank = attempt.rank
+
+    def failed(self, attempt: TrueAttempt, index: Record) -> None:
+        """Note that a command failed and its flush completed, so the next attempt must see the same directory.
+
+        This excuses no snapshot that is older than what the run had reached when the attempt began.
+        """
+        snapshot = self.snapshots[index.name]
+        reached = self._floor_at_start[attempt.token]
+        continues_run = reached is None or reached in snapshot.lineage()
+        if continues_run and attempt.has_caught_up and attempt.rank > self._floor_rank:
+            self._floor = snapshot
+            self._floor_rank = attempt.rank
 
     def displaced(self, attempt: TrueAttempt, token: str) -> None:
         """Check that an attempt which has caught up was stopped only by a later one that has too."""

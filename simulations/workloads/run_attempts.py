@@ -122,6 +122,8 @@ class Attempt:
         if final is not None and self.plan.end in (End.SUCCEEDS, End.IS_CUT_OFF):
             self.node.count_hit("run_succeeded")
             self.rules.succeeded(attempt, final)
+        elif final is not None:
+            self.rules.failed(attempt, final)
         if final is not None or token:  # otherwise the watch goes on
             yield from watch.close()
         return final

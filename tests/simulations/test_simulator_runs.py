@@ -55,6 +55,29 @@ def test_the_start_of_an_abandoned_attempt_stays_for_a_user_who_undoes_the_rollb
     assert dict(report.bites)["run_rolled_back"] >= 2
 
 
+@pytest.mark.soak
+def test_a_displaced_writer_may_return_after_two_attempts_that_failed_without_saving() -> None:
+    report = run("runs-home", seed=715542112085)
+    assert report.violations == ()
+    assert "run_taken_over" in dict(report.bites)
+
+
+@pytest.mark.parametrize("obeys_result", [True, False])
+def test_late_saves_do_not_replace_the_directory_that_a_failed_attempt_flushed(obeys_result: bool, monkeypatch) -> None:
+    if not obeys_result:
+        monkeypatch.setattr("protocol.streams.order.result_of", lambda *_: None)
+    monkeypatch.setattr("simulations.workloads.runs.SKIP_CHANCE", 0)
+    monkeypatch.setattr("simulations.workloads.runs.CUT_MS", (30_000, 30_000))
+    monkeypatch.setattr("simulations.workloads.run_attempts.LOG_CHANCE", 0)
+    world = scripted(nodes=5)
+    play(world, [Plan(Start.RESUMES, 20, End.IS_CUT_OFF, pause_ms=3_000), Plan(Start.RESUMES, 0, End.FAILS)])
+    world.schedule.run_until(60_000)
+    world.runs.judge(world.runs.nodes)
+    assert "run_taken_over" in world.env.bites
+    assert bool(world.oracle.violations) is not obeys_result
+    assert ("the run had reached" in str(world.oracle.violations)) is not obeys_result
+
+
 @pytest.mark.slow
 def test_disk_use_and_rows_are_flat_over_1000_saves_and_50_attempts() -> None:
     mistakes = [

@@ -13,10 +13,10 @@ from simulations.world import World
 SAVE_BYTES = 300_000
 
 
-def scripted() -> World:
-    """Return a cluster of three members without faults, in which only the attempts of `play` run."""
-    options = Options(3, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)
-    world = World(options, generate_fleet(Random(1), 3), 1)
+def scripted(nodes: int = 3) -> World:
+    """Return a cluster of members without faults, in which only the attempts of `play` run."""
+    options = Options(nodes, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)
+    world = World(options, generate_fleet(Random(1), nodes), 1)
     world.runs.plans, world.runs.keep_last = [], 0
     world.runs.layout = Layout(True, 1, SAVE_BYTES)
     world.start()
