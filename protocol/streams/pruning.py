@@ -103,16 +103,25 @@ def retire_foreign(
     below = continued + 1
     if idle_ms(view, epoch) > GRACE_MS and view.is_up_to_date() and not _may_resume(view, epoch, continued):
         staying = {n: i for n, i in staying.items() if n <= continued or not _is_replaced_upload(view, stream, i)}
-        below = max(epoch.records) + 1
+        if not _may_be_partly_adopted(view, staying):
+            below = max(epoch.records) + 1
     sources = (number for number, record in epoch.records.items() if record.digest in spared)
     return _conditional(stream, epoch, below, needed_by(staying, sources), ended=epoch.origin == view.ctx.node)
 
 
 def _is_replaced_upload(view: StreamView, stream: str, index: Record) -> bool:
     """Whether a snapshot was never stored, cannot be completed, and has a durable successor."""
-    if view.was_stored(index) or view.is_recoverable(index):
+    if view.has_backups() or view.was_stored(index) or view.is_recoverable(index):
         return False
     return any(view.is_durable(other) for other in view.snapshots(stream) if other.order > index.order)
+
+
+def _may_be_partly_adopted(view: StreamView, indexes: Mapping[int, Record]) -> bool:
+    """Whether an epoch's last index lacks records that a backup may have, along with snapshots that are unknown here.
+
+    A node without peers evicts the parts that its bucket has, so `spore adopt` finds only the others on its disk.
+    """
+    return bool(indexes) and view.has_backups() and view.whole(indexes[max(indexes)]) is None
 
 
 def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:

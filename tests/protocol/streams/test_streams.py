@@ -549,6 +549,18 @@ def test_an_incomplete_snapshot_expires_only_if_it_was_never_stored_and_has_a_du
     assert left == ([103, 101] if part == "never arrived" else [103, 102, 101])
 
 
+def test_a_partly_adopted_epoch_does_not_expire_if_a_backup_may_have_the_rest():
+    routing = Routing(allowed_external_storage=(ExternalStorage("s3://bucket", "", "live"),))
+    bench = Bench(of=fleet(routing=routing)).boot().connect("gamma", "delta")
+    adopted = (their_index(3, 102, "0 2"), their_part(4, 4))  # only the backup has the index with the number 1
+    bench.told("gamma", *(replace(each, origin="spot-1") for each in adopted))
+    alpha = Writing(bench)
+    bench.tick(pruning.GRACE_MS + 1_000)
+    bench.compares("gamma", "delta")
+    alpha.save(103, 3)
+    assert pruning.collect_abandoned(alpha.view, STREAM, alpha.writer.epoch) == []
+
+
 def test_after_a_deletion_the_writer_starts_a_new_epoch():
     alpha = Writing()
     before = alpha.save(101, 1)
