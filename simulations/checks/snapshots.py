@@ -119,8 +119,19 @@ class SnapshotRules:
         last = next((each for each in line if self._was_replicated(each, head, former_store)), None)
         if last is None or last.released or not all(map(self.oracle.elsewhere, last.digests)):
             return False
+        if self._awaits_adoption(last, disk):
+            return False
         later = (each for each in self.snapshots.values() if last in each.lineage())
         return not any(self._copies_of(each, disk.catalog.tables.names) for each in later)
+
+    def _awaits_adoption(self, snapshot: TrueSnapshot, disk: LocalDisk) -> bool:
+        """Whether a single node lacks records of a snapshot that `spore adopt` can still import from its bucket."""
+        oracle = self.oracle
+        records = oracle.documents.get(snapshot.name, ())
+        is_unknown = any(record.key not in oracle.committed_by(snapshot.writer) for record in records)
+        is_retired = snapshot.name in oracle.retired_ms or any(is_retired_on(disk, record) for record in records)
+        is_whole = all(map(oracle.in_bucket, snapshot.digests))
+        return len(oracle.stores) == 1 and is_unknown and is_whole and not is_retired
 
     def deleting(self, stream: str, node: NodeId) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from protocol.events import Adopt
+from protocol.streams.pruning import GRACE_MS
 from simulations import Case, run
 from simulations.scenarios import build_case
 
@@ -30,6 +32,32 @@ def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -
     expected = {"stream_continued", "stream_forked", "stream_restarted", "stream_deleted", "parts_inherited"}
     expected |= {"part_added_again", "snapshot_durable", "snapshot_awaited", "snapshot_backed_up"}
     assert expected - {hit for report in reports for hit, _ in report.bites} == set()
+
+
+@pytest.mark.soak
+def test_a_single_nodes_former_database_can_be_adopted_from_its_bucket_days_after_its_disk() -> None:
+    world = build_case(Case("streams", 715542112137))
+    world.run()
+    assert world.oracle.violations == []
+    (job,) = (job for job in world.writers.jobs if job.successor)
+    node = job.node
+    assert job.head in node.core.streams.snapshots(job.stream)
+    assert node.core.streams.whole(job.head) is None
+
+    node.crash(power=False)
+    node.clock_offset_ms += 2 * GRACE_MS
+    node.start()
+    world.schedule.run_until(world.schedule.now_ms + 60_000)
+    for record in world.oracle.documents[job.head.name]:
+        assert world.oracle.in_bucket(record.digest)
+        node.handle(Adopt(0, record, node.spool(record.digest, record.size)))
+    world.schedule.run_until(world.schedule.now_ms + 120_000)
+
+    view = node.core.streams
+    (name,) = (name for name in view.names() if name.startswith(f"{job.stream}~"))
+    copy = view.snapshots(name)[0]
+    assert view.is_available(job.head)
+    assert [part.digest for part in view.whole(copy)] == [part.digest for part in view.whole(job.head)]
 
 
 def test_the_oracle_notices_a_part_that_vanishes_from_all_disks() -> None:
