@@ -88,6 +88,7 @@ class Outgoing:
     priority: Priority = "normal"
     overtakes: bool = False  # it is sent beside far larger uploads, above the limits for offers
     forwarded: bool = False  # a guest has asked the peer to download it from another holder
+    queued_again: list[RecordKey] = field(default_factory=list)  # while it was open, for example after a retraction
 
     @property
     def is_counted(self) -> bool:
@@ -423,13 +424,15 @@ class Outbound:
 
     def _gather(self, lane: PeerQueue) -> list[Record]:
         """Take the next batch of small artifacts, without those in an open offer, whose upload a new one would end."""
-        in_flight = {record.key for offer in lane.offers.values() if not offer.asked for record in offer.records}
+        in_flight = {record.key: offer for offer in lane.offers.values() if not offer.asked for record in offer.records}
         queue = lane.small
         records: list[Record] = []
         size = 0
         while queue and len(records) < BATCH_COUNT and (size < BATCH_BYTES or not records):
-            pending = self.backlog.open.get(queue.popleft())
-            if pending is not None and pending.record.key not in in_flight:
+            key = queue.popleft()
+            if key in in_flight:
+                in_flight[key].queued_again.append(key)
+            elif pending := self.backlog.open.get(key):
                 records.append(pending.record)
                 size += pending.record.size
         return records
@@ -567,6 +570,10 @@ class Outbound:
         sizes = [record.size for record in offer.records if record.digest in got]
         if offer.uploading:
             self.uplink.delivered(receipt.transfer, sum(sizes), self.ctx.now_ms)
+        for key in offer.queued_again:  # the receipt may be older than a retraction, and then changes nothing
+            if pending := self.backlog.open.get(key):
+                pending.unask(peer)
+                self._unplanned[key] = None
         reasons = dict(receipt.failed)
         for record in offer.records:
             if record.digest in got:

@@ -379,3 +379,15 @@ def test_an_artifact_is_not_offered_again_until_its_running_upload_has_failed() 
     alpha.done(e.Uploaded(transfer_to(alpha, "beta"), "the connection was reset"))
     alpha.tick(REFUSED_MS)
     assert offered_to(alpha, made) == ["beta", "beta"]
+
+
+def test_an_artifact_is_offered_again_if_its_retraction_has_overtaken_its_receipt() -> None:
+    alpha = ready("beta")
+    made = alpha.accepted(NAME, 5)
+    take(alpha, "beta")
+    transfer = transfer_to(alpha, "beta")
+    stored = Holding("beta", store_of("beta"), made.digest, made.hlc)
+    alpha.told("beta", stored._replace(seq=stored.seq + 1, present=False))
+    alpha.done(e.Received("beta", m.Receipt(transfer, (stored,), ())))
+    alpha.tick(REFUSED_MS)
+    assert offered_to(alpha, made) == ["beta", "beta"]
