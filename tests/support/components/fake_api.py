@@ -331,7 +331,7 @@ class FakeApi:
         content = self._named(name)
         await self._wait_at_gate(name)
         if self.copies[name] < copies:
-            raise ApiError(f"{name} has {self.copies[name]} of {copies} copies in time")
+            raise ApiError(f"{name} has {self.copies[name]} of {copies} copies in time", code=Code.TIMEOUT)
         digest = digest_of(content)[0].hex()
         return {"name": name, "digest": digest, "copies": self.copies[name], "durable": True}
 
