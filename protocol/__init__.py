@@ -37,7 +37,7 @@ The layers, from the top. Each imports only from those below it.
     composites, steps             the records of streams; the training step in a path
     scope                         the names that a guest may read and write
     values, fleet                 the replicated rows; the hosts file
-    names, multimap, config_hash, backoff, run_states, errors
+    names, multimap, config_hash, backoff, run_states, errors, shell
 
 A new message goes into `messages`, `wire.codec` and the handler table of `core`; a membership message goes into
 `swim.claims`, `wire.claims` and `swim.machine`. A new setting goes into `fleet` and `node.config.schema`. Also list it

@@ -30,7 +30,7 @@ BELOW = {
 # `*` stands for all other modules of the package, which may import each other.
 LAYERS = {
     "protocol": """
-        errors log_events
+        errors log_events shell
         names multimap config_hash backoff run_states
         values fleet
         scope copies
