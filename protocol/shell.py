@@ -6,6 +6,9 @@ this module, which therefore uses only the standard library of Python 3.9.
 
 import shlex
 
+# Messages put commands between backticks, and separate a cause from its remedy with a semicolon.
+_DELIMITERS = "`;"
+
 
 def command(*words: object) -> str:
     """Return one line of printable text that a POSIX shell splits into exactly `words`."""
@@ -14,11 +17,11 @@ def command(*words: object) -> str:
 
 
 def _printable(character: str) -> str:
-    """Spell out a character that a terminal cannot show, or a backtick, which delimits the commands in messages.
+    """Spell out a character that a terminal cannot show, or that would seem to end the command.
 
     `shlex` has put such characters between single quotes, so the result closes and reopens them.
     """
-    if character.isprintable() and character != "`":
+    if character.isprintable() and character not in _DELIMITERS:
         return character
     if character == "\n":
         return r"'$'\n''"  # a command substitution would drop it

@@ -7,7 +7,7 @@ Calls that use the agent take `directory`, the node's data directory, and raise 
 `spore.aio` has async versions of the calls, and `spore.hooks` has integrations for training frameworks.
 
 The package needs Python 3.9 or later and only the standard library. `api` lists the public names and is imported on
-first use. `portable`, `local_socket`, `responses` and `sqlite_checks` are shared with the agent: they are symlinks in
+first use. `portable`, `local_socket`, `responses`, `shell` and `sqlite_checks` are shared with the agent as symlinks in
 the repository and copies in the wheel.
 """
 

@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypeVar, Union
 
+from spore import shell
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
 from spore.local_socket import SOCKET_NAME, address_of, attached, default_folder
 from spore.portable.errors import FileError
@@ -221,7 +222,7 @@ def _unreachable(folder: Path, problem: OSError) -> SporeError:
     if isinstance(problem, PermissionError):
         return NotAllowed(
             f"this user may not use the agent at {folder}; run as the agent's user, or join its group "
-            f"(`sudo usermod -aG {_group_of(folder)} $USER`) and log in again"
+            f"(`{shell.command('sudo', 'usermod', '-aG', _group_of(folder))} $USER`) and log in again"
         )
     if isinstance(problem, BlockingIOError):
         return Interrupted(f"the agent at {folder} accepts no more connections; see its log", code="agent_busy")
@@ -232,7 +233,8 @@ def _unreachable(folder: Path, problem: OSError) -> SporeError:
             f"the agent at {folder} is still starting; `spore status` shows its progress", code="agent_starting"
         )
     if os.path.exists(folder / "identity"):
-        return NoAgent(f"no agent runs at {folder}; start it with spore.start() or `spore agent {folder}`")
+        start = shell.command("spore", "agent", folder)
+        return NoAgent(f"no agent runs at {folder}; start it with spore.start() or `{start}`")
     return NoAgent(
         f"there is no node at {folder}; give its data directory with directory= or $SPORE_DIR, or create one with "
         "`spore init` or `spore join`"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
+from protocol import shell
+
 if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
@@ -29,7 +31,8 @@ def rejection_reason(context: AgentContext) -> str:
         why = f"{closed}. {recreated}. Otherwise {cause}" if is_guest else f"{closed}: {cause}"
     else:
         return ""
-    join = f"`spore join TOKEN {context.directory} --anew`"
+    remedy = shell.command("spore", "join", "TOKEN", context.directory, "--anew")
+    join = f"`{remedy}`"
     return f"{why}. To rejoin, run `spore token` on an issuer; then run `spore stop`, {join} and `spore start` here"
 
 

@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from node.reader.catalog import read_journal
+from protocol import shell
 from protocol.effects import Report
 from protocol.names import OWN_FOLDER, PRIVATE_FOLDERS, is_folder_path, is_held, private_facts
 from protocol.values import Digest, Place
@@ -65,9 +66,10 @@ class Leftovers:
         with suppress(OSError):
             self._arrivals.unlink()
         if unknown:
+            adopt = shell.command("spore", "adopt", context.store.root)
             message = (
                 f"the root has {unknown} stored files that the manifest does not know; they are kept, and "
-                f"`spore adopt {context.store.root}` imports their snapshots"
+                f"`{adopt}` imports their snapshots"
             )
             context.report_from_thread(Report("warning", "root_not_imported", message))
 

@@ -16,6 +16,7 @@ from node.agent.copied_root import RootHashing
 from node.reader.catalog import Journal, read_journal
 from node.reader.store import Reader
 from node.reader.unnamed_records import unnamed_records
+from protocol import shell
 from protocol.clock import HybridClock
 from protocol.effects import Entry, Inline, Report
 from protocol.maintenance.journals import Importer, Treatment, in_new_cluster
@@ -124,9 +125,10 @@ class RootImport:
             self._succeed(writer)
         elif count := sum(1 for _ in self._unlisted(journal)):
             self._keeps_content = True
+            adopt = shell.command("spore", "adopt", self._root)
             message = (
                 f"the root has {count} files that {writer} stored for cluster {journal.cluster}, and that this node "
-                f"does not list; they are kept, and `spore adopt {self._root}` imports those that the cluster lacks"
+                f"does not list; they are kept, and `{adopt}` imports those that the cluster lacks"
             )
             self._context.report_from_thread(Report("warning", "root_not_imported", message))
             return

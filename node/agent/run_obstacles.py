@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections import deque
 from typing import TYPE_CHECKING
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING
 from node.agent.admission_status import rejection_reason
 from node.base.ipc.address import default_folder
 from node.base.render.text import in_bytes, in_time
+from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import BANDWIDTH_VARIABLE
 from protocol.runs import fit as run_fit
@@ -119,4 +119,5 @@ class Obstacles:
         """Return the command that lifts this node's limit."""
         directory = self._context.directory.absolute()
         is_default = directory == default_folder()
-        return "spore limit none" + ("" if is_default else f" --dir {shlex.quote(str(directory))}")
+        option = () if is_default else ("--dir", directory)
+        return shell.command("spore", "limit", "none", *option)

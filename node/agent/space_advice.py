@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from node.base.render.text import in_bytes
+from protocol import shell
 from protocol.names import INDEX_KIND, folder_name
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.expiry import OLDEST
@@ -36,9 +37,9 @@ async def space_advice(context: AgentContext, space: DiskState) -> str:
     window = _as_duration(age_ms)
     usage = f"the kind {largest.kind} has {in_bytes(largest.size_bytes)}, the most of those that this node wants"
     if wanted[largest.kind].strategy == "broadcast":  # a window would also delete an old model that is still in use
-        listing = f"spore rm '{largest.kind}/*' --expire {window} --dry-run"
+        listing = shell.command("spore", "rm", f"{largest.kind}/*", "--expire", window, "--dry-run")
         return f"{usage}; `{listing}` lists its older names, and `spore rm NAME` deletes one that is no longer used"
-    command = f"spore config set kinds.{largest.kind}.expire_after {window}"
+    command = shell.command("spore", "config", "set", f"kinds.{largest.kind}.expire_after", window)
     rotation = ", and let the writers rotate their databases" if wanted[largest.kind].snapshot else ""
     return f"{usage}; to delete its copies older than {window} on all nodes, run `{command}` on an issuer{rotation}"
 

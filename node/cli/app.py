@@ -16,6 +16,7 @@ import click
 from node.base.ipc.address import FOLDER_VARIABLE, default_folder
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
 from node.cli.cmd.completion import ARTIFACT, NODE, PATH_TEXT
+from protocol import shell
 from protocol.errors import Code
 
 # The sections of `spore --help-all`. Each command is defined in the module of its name in `node.cli.cmd`.
@@ -104,7 +105,7 @@ class Spore(click.Group):
             return EXIT_USAGE
         except click.UsageError as error:
             command = error.ctx.command_path if error.ctx else self._command_path(args, prog_name)
-            message = f"{error.format_message().rstrip('.?')}; see `{command} --help`"
+            message = f"{error.format_message().rstrip('.?')}; see `{shell.command(*command.split(), '--help')}`"
             return _fail(message, Code.INVALID_REQUEST, EXIT_USAGE)
         except click.ClickException as error:
             return _fail(error.format_message(), Code.INVALID_REQUEST, error.exit_code)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import shlex
 import shutil
 import signal
 import sys
@@ -37,6 +36,7 @@ from node.run.restoring.finished import why_not_skipped
 from node.run.restoring.resume import KnownRun, Resumption
 from node.run.writer import directories
 from node.run.writer.protections import describe_other_writer
+from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 
 
@@ -239,9 +239,8 @@ class _Attempt:
         options = self._options
         if why := self.await_mount():
             raise CommandError(f"{options.name} has finished, but is not safe: {why}", EXIT_UNSAFE, code=why.code)
-        fetch = f"spore restore {options.name}"
-        if options.to:
-            fetch += f" --to {shlex.quote(options.to)}"
+        source = ("--to", options.to) if options.to else ()
+        fetch = shell.command("spore", "restore", options.name, *source)
         say(f"{options.name} has finished; `{fetch}` fetches its files, and --again runs the command again")
 
     def _warn_of_unprotected(self) -> None:

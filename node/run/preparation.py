@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -30,6 +29,7 @@ from node.run.writer.other_runs import RunFiles
 from node.run.writer.prefetch import prefetching
 from node.saves.private_directory import make_private_directory
 from node.saves.unclosed import search_data_directory
+from protocol import shell
 from protocol.errors import Code
 from protocol.shares.records import Job
 
@@ -204,6 +204,6 @@ def warn_of_former_name(further: Resumption, run: str, names_in_use: Collection[
     """Warn if a further directory was not restored, but has snapshots under a name that it had with other `--dir`."""
     for name in possible_watch_names(run, further.folder):
         if name not in names_in_use and replace(further, name=name).exists():
-            restore = shlex.join(["spore", "restore", name, str(further.folder)])
+            restore = shell.command("spore", "restore", name, str(further.folder))
             further.say(f"warning: {further.folder} is not restored, because --dir has changed; `{restore}` fetches it")
             return

@@ -20,6 +20,7 @@ from typing import Any
 
 from protocol import effects as f
 from protocol import messages as m
+from protocol import shell
 from protocol.clock import stamp_ms
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import GuestUp
@@ -133,10 +134,12 @@ class Gateway:
 
     def _remedy(self, node: NodeId) -> str:
         if self.members.row(node) is None:
-            return f"{node} has never connected; start its agent, or run `spore remove {node}`"
+            remedy = shell.command("spore", "remove", node)
+            return f"{node} has never connected; start its agent, or run `{remedy}`"
         if self.members.is_alive(node):
             return f"upgrade spore on {node}"
-        return f"{node} is down; upgrade and start it, or run `spore remove {node}` if it is lost"
+        remove = shell.command("spore", "remove", node)
+        return f"{node} is down; upgrade and start it, or run `{remove}` if it is lost"
 
     def is_member(self, node: NodeId) -> bool:
         """Whether a name is or was a full member's. A guest with that name could pose as the origin of its records."""

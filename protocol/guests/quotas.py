@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
 
+from protocol import shell
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import INHERITED_MARK, retired_epoch
 from protocol.context import Context
@@ -128,9 +129,10 @@ class Quotas:
         if not (fits or is_spare):  # uploads to several members, or a lowered quota, may leave a token far above it
             if self._recount(access):
                 return BUSY
+            remedy = shell.command("spore", "token", "update", token_id, "--quota", "SIZE")
             return (
                 f"the guest token's quota is {quota_bytes} bytes, of which {used_bytes} are used; "
-                f"delete artifacts, or raise it on an issuer with `spore token update {token_id} --quota SIZE`"
+                f"delete artifacts, or raise it on an issuer with `{remedy}`"
             )
         if record.size and not usage.is_known:
             return BUSY

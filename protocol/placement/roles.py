@@ -5,6 +5,7 @@ Such a node joins and looks healthy, but the files of those kinds never arrive o
 
 from __future__ import annotations
 
+from protocol import shell
 from protocol.fleet import ROLE_DEFAULT, Fleet, Host
 from protocol.placement.ranking import wanted_by_role
 from protocol.scope import GuestScope
@@ -30,7 +31,8 @@ def scope_notice(fleet: Fleet, host: Host, scope: GuestScope | None) -> str:
     lacking = set(reads).difference(scope.read) | set(writes).difference(scope.write)
     if not lacking:
         return ""
-    remedy = f"run `spore join` here with a new token from `spore token --guest --role {host.role}`"
+    remedy_command = shell.command("spore", "token", "--guest", "--role", host.role)
+    remedy = f"run `spore join` here with a new token from `{remedy_command}`"
     return f"the token of {host.name} does not cover {', '.join(sorted(lacking))}: {remedy}"
 
 
@@ -49,7 +51,8 @@ def role_notice(fleet: Fleet, host: Host) -> str:
     if not misses_broadcast and any(wanted_by_role(kind, host.role) for kind in kinds):
         return ""
     if host.listed:
-        remedy = f"run `spore config set hosts.{host.name}.role ROLE` on an issuer"
+        configure = shell.command("spore", "config", "set", f"hosts.{host.name}.role", "ROLE")
+        remedy = f"run `{configure}` on an issuer"
     else:
         remedy = "join again with a token from `spore token --role ROLE`, with `--guest` or `--ephemeral`"
     missed = " or ".join(kind.name for kind in restricted)

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
+from protocol import shell
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.composites import artifact_name, is_index
 from protocol.context import Context
@@ -59,7 +60,8 @@ def set_apart(record: Record, label: str) -> Record:
 
 def describe_conflict_copy(copy: Record) -> str:
     """Return a log message that says where a version is kept and how to delete it."""
-    stays = f"the version by {copy.origin} is kept as {copy.name}, until `spore rm '{copy.name}'`"
+    remove = shell.command("spore", "rm", copy.name)
+    stays = f"the version by {copy.origin} is kept as {copy.name}, until `{remove}`"
     return f"{copy.conflict_of} now has another version; {stays}"
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
+from protocol import shell
 from protocol.clock import version_ms
 from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.context import Context
@@ -132,5 +133,5 @@ def surplus(ctx: Context, name: str) -> list[Record]:
 
 def describe(copy: Record) -> str:
     name = called(copy.conflict_of)
-    command = f"spore get {name} --version {copy.digest.hex()[:12]}"
+    command = shell.command("spore", "get", name, "--version", copy.digest.hex()[:12])
     return f"{name} has lost half of its data; the version before is kept for seven days, and `{command}` fetches it"

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from protocol import shell
 from protocol.context import Context
 from protocol.events import Put
 from protocol.fleet import ROLE_DEFAULT, Kind
@@ -126,7 +127,8 @@ def describe(ctx: Context, copy: Record) -> str:
     why = f"the role {ctx.host.role} is not among the `publishers` of the kind {copy.kind}"
     if CUT_MARK in copy.meta:
         why = "it is cut off or damaged"
-    kept = f"it is kept as {called(copy.name)}, until `spore rm '{called(copy.name)}'`"
+    remove = shell.command("spore", "rm", called(copy.name))
+    kept = f"it is kept as {called(copy.name)}, until `{remove}`"
     return f"this node's {called(copy.conflict_of)} does not become the newest version, because {why}; {kept}"
 
 

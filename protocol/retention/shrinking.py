@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
+from protocol import shell
 from protocol.clock import stamp_ms
 from protocol.composites import position_of
 from protocol.holds import Cause
@@ -97,5 +98,5 @@ def protection_ends(view: StreamView, name: str, versions: Sequence[Record]) -> 
 
 def describe(index: Record) -> str:
     name = called(index.name)
-    command = f"spore get {name} --version {index.digest.hex()[:12]}"
+    command = shell.command("spore", "get", name, "--version", index.digest.hex()[:12])
     return f"{name} has lost half of its data; the snapshot before is kept for seven days, and `{command}` fetches it"

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from protocol import shell
 from protocol.context import Context
 from protocol.effects import Answer, Scan
 from protocol.errors import NO_REASON, Code, Reason, code_in
@@ -143,7 +144,8 @@ class NodeDrain:
         if not too_few:
             return NO_REASON
         most, needed, name = min(too_few)
-        short = f"`spore drain --copies {most}`" if most else "stop the agent, which first flushes its backlog"
+        drain = shell.command("spore", "drain", "--copies", most)
+        short = f"`{drain}`" if most else "stop the agent, which first flushes its backlog"
         return Reason(
             Code.NOT_ENOUGH_NODES,
             f"{name} needs {needed} copies beside this node's and its origin's, and there are nodes for {most}. "

@@ -128,7 +128,7 @@ class Download:
             set_mtime(into / path, row["mtime_ns"])
 
     def mark_partial(self, folder: Path) -> None:
-        text = f"This directory has only what host {self.host} needs. `spore get {self.name}` fetches all of it.\n"
+        text = f"This directory has only what host {self.host} needs. `spore get` fetches all of {self.name}.\n"
         (folder / PARTIAL).write_text(text, errors="replace")
 
 

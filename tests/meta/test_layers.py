@@ -125,7 +125,7 @@ LAYERS = {
 PURE = {
     "__future__", "array", "bisect", "collections", "collections.abc", "dataclasses", "enum", "errno", "fnmatch",
     "functools", "hashlib", "heapq", "itertools", "json", "math", "operator", "random", "re", "struct", "typing",
-    "unicodedata", "zlib", "blake3", "numpy", "numpy.typing",
+    "shlex", "unicodedata", "zlib", "blake3", "numpy", "numpy.typing",
 }  # fmt: skip
 
 # Libraries that only the listed modules may import, so that all other modules use the project's own types.

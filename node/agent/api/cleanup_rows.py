@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.retention.cleanup import Plan, Request
 from protocol.streams.summary import short_name
@@ -19,7 +20,8 @@ def describe(run: str, request: Request, plan: Plan) -> RemovedRun:
     """Describe a plan. Raises ApiError unless it deletes exactly the version that the request names, if any."""
     name = short_name(run)
     if request.version and len([*plan.saves, *plan.kept]) != 1:
-        message = f"{request.version} does not identify one save; see `spore restore {name} --list`"
+        listing = shell.command("spore", "restore", name, "--list")
+        message = f"{request.version} does not identify one save; see `{listing}`"
         raise ApiError(message, EXIT_USAGE, code=Code.NOT_FOUND)
     row: RemovedRun = {"name": name, "snapshots": plan.saves, "kept": plan.kept, "remaining": []}
     if request.version and plan.kept:
@@ -34,4 +36,5 @@ def unreadable(run: str, why: object) -> ApiError:
     """Return the error for a purge of history whose remaining save cannot be read."""
     name = short_name(run)
     message = f"nothing was deleted, because the save that {name} would keep cannot be read: {why}"
-    return ApiError(f"{message}; `spore restore {name} --list --all` shows the others", code=Code.DATA_DAMAGED)
+    listing = shell.command("spore", "restore", name, "--list", "--all")
+    return ApiError(f"{message}; `{listing}` shows the others", code=Code.DATA_DAMAGED)

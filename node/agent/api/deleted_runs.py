@@ -11,6 +11,7 @@ from node.agent.trash import selects
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.context import procedures
 from node.capture.streams.writer import StreamError, ask_all
+from protocol import shell
 from protocol.leases.tenure import spread
 from protocol.names import name_apart
 from protocol.replication.undeletion import restored_label
@@ -74,10 +75,12 @@ class DeletedRuns:
         row: r.UndeleteRow = {**described(self.agent, index), "restored_as": "", "older": False, "error": ""}
         is_in_use = self._is_in_use(run.stream)
         if is_in_use and replace:
-            return {**row, "error": f"the name is in use; `spore rm {run.stream}` first, or omit --replace"}
+            remove = shell.command("spore", "rm", run.stream)
+            return {**row, "error": f"the name is in use; `{remove}` first, or omit --replace"}
         if is_in_use and not deleting.can_copy(view, index):
             why = "the name is in use, and no live node has the deleted snapshot"
-            return {**row, "error": f"{why}; start its holders, or `spore rm {run.stream}` first and use --version"}
+            remedy = shell.command("spore", "rm", run.stream)
+            return {**row, "error": f"{why}; start its holders, or `{remedy}` first and use --version"}
         stream = name_apart(run.stream, restored_label(index)) if is_in_use else run.stream
         try:
             for events in deleting.copy(view, run, stream) if is_in_use else (deleting.undelete(run),):

@@ -25,6 +25,7 @@ from node.capture.directories.marks import is_directory, original_of, written_on
 from node.capture.live import marks
 from protocol import effects as f
 from protocol import events as e
+from protocol import shell
 from protocol.clock import COUNTER_BITS
 from protocol.composites import artifact_name
 from protocol.errors import Code
@@ -104,7 +105,8 @@ def require_plain(record: Record) -> Record:
     is_watched = record.kind == WATCH_KIND and not is_shared(record)
     what = "a watched directory" if is_watched else "a live database or log"
     what = "a checkpoint of several hosts" if is_shared(record) else what
-    fetch = f"spore restore {name.partition('/')[2]}" if is_watched else f"spore get {name}"
+    words = ("restore", name.partition("/")[2]) if is_watched else ("get", name)
+    fetch = shell.command("spore", *words)
     raise ApiError(
         f"{name} is {what}, which is stored in parts, so this does not apply to it; `{fetch}` downloads it, and "
         "`spore pin` keeps it on a node",
@@ -143,8 +145,9 @@ async def version_by_digest(agent: Agent, name: str, beginning: str) -> Record:
     among = list(dict.fromkeys(record.digest.hex()[:TYPED_CHARACTERS] for record in meant or kept))
     there = ", ".join(among[:NAMED_MAX]) + (" and others" if len(among) > NAMED_MAX else "")
     found = f"several versions of {name} begin" if meant else f"no version of {name} begins"
+    listing = shell.command("spore", "versions", name)
     raise ApiError(
-        f"{found} with {beginning}: there is {there}; see `spore versions {name}`",
+        f"{found} with {beginning}: there is {there}; see `{listing}`",
         EXIT_USAGE,
         code=Code.INVALID_REQUEST if meant else Code.NOT_FOUND,
     )

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from hashlib import blake2b
 from pathlib import Path
 from urllib.parse import unquote_to_bytes
@@ -18,6 +17,7 @@ from node.agent.api import responses as r
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
 from node.capture.directories.marks import BYTES, is_directory
+from protocol import shell
 from protocol.names import called, is_folder
 from protocol.replication.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
@@ -101,6 +101,6 @@ def notice(previous: Record) -> r.Replaced:
     message = (
         f"this put replaced version {version} of {name}, which {origin}; use --name (name= in Python) to keep both "
         f"under different names; to get the replaced version back, run "
-        f"`spore {command} {shlex.quote(name)} --version {version}` within 24 hours"
+        f"`{shell.command('spore', command, name, '--version', version)}` within 24 hours"
     )
     return {"digest": previous.digest.hex(), "size": size or 0, "origin": previous.origin, "message": message}

@@ -22,6 +22,7 @@ from node.base.ipc.folder_names import record_name
 from node.base.ipc.interface import JsonObject
 from node.capture.directories.marks import is_directory
 from node.capture.live import marks
+from protocol import shell
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
 from protocol.links.ranges import Extent, within
@@ -151,7 +152,8 @@ class RangeRequests:
     async def _tree(self, record: Record, user: int) -> Tree:
         name = called(record.name)
         if marks.is_paged(record) or self._agent.ingestor.live.newest(name):
-            message = f"{name} is a live database or log, which has no byte ranges; `spore get {name}` downloads it"
+            get = shell.command("spore", "get", name)
+            message = f"{name} is a live database or log, which has no byte ranges; `{get}` downloads it"
             raise ApiError(message, EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
         if not _is_tree(record):
             return file_tree(record)

@@ -13,6 +13,7 @@ from node.agent.api.artifacts import ReadPart, load_listing, read_part
 from node.agent.api.extent_reader import Block, ExtentReader
 from node.agent.api.snapshots import newest_record
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from protocol import shell
 from protocol.errors import Code, SporeError, reason_of
 from protocol.links.ranges import Extent
 from protocol.names import called, is_composite
@@ -58,7 +59,8 @@ def find_save(agent: Agent, name: str, version: str = "") -> Save | None:
         message = f"{name} is incomplete: {saves[0].lacks}; `spore get --newest` finds a whole checkpoint"
         raise ApiError(message, code=Code.CHECKPOINT_INCOMPLETE)
     if version and len({save.digest for save in whole}) > 1:
-        raise ApiError(f"several versions of {name} begin with {version}; see `spore versions {name}`", EXIT_USAGE)
+        listing = shell.command("spore", "versions", name)
+        raise ApiError(f"several versions of {name} begin with {version}; see `{listing}`", EXIT_USAGE)
     return next((save for save in whole if save.head and view.is_available(save.head)), next(iter(whole), None))
 
 
@@ -232,14 +234,16 @@ async def _read_file(
 
 def _file_in(save: Save, files: dict[str, SharedFile], path: str) -> SharedFile:
     if path not in files:
-        raise ApiError(f"{save.name} has no file {path}; `spore ls {save.name}/` lists it", code=Code.NOT_FOUND)
+        listing = shell.command("spore", "ls", f"{save.name}/")
+        raise ApiError(f"{save.name} has no file {path}; `{listing}` lists it", code=Code.NOT_FOUND)
     return files[path]
 
 
 def _require_reachable(view: StreamView, save: Save, files: Iterable[SharedFile]) -> None:
     for file in files:
         if file.record and not (view.is_reachable(file.record.digest) or view.backlog.is_backed_up(file.record)):
-            message = f"no node that is up has {file.entry.path} of {save.name}; see `spore where {save.name}`"
+            listing = shell.command("spore", "where", save.name)
+            message = f"no node that is up has {file.entry.path} of {save.name}; see `{listing}`"
             raise ApiError(message, code=Code.HOLDERS_DOWN)
 
 

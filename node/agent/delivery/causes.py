@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from node.agent.delivery.expected import Expected, records_needed
 from node.agent.delivery.on_disk import Found
+from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.names import SQLITE_SIDECARS
 from protocol.streams.marks import size_of
@@ -18,16 +19,16 @@ if TYPE_CHECKING:
 REMEDIES = {
     Code.DISK_FULL: "free space (see `spore doctor` and `spore du`), or raise max_bytes or max_disk_usage_percent",
     Code.STORE_UNAVAILABLE: "repair the root's disk or mount",
-    Code.HOLDERS_DOWN: "start a holder (see `spore where {name}`), or give the file up with `spore rm`",
+    Code.HOLDERS_DOWN: "start a holder (see `{where}`), or give the file up with `spore rm`",
     Code.PEER_NOT_ACCEPTING: "run `spore drain --undo`",
-    Code.IN_PROGRESS: "wait, or run `spore sync {name} --priority high`",
-    Code.QUEUED: "run `spore sync {name}`",
-    Code.CONFLICT: "`spore get {name} --here` gets the newest version, and keeps yours",
+    Code.IN_PROGRESS: "wait, or run `{sync_first}`",
+    Code.QUEUED: "run `{sync}`",
+    Code.CONFLICT: "`{get}` gets the newest version, and keeps yours",
     Code.FILE_IN_USE: "close the program that has it open",
-    Code.PERMISSION_DENIED: "let the agent's user write there, and run `spore get {name} --here`",
+    Code.PERMISSION_DENIED: "let the agent's user write there, and run `{get}`",
 }
 NOT_WRITTEN = "this node's store has the content, but has not written it to its path"
-OTHER_REMEDY = "see `spore logs`, and run `spore get {name} --here`"
+OTHER_REMEDY = "see `spore logs`, and run `{get}`"
 
 
 class Download(NamedTuple):
@@ -61,7 +62,12 @@ def explain(blobstore: BlobStore, expected: Expected, found: Found, download: Do
     code = code_in(cause)
     if code is not Code.DISK_FULL and "; " in cause:  # it has its own remedy
         return Reason(code, cause)
-    remedy = REMEDIES.get(code, OTHER_REMEDY).format(name=expected.name)
+    remedy = REMEDIES.get(code, OTHER_REMEDY).format(
+        where=shell.command("spore", "where", expected.name),
+        sync=shell.command("spore", "sync", expected.name),
+        sync_first=shell.command("spore", "sync", expected.name, "--priority", "high"),
+        get=shell.command("spore", "get", expected.name, "--here"),
+    )
     return Reason(code, f"{cause}; {remedy}")
 
 
@@ -74,7 +80,8 @@ def _cause(blobstore: BlobStore, expected: Expected, found: Found, download: Dow
         return download.why
     path = blobstore.store.root / expected.path
     if os.path.islink(path):  # `get --here` does not replace one
-        remedy = f"to get the published version, delete it and run `spore sync {expected.name}`"
+        sync = shell.command("spore", "sync", expected.name)
+        remedy = f"to get the published version, delete it and run `{sync}`"
         return Reason(Code.CONFLICT, f"its path has your own symlink to another file; {remedy}")
     if found.exists and not found.is_replica:
         return Reason(Code.CONFLICT, "its path has your own file, or a replica that was changed")

@@ -10,7 +10,6 @@ The file is published as a whole, because merging two valid files by key can giv
 from __future__ import annotations
 
 import asyncio
-import shlex
 import time
 from collections.abc import Callable
 from hashlib import sha256
@@ -29,6 +28,7 @@ from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.config import HOSTS_FILE_NAME, ConfigError, parse_fleet
 from node.config.editing import EditError, value_at, with_value, without_value
 from node.config.local_host import on_this_machine
+from protocol import shell
 from protocol.effects import Report
 from protocol.errors import Code, SporeError, reason_of
 from protocol.fleet import Fleet
@@ -164,7 +164,8 @@ class Configuration(Follower):
             raise EditError(f"it is for cluster {fleet.cluster}; a cluster cannot be renamed")
         if context.node not in fleet.hosts and not context.contexts.identity.facts.ephemeral:
             entry = value_at(read_hosts_file(context.directory), ("hosts", context.node)) or "{}"
-            add = f"`spore config set hosts.{context.node} {shlex.quote(entry)}`"
+            configure = shell.command("spore", "config", "set", f"hosts.{context.node}", entry)
+            add = f"`{configure}`"
             raise EditError(f"it does not list {context.node}; to keep this node, run {add} on an issuer")
         on_this_machine(fleet, context.node, context.env, self._machine)
         return fleet
@@ -177,7 +178,8 @@ class Configuration(Follower):
         if (here or "files") != (there or "files") and not (
             earlier and parse_fleet(earlier.text).host(node).root == here
         ):
-            keep = f"`spore config set hosts.{node}.root {shlex.quote(here or 'files')}`"
+            configure = shell.command("spore", "config", "set", f"hosts.{node}.root", here or "files")
+            keep = f"`{configure}`"
             raise EditError(f"it would move the root that this node's own file sets; run {keep} on an issuer")
 
     # --- publishing ---
@@ -275,9 +277,10 @@ class Configuration(Follower):
     def describe_loss(self, version: ConfigVersion) -> str:
         winner = self.history.winner_over(version) or self.history.current
         assert winner is not None
+        configure = shell.command("spore", "config", "diff", version.id[:8])
         return (
             f"the change {version.id[:8]} ({version.note}) lost to a concurrent change on {winner.issuer} "
-            f"({winner.note or 'its file'}); see `spore config diff {version.id[:8]}`, then repeat it, or "
+            f"({winner.note or 'its file'}); see `{configure}`, then repeat it, or "
             "dismiss this with `spore config apply`"
         )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
@@ -12,6 +11,7 @@ from node.config.tunnel_routes import TunnelEnd, tunnel_routes
 from node.peers.pki.identity import Identity
 from node.peers.pki.token_entries import TokenEntry
 from node.peers.pki.tokens import ADDRESSES_MAX, TOKENS_FILE, TokenStore, parse_token
+from protocol import shell
 from protocol.fleet import Fleet
 from protocol.placement.roles import role_patterns
 from protocol.scope import QUOTA_BYTES_MAX, guest_scope, parse_scope
@@ -89,7 +89,7 @@ def _with_rights_of(role: str, terms: Terms, fleet: Fleet) -> Terms:
 def join_command(token: str, node: str = "", limit: str = "") -> str:
     """Return the shell command that adds a machine with this token."""
     options = [*(["--node", node] if node else []), *(["--limit", limit] if limit else [])]
-    return shlex.join(["spore", "join", token, *options, "--start"])
+    return shell.command("spore", "join", token, *options, "--start")
 
 
 def token_row(token_id: str, entry: TokenEntry, now: float, exposures: Mapping[str, int]) -> TokenRow:

@@ -40,6 +40,7 @@ from node.peers.pki.identity import (
 from node.peers.pki.issuer_client import Answered, IssuerRequestError, ask
 from node.peers.pki.tls import pinned_join_context, unverified_join_context
 from node.peers.pki.tokens import Token, TokenError, parse_token
+from protocol import shell
 from protocol.errors import Code, SporeError, code_of
 from protocol.fleet import PORT_DEFAULT, split_address
 from protocol.gossip.capabilities import FEATURES
@@ -236,9 +237,9 @@ def _ask_issuers(
         except IssuerRequestError as error:
             problems.append(str(error))
             if address.startswith("127.") and not token.is_tunneled:  # `spore init` uses it without a default route
+                configure = shell.command("spore", "config", "set", f"hosts.{issuer}.address", "HOST")
                 problems.append(
-                    f"if {issuer} is another machine, run `spore config set hosts.{issuer}.address HOST` and "
-                    "`spore restart` there, and invite again"
+                    f"if {issuer} is another machine, run `{configure}` and `spore restart` there, and invite again"
                 )
         except JoinError as error:
             if error.final:
@@ -255,7 +256,7 @@ def tunnel_advice(token: Token) -> str:
     """Say what to do if no issuer can be reached. The line of `spore invite` includes this, so it has no quotes."""
     if token.is_tunneled:
         return (
-            f"this line needs the tunnel of spore invite --ssh HOST to this machine: see spore status on {token.issuer}"
+            f"this line needs the tunnel of spore invite --ssh HOST to this machine: see the status of {token.issuer}"
         )
     return f"if {token.issuer} is behind NAT or a firewall, use spore invite --ssh HOST there"
 

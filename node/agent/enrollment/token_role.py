@@ -16,6 +16,7 @@ from node.config.local_host import with_role
 from node.config.values import read_role
 from node.peers.pki.certificates import CertificateFacts
 from node.peers.pki.tokens import TokenError
+from protocol import shell
 from protocol.fleet import ROLE_DEFAULT, Fleet
 from protocol.placement.roles import role_notice
 
@@ -58,7 +59,8 @@ def role_messages(directory: Path, facts: CertificateFacts) -> list[str]:
     if given == host.role:
         messages.append(f"its role is {given}")
     elif given:
-        change = f"`spore config set hosts.{facts.node}.role {given}` on an issuer changes that"
+        configure = shell.command("spore", "config", "set", f"hosts.{facts.node}.role", given)
+        change = f"`{configure}` on an issuer changes that"
         messages.append(f"the hosts file gives it the role {host.role}, and not the token's; {change}")
     if notice := role_notice(fleet, host):
         messages.append(notice)

@@ -5,7 +5,6 @@ Until the lock is released, systemd stops nothing: login sessions, SSH tunnels a
 
 from __future__ import annotations
 
-import shlex
 import shutil
 import sys
 import time
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from node.agent.preemption.notice import PollResult, PreemptionNotice
 from node.base.host.init_system import STOP_SECONDS
+from protocol import shell
 
 if TYPE_CHECKING:
     from node.base.host.logind import Logind
@@ -83,7 +83,8 @@ class SystemShutdown:
         if delay is None or delay >= needed or self.provider in WITH_EARLIER_NOTICE:
             return ""
         program = shutil.which(f"{sys.prefix}/bin/spore") or shutil.which("spore") or "spore"  # sudo resets the PATH
-        remedy = f"run `sudo {shlex.quote(program)} service delay`"
+        remedy_command = shell.command("sudo", program, "service", "delay")
+        remedy = f"run `{remedy_command}`"
         if not delay:
             remedy = f"logind grants no delay lock, so install D-Bus and polkit, and {remedy}"
         return f"a shutdown waits only {delay:g} s for the final flush, which may need {needed:g} s; {remedy}"

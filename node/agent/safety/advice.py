@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from protocol import shell
 from protocol.fleet import WATCH_KIND
 
 if TYPE_CHECKING:
@@ -32,4 +32,4 @@ def name_for(context: AgentContext, kind: str, path: str, version: str = "") -> 
 
 def watch_command(context: AgentContext, folder: str, name: str = "") -> str:
     """Return the command that stores a directory. Without `name`, it adds to the history of no other directory."""
-    return shlex.join(["spore", "watch", folder, "--name", name or name_for(context, WATCH_KIND, folder), "--wait"])
+    return shell.command("spore", "watch", folder, "--name", name or name_for(context, WATCH_KIND, folder), "--wait")

@@ -7,7 +7,6 @@ has not finished or has failed, and as unprotected if it cannot become an artifa
 from __future__ import annotations
 
 import asyncio
-import shlex
 import sqlite3
 import time
 from collections.abc import Sequence
@@ -24,6 +23,7 @@ from node.capture.root.unprotected import IN_PROGRESS, Group, without_ignored
 from node.capture.watch.sources import StoredDirectory
 from node.capture.watch.threads import in_thread
 from node.saves.names import stays_open
+from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
@@ -138,7 +138,7 @@ class FileCheck:
             path = content["path"]
             self.pending[path] = AMONG_REPLICAS if path.startswith(store.replica_folders) else UNKNOWN_CONTENT
             self.sizes[path] = content["size"]
-            self.commands[path] = shlex.join(["spore", "adopt", str(store.root.absolute())])
+            self.commands[path] = shell.command("spore", "adopt", str(store.root.absolute()))
 
     async def _walk_places(self, until: float) -> None:
         from node.agent.safety.places import Places
@@ -301,7 +301,7 @@ class FileCheck:
     def _lacks_version(self, path: str, what: str) -> Reason:
         kind = self._agent.fleet.kind_of_path(path)
         file = str(self._agent.store.root.absolute() / path)
-        command = shlex.join(["spore", "put", file, "--kind", kind.name if kind else "file", "--name", path])
+        command = shell.command("spore", "put", file, "--kind", kind.name if kind else "file", "--name", path)
         why = f"is {what} without a version, as after `spore rm` or expiry"
         return Reason(Code.DELETED, f"{why}; delete it, or run `{command}`")
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.dbsearch.queries import QueryFailedError, request
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
+from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.fleet import matches_any
 from protocol.values import NodeId
@@ -60,7 +61,7 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
     """Ask one node whether it can be destroyed. A node that cannot be asked, or does not answer, counts as unsafe."""
     members = agent.core.members
     if not members.is_alive(node):
-        remove = f"spore remove {node}"
+        remove = shell.command("spore", "remove", node)
         if members.is_ephemeral(node):
             remove += " --keep-token"  # others may share the token
         return _unsafe(Code.PEER_UNREACHABLE, f"it is down; start its agent, or run `{remove}` if it is gone for good")

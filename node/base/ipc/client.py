@@ -23,6 +23,7 @@ from node.base.ipc.errors import (
     require_linux,
 )
 from node.base.ipc.responses import error_code
+from protocol import shell
 from protocol.errors import Code, code_of
 from storage.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
 
@@ -72,9 +73,10 @@ class Client(FramedConnection):
         return response_error(line)
 
     def gone(self) -> CommandError:
+        start = shell.command("spore", "start", self.directory)
         return CommandError(
             f"the agent at {self.directory} stopped before it had answered; see `spore logs`, and start it again with "
-            f"`spore start {self.directory}`",
+            f"`{start}`",
             code=Code.AGENT_STOPPING,
         )
 
@@ -125,7 +127,8 @@ def _no_agent(directory: Path) -> NoAgentError:
     if doing := starting_at(directory):
         return AgentStartingError(f"the agent at {directory} is starting and does not answer yet: it is {doing}")
     if (directory / "identity").is_dir():
-        return NoAgentError(f"no agent runs at {directory}; start it with `spore start {directory}`")
+        start = shell.command("spore", "start", directory)
+        return NoAgentError(f"no agent runs at {directory}; start it with `{start}`")
     return NoAgentError(
         f"no agent runs at {directory}, which is not a data directory; pass one with --dir or $SPORE_DIR, or "
         "make one with `spore init` or `spore join`"

@@ -2,12 +2,15 @@
 
 from collections.abc import Sequence
 
+from protocol import shell
+
 NAMED_MAX = 3  # nodes in one sentence
 
 
 def about_down_nodes(nodes: Sequence[str]) -> str:
     """Say what to do when data lacks copies because these persistent nodes are down."""
     if len(nodes) == 1:
-        return f"{nodes[0]} is down: start it, add a node, or run `spore remove {nodes[0]}` if it is lost"
+        remove = shell.command("spore", "remove", nodes[0])
+        return f"{nodes[0]} is down: start it, add a node, or run `{remove}` if it is lost"
     names = ", ".join(nodes[:NAMED_MAX]) + ", …" * (len(nodes) > NAMED_MAX)
     return f"{names} are down: start them, add nodes, or run `spore remove NODE` for each that is lost"

@@ -15,6 +15,7 @@ from pathlib import Path
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.watch import deletions
 from node.capture.watch.registry import Registration
+from protocol import shell
 from protocol.errors import Code
 from protocol.names import check_path
 from protocol.streams import order
@@ -54,9 +55,9 @@ class Naming:
                 return Registration(candidate, path, generation=deleted_generation + 1)
         if force and name not in self.active_names and self._may_supersede(name, user):
             return Registration(name, path, generation=order.next_generation(self.view, name, 0))
+        restore = shell.command("spore", "restore", name, path)
         raise ApiError(
-            f"{name} has the snapshots of another directory; choose another --name, or continue them after "
-            f"`spore restore {name} {path}`",
+            f"{name} has the snapshots of another directory; choose another --name, or continue them after `{restore}`",
             code=Code.CONFLICT,
         )
 

@@ -9,6 +9,7 @@ from node.capture.streams import retiring
 from node.capture.streams.history import RetiredCounts
 from node.capture.streams.writer import StreamWriter, ask_all
 from node.capture.watch.registry import Registration
+from protocol import shell
 from protocol.effects import Report
 from protocol.holds import Cause
 from protocol.retention import making_space, upkeep
@@ -19,7 +20,7 @@ from protocol.values import Record
 FOR_SPACE = "the holders or the quota have no space for the newest save"
 BLOCKED = (
     "has no space for its newest save, and the history that is left must stay or would not free enough; "
-    "add disk space, raise the quota, or release a hold (see `spore restore {name} --list`)"
+    "add disk space, raise the quota, or release a hold (see `{listing}`)"
 )
 
 
@@ -109,5 +110,6 @@ class Pruner:
         """Tell the user that the newest save has no space. It is logged once, until a snapshot is durable again."""
         if not self.alert:
             name = self._registration.name
-            self.alert = f"{name} {BLOCKED.format(name=name)}"
+            listing = shell.command("spore", "restore", name, "--list")
+            self.alert = f"{name} {BLOCKED.format(listing=listing)}"
             self._context.report(Report("error", "save_refused", self.alert))

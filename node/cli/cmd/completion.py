@@ -16,6 +16,7 @@ from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.cli.options import command
 from protocol.errors import code_of
+from protocol.shell import command as shell_command
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -92,19 +93,18 @@ def _start_file(shell: str) -> Path | None:
 
 
 def _install(shell: str, script: str) -> None:
-    from shlex import quote
-
     path, start = _script_path(shell), _start_file(shell)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"{script}\n")
     if start is not None:
         before = start.read_bytes() if start.exists() else b""
-        line = os.fsencode(f"if [ -f {quote(str(path))} ]; then . {quote(str(path))}; fi  {MARK}\n")
+        line = os.fsencode(f"if [ -f {shell_command(path)} ]; then . {shell_command(path)}; fi  {MARK}\n")
         if line not in before:
             with start.open("ab") as file:
                 file.write(b"\n" * (before[-1:] not in (b"", b"\n")) + line)
     print(f"wrote {path}{f', and a line in {start} that loads it' if start else ''}")
-    print(f"completion is enabled in every new {shell}; for this one, run `source {quote(str(path))}`")
+    source = shell_command("source", path)
+    print(f"completion is enabled in every new {shell}; for this one, run `{source}`")
 
 
 def _remove(shell: str) -> None:

@@ -9,6 +9,7 @@ import click
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.base.render.text import counted, moment, plain, print_json, print_json_rows, print_table
 from node.cli.options import SECONDS, ask, command
+from protocol import shell
 from protocol.errors import Code
 
 # The arguments of each action. Those in brackets are optional.
@@ -52,7 +53,8 @@ def config(action: str, words: tuple[str, ...], wait: float, note: str | None, d
     """
     expected = ACTIONS[action].split()
     if not sum(not word.startswith("[") for word in expected) <= len(words) <= len(expected):
-        raise click.UsageError(f"write `{f'spore config {action} {ACTIONS[action]}'.strip()}`")
+        usage = f"{shell.command('spore', 'config', action)} {ACTIONS[action]}".strip()
+        raise click.UsageError(f"write `{usage}`")
     if action == "history":
         return _print_history(ask(directory, "config_history"), as_json)
     first = words[0] if words else None

@@ -12,6 +12,7 @@ from node.base.render.text import counted, in_bytes, plain, print_json
 from node.cli.cmd.restore import parse_moment
 from node.cli.options import ask, command
 from node.commands.workflows.resolution import resolve, takes_short_names
+from protocol import shell
 from protocol.errors import Code
 
 STALE_FILES = (
@@ -76,7 +77,8 @@ def get(
             if version or newest or at or not is_folder(client, f"{name.rstrip('/')}/"):
                 raise
         if not name.endswith("/"):
-            message = f"{name} is a directory; `spore get {name}/` downloads its contents"
+            remedy = shell.command("spore", "get", f"{name}/")
+            message = f"{name} is a directory; `{remedy}` downloads its contents"
             raise CommandError(message, code=Code.INVALID_NAME) from None
         facts, target = fetch_below(name, output, directory)
         click.echo(f"spore: {STALE_FILES}", err=True)
@@ -101,7 +103,8 @@ def _restore(name: str, output: str | None, version: str, directory: Path, as_js
     from node.commands.restore import restore
     from storage.snapshots.entries import RESTORING
 
-    target, advice = Path(output or name.rpartition("/")[2]), f"`spore restore {name.partition('/')[2]}`"
+    remedy = shell.command("spore", "restore", name.partition("/")[2])
+    target, advice = Path(output or name.rpartition("/")[2]), f"`{remedy}`"
     if version:
         raise CommandError(f"{name} is a watched directory; {advice} with --at gets an older snapshot", EXIT_USAGE)
     if output == "-":

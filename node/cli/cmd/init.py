@@ -1,6 +1,5 @@
 """`spore init`: create a cluster."""
 
-import shlex
 import socket
 import sys
 from pathlib import Path
@@ -12,6 +11,7 @@ from node.cli.cmd.completion import offer
 from node.cli.cmd.token import TOKEN_SECONDS
 from node.cli.options import ask, command, folder_argument
 from node.commands.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
+from protocol import shell
 
 
 @command("spore init --node gpu-1 --host gpu-2=10.0.0.2:7946 --start")
@@ -53,8 +53,10 @@ def init(
         start_agent(place, peers_seconds=0)
         _print_joins(place, named)
     else:
-        print(f"next: `spore start{dir_option(place)}` starts its agent; the settings are in {place / HOSTS_FILE}")
-        print(f"      `spore invite{dir_option(place)}` prints the command that adds another machine")
+        remedy = shell.command("spore", "start", *dir_option(place))
+        print(f"next: `{remedy}` starts its agent; the settings are in {place / HOSTS_FILE}")
+        invite = shell.command("spore", "invite", *dir_option(place))
+        print(f"      `{invite}` prints the command that adds another machine")
     print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, in case this node is lost")
     if message := offer():
         print(f"{'':{6 if start else 5}} {message}")
@@ -69,12 +71,14 @@ def start_agent(place: Path, peers_seconds: float) -> None:
     start(place, peers_seconds)
     print(f"its agent is running and logs to {place / LOG}")
     option = dir_option(place)
-    print(f"`spore stop{option}` stops it; `spore service install{option}` starts it at every boot")
+    stop = shell.command("spore", "stop", *option)
+    install = shell.command("spore", "service", "install", *option)
+    print(f"`{stop}` stops it; `{install}` starts it at every boot")
 
 
-def dir_option(place: Path) -> str:
+def dir_option(place: Path) -> list[str]:
     """Return the option that a printed command needs to find this data directory."""
-    return "" if place == default_folder() else f" --dir {shlex.quote(str(place))}"
+    return [] if place == default_folder() else ["--dir", str(place)]
 
 
 def host_name() -> str:
@@ -88,11 +92,12 @@ def _print_joins(place: Path, node: str) -> None:
 
     others = [name for name in load_fleet(place / HOSTS_FILE).hosts if name != node]
     if not others:
-        print(f"next:  `spore invite{dir_option(place)}` prints the command that adds another machine")
+        invite = shell.command("spore", "invite", *dir_option(place))
+        print(f"next:  `{invite}` prints the command that adds another machine")
         return
     word = ask(place, "token", ttl_seconds=TOKEN_SECONDS, uses=len(others))["token"]
     print("\nnext, within an hour, run the matching command on each other machine:")
-    print(*(f"  spore join {word} --node {name} --start" for name in others), "", sep="\n")
+    print(*("  " + shell.command("spore", "join", word, "--node", name, "--start") for name in others), "", sep="\n")
 
 
 def _second_issuer(place: Path, node: str) -> str:
@@ -101,5 +106,6 @@ def _second_issuer(place: Path, node: str) -> str:
 
     marked = [name for name, host in load_fleet(place / HOSTS_FILE).hosts.items() if host.issuer and name != node]
     if marked:
-        return f"once {marked[0]} runs, `spore issuer {marked[0]} --dir {place}` makes it an issuer too"
+        authorize = shell.command("spore", "issuer", marked[0], "--dir", place)
+        return f"once {marked[0]} runs, `{authorize}` makes it an issuer too"
     return "add a second issuer with `spore config set hosts.NODE.issuer true` and `spore issuer NODE`"

@@ -1,6 +1,5 @@
 """`spore invite`: print the command that adds a machine."""
 
-import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,11 +11,12 @@ from node.base.render.text import counted, in_time, plain, print_result
 from node.cli.cmd.init import dir_option
 from node.cli.cmd.token import new_token, terms_options
 from node.cli.options import ask, command
+from protocol import shell
 
 if TYPE_CHECKING:
     from node.agent.enrollment.installer import Bundle
 
-BUILD = "spore invite --build"
+BUILD = ("spore", "invite", "--build")
 
 
 # JSON: InstallingInvitation
@@ -102,9 +102,8 @@ def invite(
     if not (bundles or as_json):
         if facts["ephemeral"]:
             _print_run_command(variables)
-        print(
-            f"for a line that also installs spore, first run `{BUILD} x86_64{dir_option(directory)}`", file=sys.stderr
-        )
+        build = shell.command(*BUILD, "x86_64", *dir_option(directory))
+        print(f"for a line that also installs spore, first run `{build}`", file=sys.stderr)
     _warn_of_other_versions(bundles)
     _warn_of_home(directory, facts, as_json)
 
@@ -115,7 +114,7 @@ def _open_tunnels(directory: Path, hosts: tuple[str, ...], port: int) -> int:
 
     for destination in list(map(parse_destination, hosts)):
         port = open_tunnel(directory, destination, port)
-        closing = f"spore invite --close {shlex.quote(destination.name)}{dir_option(directory)}"
+        closing = shell.command("spore", "invite", "--close", destination.name, *dir_option(directory))
         print(f"the agent keeps a tunnel to {destination.name} open; `{closing}` ends it", file=sys.stderr)
     return port
 
@@ -157,5 +156,5 @@ def _warn_of_other_versions(bundles: list["Bundle"]) -> None:
     version = release_name().partition("-")[0]
     for bundle in bundles:
         if bundle.version != version:
-            build = f"`{BUILD} {bundle.machine}` builds a new one"
+            build = f"`{shell.command(*BUILD, bundle.machine)}` builds a new one"
             print(f"warning: the bundle has spore {bundle.version}, and this is {version}; {build}", file=sys.stderr)

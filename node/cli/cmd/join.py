@@ -15,6 +15,7 @@ from node.base.ipc.address import LAPTOP_MARK
 from node.base.ipc.errors import CommandError
 from node.cli.cmd.init import dir_option, host_name, start_agent
 from node.cli.options import command, folder_argument, usable_default_folder
+from protocol import shell
 
 if TYPE_CHECKING:
     from node.agent.enrollment.join import Joined
@@ -83,7 +84,8 @@ def join(
     if not (laptop or joined.identity.facts.ephemeral):
         _print_address(joined, whereabouts.address)
     if not (laptop or start):
-        print(f"next: `spore start{dir_option(place)}`")
+        remedy = shell.command("spore", "start", *dir_option(place))
+        print(f"next: `{remedy}`")
         return
     if not laptop:
         start_agent(place, PEERS_SECONDS)
@@ -101,4 +103,5 @@ def _print_address(joined: "Joined", stated: str) -> None:
     listed = (fleet.host(node).dial_address or "none") if fleet else stated
     if listed != stated and (stated or listed == "none"):
         has = "no address and only dials out" if listed == "none" else f"the address {listed}"
-        print(f"the hosts file gives it {has}; `spore config set hosts.{node}.address HOST:PORT` on an issuer sets one")
+        configure = shell.command("spore", "config", "set", f"hosts.{node}.address", "HOST:PORT")
+        print(f"the hosts file gives it {has}; `{configure}` on an issuer sets one")

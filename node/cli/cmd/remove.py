@@ -7,6 +7,7 @@ import click
 from node.base.render.text import print_result
 from node.cli.cmd.revoke import ended_tokens
 from node.cli.options import ask, command
+from protocol import shell
 
 
 # JSON: NodeRemoval
@@ -23,7 +24,9 @@ def remove(node: str, keep_token: bool, directory: Path, as_json: bool) -> None:
     facts = ask(directory, "remove", node=node, **({"keep_token": True} if keep_token else {}))
     lines = [f"{facts['node']} is removed permanently"]
     if not keep_token and (ended := ended_tokens(facts)):
-        lines.append(f"{ended} (if no stranger has it, `spore remove {facts['node']} --keep-token` restores it)")
+        remedy = shell.command("spore", "remove", facts["node"], "--keep-token")
+        lines.append(f"{ended} (if no stranger has it, `{remedy}` restores it)")
     if facts.get("listed", True):
-        lines.append(f"delete it from the hosts file too: run `spore config unset hosts.{facts['node']}` on an issuer")
+        configure = shell.command("spore", "config", "unset", f"hosts.{facts['node']}")
+        lines.append(f"delete it from the hosts file too: run `{configure}` on an issuer")
     print_result(facts, as_json, "; ".join(lines))

@@ -1,6 +1,5 @@
 """`spore restore`: recreate a watched directory from a snapshot."""
 
-import shlex
 import signal
 import time
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -27,6 +26,7 @@ from node.base.render.text import (
 )
 from node.cli.options import SECONDS, UserPath, ask, command
 from node.cli.stores import locations, opened, store_option
+from protocol import shell
 from protocol.errors import Code
 
 if TYPE_CHECKING:
@@ -343,7 +343,7 @@ def _name_other_directories(data: Path, name: str, options: list[str]) -> None:
         rows = client.watches(f"watch/{short_name(name)}")
     for row in rows:
         if row["name"].startswith(prefix) and row["snapshots"]:
-            line = shlex.join(["spore", "restore", row["name"], row["name"].removeprefix(prefix), *options])
+            line = shell.command("spore", "restore", row["name"], row["name"].removeprefix(prefix), *options)
             click.echo(plain(f"spore: the run also has {row['path']}; restore it with: {line}"), err=True)
 
 

@@ -1,6 +1,5 @@
 """`spore rm`: delete one name, one version, or all names that a glob or a prefix selects."""
 
-import shlex
 import sys
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -37,6 +36,7 @@ from node.commands.workflows.removal import (
     select_version,
 )
 from node.commands.workflows.resolution import MISSING, resolve
+from protocol import shell
 from protocol.errors import Code
 
 if TYPE_CHECKING:
@@ -219,7 +219,8 @@ def _meant(directory: Path, text: str, error: CommandError, options: _Options) -
     if options.asks and not options.dry_run:
         _ask(plain(f"Delete {found.name} on every node, including the original files? [y/N] "))
     elif not (options.dry_run or (options.yes and found.match == "path")):
-        message = f"nothing was deleted; give the full name: `spore rm {shlex.quote(found.name)}`"
+        remove = shell.command("spore", "rm", found.name)
+        message = f"nothing was deleted; give the full name: `{remove}`"
         raise CommandError(plain(message), code=Code.NOT_FOUND)
     return found.name
 
@@ -366,4 +367,4 @@ def _print_kept(names: list[str]) -> None:
 def _print_undo_hint(pattern: str) -> None:
     """Print how to undo the deletion. Only on a terminal, so that scripts see the output of earlier releases."""
     if sys.stdout.isatty():
-        print(plain(f"to undo this within 24 hours, if the disks have space: spore undelete {shlex.quote(pattern)}"))
+        print("to undo this within 24 hours, if the disks have space:", shell.command("spore", "undelete", pattern))

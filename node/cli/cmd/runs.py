@@ -10,6 +10,7 @@ from node.base.ipc.runs import resumed_after_edits
 from node.base.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 from node.cli.options import ask, command
 from node.cli.stores import locations, opened, store_option
+from protocol import shell
 
 NAMED_MAX = 3  # nodes for each reason that the trash has nothing
 
@@ -93,7 +94,8 @@ def _remarks(row: Row) -> list[str]:
         usual = in_time(row["save_interval_seconds"])
         remarks.append(f"its last save was {ago(row['saved_time'])}, although it saved every {usual}")
     if row.get("went_backwards"):
-        remarks.append(f"it went backwards, because {row['went_backwards']}; see `spore restore {row['name']} --list`")
+        listing = shell.command("spore", "restore", row["name"], "--list")
+        remarks.append(f"it went backwards, because {row['went_backwards']}; see `{listing}`")
     return remarks
 
 
@@ -130,7 +132,8 @@ def _reach(name: str, history: Row) -> list[tuple[str, str]]:
     """Say how far back the kept snapshots and the trash reach."""
     lines = [("history", _back_to(history["oldest_kept"])), ("trash", _back_to(history["oldest_retired"]))]
     if history["oldest_retired"]:
-        return [*lines, ("", f"see `spore restore {name} --list --all`")]
+        listing = shell.command("spore", "restore", name, "--list", "--all")
+        return [*lines, ("", f"see `{listing}`")]
     lines += [("", f"{node} keeps none: {why}") for node, why in sorted(history["no_room"].items())[:NAMED_MAX]]
     lines += [("", f"{node} was not asked: {why}") for node, why in sorted(history["not_asked"].items())[:NAMED_MAX]]
     return lines

@@ -1,6 +1,5 @@
 """`spore safe`: ask the agents whether this machine can be destroyed without data loss, and print the answer."""
 
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons, print_unprotected
 from node.commands.workflows.errors import row_code
 from node.commands.workflows.machine_safety import directory_option, machine_verdict
+from protocol import shell
 from protocol.errors import Code, Reason
 
 
@@ -127,4 +127,6 @@ def _print_dismissal(facts: dict[str, Any], arguments: dict[str, Any], directory
         words += ["--with", nodes]
     for pattern in dict.fromkeys([*arguments.get("ignore", ()), *patterns]):
         words += ["--ignore", pattern]
-    print(f"to accept the loss of the unprotected files:\n  {plain(shlex.join(words) + directory_option(directory))}")
+    print(
+        f"to accept the loss of the unprotected files:\n  {plain(shell.command(*words) + directory_option(directory))}"
+    )

@@ -16,6 +16,7 @@ from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain,
 from node.cli.options import SECONDS, UserPath, command
 from node.cli.views import write_plot
 from node.commands.workflows.progress import LOGGED_SECONDS, Position, ProgressLine
+from protocol import shell
 from protocol.errors import Code
 
 if TYPE_CHECKING:
@@ -167,7 +168,7 @@ def _run(case: Case, plot: Path | None) -> Report:
 
     report, samples = run_sampled(case)
     verdict = f"{_verdict(asdict(report) | {'passed': report.passed})} ({report.nodes} nodes)"
-    write_plot(plot, draw(samples, f"{report.reproduce} --plot {plot}", verdict))
+    write_plot(plot, draw(samples, f"{report.reproduce} {shell.command('--plot', plot)}", verdict))
     return report
 
 
@@ -233,7 +234,8 @@ def _fleet(hosts: Path) -> Fleet:
     try:
         return load_fleet(hosts)
     except ConfigError as error:
-        message = f"{str(error).splitlines()[0]}; `spore check {hosts}` lists every error"
+        check = shell.command("spore", "check", hosts)
+        message = f"{str(error).splitlines()[0]}; `{check}` lists every error"
         raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG) from error
 
 

@@ -10,6 +10,7 @@ from node.base.render.text import ago, amount, counted, in_bytes, in_time, plain
 from node.cli.cmd.peers import print_peers
 from node.cli.options import ask, command
 from node.cli.views.artifacts import loss, undurable_changes
+from protocol import shell
 
 
 # JSON: Status
@@ -166,7 +167,8 @@ def _print_conflicts(facts: dict[str, Any]) -> None:
     for path in behind.get("paths", ()):
         if path in undelivered:
             continue
-        print(f"behind   {plain(path)} is your own file; `spore get KIND/{plain(path)} --here` gets the newest version")
+        get = shell.command("spore", "get", f"KIND/{path}", "--here")
+        print(f"behind   {plain(path)} is your own file; `{get}` gets the newest version")
     if behind.get("count", 0) > len(behind.get("paths", ())):
         print(f"         and {behind['count'] - len(behind['paths'])} more")
 

@@ -1,7 +1,6 @@
 """`spore ui`: print or open the dashboard's URL, with an SSH tunnel command if needed."""
 
 import os
-import shlex
 import socket
 import time
 from collections.abc import Mapping
@@ -11,8 +10,9 @@ from pathlib import Path
 import click
 
 from node.base.ipc.address import user_name
-from node.base.render.text import plain, print_json
+from node.base.render.text import print_json
 from node.cli.options import ask, command
+from protocol import shell
 
 BROWSER_SECONDS = 10.0  # how long the redirect file is kept for a browser that is starting
 
@@ -55,7 +55,7 @@ def tunnel(port: int, env: Mapping[str, str]) -> str:
     host, ssh_port = reached[2:] if len(reached) == 4 else (socket.gethostname(), "22")
     user = env.get("SUDO_USER") or user_name(os.getuid())
     other_port = ["-p", ssh_port] if ssh_port != "22" else []
-    return plain(shlex.join(["ssh", "-N", "-L", f"{port}:127.0.0.1:{port}", *other_port, f"{user}@{host}"]))
+    return shell.command("ssh", "-N", "-L", f"{port}:127.0.0.1:{port}", *other_port, f"{user}@{host}")
 
 
 def _open(url: str) -> None:

@@ -7,6 +7,7 @@ import click
 
 from node.base.render.text import plain, print_result
 from node.cli.options import ask, command
+from protocol import shell
 
 
 # JSON: WatchRow
@@ -31,6 +32,5 @@ def unwatch(target: str, forget: bool, directory: Path, as_json: bool) -> None:
         return
     row = ask(directory, "unwatch", name=path if is_path else target)
     name = plain(row["name"])
-    print_result(
-        row, as_json, f"{plain(row['path'])} is no longer watched; `spore rm watch/{name}` deletes its snapshots"
-    )
+    remove = shell.command("spore", "rm", f"watch/{name}")
+    print_result(row, as_json, f"{plain(row['path'])} is no longer watched; `{remove}` deletes its snapshots")

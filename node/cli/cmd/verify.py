@@ -10,6 +10,7 @@ from node.base.render.text import counted, in_bytes, moment, print_json, print_t
 from node.cli.options import command
 from node.cli.stores import store_option, view_of
 from node.commands.workflows.progress import stream_result
+from protocol import shell
 from protocol.errors import Code
 
 
@@ -79,4 +80,5 @@ def _rebuild(directory: Path, as_json: bool) -> None:
         return
     if aside is not None:
         print(f"the old manifest was moved to {aside}")
-    print(f"start the agent: it fills the new manifest from WAL, files and peers (`spore start {directory}`)")
+    start = shell.command("spore", "start", directory)
+    print(f"start the agent: it fills the new manifest from WAL, files and peers (`{start}`)")

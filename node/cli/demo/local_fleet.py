@@ -25,6 +25,7 @@ from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.config import HOSTS_FILE_NAME, parse_fleet
 from node.peers.pki.identity import Identity, begin_join, init_identity, install_identity
+from protocol import shell
 from protocol.errors import Code, SporeError
 
 START_SECONDS_MAX = 60.0  # generous: six agents that import their modules on two busy cores are slow
@@ -207,7 +208,8 @@ class LocalFleet:
         """Run the command line against one agent."""
         done = self.run(self.command(name, *arguments))
         if check and done.returncode:
-            raise LocalFleetError(f"spore {' '.join(arguments)} on {name} ended with {done.returncode}: {done.stderr}")
+            line = shell.command("spore", *arguments)
+            raise LocalFleetError(f"{line} on {name} ended with {done.returncode}: {done.stderr}")
         return done
 
     @classmethod

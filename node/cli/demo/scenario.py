@@ -26,6 +26,7 @@ from node.cli.demo.local_fleet import POLL_SECONDS, LocalFleet, LocalFleetError
 from node.cli.demo.trainer import read_checkpoint, save_checkpoint
 from node.cli.demo.training_run import TrainingRun
 from node.commands.workflows.progress import Display
+from protocol import shell
 from storage.portable.walk import files_below, ignore_error
 
 MODEL_BYTES = 64 << 20
@@ -389,7 +390,7 @@ def run(keep: bool = False, folder: Path | None = None) -> int:
         hosts[name]["root"] = str(shared)
     fleet = LocalFleet(base, hosts, {"nfs_sharing_groups": [list(PAIR)]}, {})
     screen = Screen()
-    screen.say(f"spore demo in {base}")
+    screen.say(f"spore demo, in {base}")
     broken: list[str] = []
     try:
         fleet.prepare()
@@ -420,7 +421,8 @@ def _finish(screen: Screen, base: Path, fleet: LocalFleet, broken: list[str], ke
     )
     if keep:
         ids = " ".join(str(node.process.pid) for node in fleet.nodes.values() if node.process and node.running)
-        screen.say(f"still running: try `spore status --dir {base / 'train-1'}`; stop with `kill {ids}`")
+        status = shell.command("spore", "status", "--dir", base / "train-1")
+        screen.say(f"still running: try `{status}`; stop with `{shell.command('kill', *ids.split())}`")
     else:
         shutil.rmtree(base)
     return 0

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from node.base.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_table
+from protocol import shell
 
 
 def print_unprotected(facts: dict[str, Any]) -> None:
@@ -50,7 +51,8 @@ def print_conflict_copies(siblings: Sequence[dict[str, Any]]) -> None:
     """Print the versions of an artifact that were kept under their own names after a write conflict."""
     for sibling in siblings:
         size, origin, name = in_bytes(sibling["size"]), plain(sibling["origin"]), plain(sibling["name"])
-        print(f"the version from {origin} is kept as the conflict copy {name}, {size}; `spore rm '{name}'` deletes it")
+        remove = shell.command("spore", "rm", name)
+        print(f"the version from {origin} is kept as the conflict copy {name}, {size}; `{remove}` deletes it")
 
 
 def undurable_changes(status: dict[str, Any]) -> str:

@@ -6,6 +6,7 @@ from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain,
 from node.commands.workflows.transfer_progress import note
 from node.external.bucket_jobs.jobs import TransferJob
 from node.external.bucket_jobs.reports import Report
+from protocol import shell
 
 
 def print_report(as_json: bool, order: TransferJob, report: Report, seconds: float) -> None:
@@ -62,7 +63,8 @@ def _print_estimate(order: TransferJob, report: Report) -> None:
         unknown = "its cost is not known: see `egress_prices` in the hosts file"
         print(unknown if report["cost"] is None else f"its egress would cost {money(report['cost'])}")
     if cheaper := report["cheaper"]:
-        print(f"{plain(cheaper['node'])} would do it for {money(cheaper['cost'])}: --nodes {plain(cheaper['node'])}")
+        option = shell.command("--nodes", cheaper["node"])
+        print(f"{plain(cheaper['node'])} would do it for {money(cheaper['cost'])}: {option}")
 
 
 def _print_rest(order: TransferJob, report: Report, moved: int, words: list[str]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -19,6 +18,7 @@ from node.capture.watch.registry import FILE_NAME, read_registrations
 from node.commands.restore.source import Source
 from node.config import load_fleet
 from node.external.mirror.ignore_rules import is_git_ignored
+from protocol import shell
 from protocol.errors import SporeError
 from protocol.scope import Access, GuestScope
 
@@ -80,17 +80,17 @@ def _warnings(directory: Path, name: str, root: str) -> Iterator[str]:
     yield f"warning: a guest that may read {name} gets these likely secrets: {', '.join(named)}{more}"
     yield f"to exclude them and erase all earlier snapshots of {name}, run this where it is watched:"
     rules = ["/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", path) for path in named]
-    folder = shlex.quote(root or "DIRECTORY")
-    watch = shlex.quote(name)
-    yield f"  printf '%s\\n' '' {shlex.join(rules)} >>{folder}/{IGNORE_FILE}"
+    folder = root or "DIRECTORY"
+    append = shell.command("printf", r"%s\n", "", *rules)
+    yield f"  {append} >>{shell.command(folder)}/{IGNORE_FILE}"
     is_usual = not root or directory == default_folder()
-    option = "" if is_usual else f" --dir {shlex.quote(str(directory))}"
-    for command in (
-        f"unwatch {watch}",
-        f"rm watch/{watch} --purge --run-inputs --yes",
-        f"watch {folder} --name {watch}",
+    option = () if is_usual else ("--dir", directory)
+    for words in (
+        ("unwatch", name),
+        ("rm", f"watch/{name}", "--purge", "--run-inputs", "--yes"),
+        ("watch", folder, "--name", name),
     ):
-        yield f"  spore {command}{option}"
+        yield "  " + shell.command("spore", *words, *option)
     yield "unfinished runs then need --newest-inputs; replace the secrets that a guest has had"
 
 

@@ -8,7 +8,6 @@ node sends its files.
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
@@ -33,6 +32,7 @@ from node.external.objectstore.credentials.aws_settings import Settings
 from node.external.objectstore.locations import Location
 from node.external.objectstore.opening import open_bucket
 from node.external.objectstore.values import BucketError, BucketUnavailableError, RequestControl
+from protocol import shell
 from storage.portable.walk import files_below, ignore_error, remove_empty_folders
 
 RULES = ".skyignore"
@@ -63,7 +63,7 @@ def task_pairs(
         steps += [f"create {url}" for url in sorted(mounts.absent)]
         if steps and (dry or not configure):
             words = [word for word in sys.argv[1:] if word not in ("--dry-run", "--configure")]
-            note(f"to {' and '.join(steps)}, run `{shlex.join(['spore', *words, '--configure'])}`")
+            note(f"to {' and '.join(steps)}, run `{shell.command('spore', *words, '--configure')}`")
     if lacking and configure and not dry:
         settings.allow(lacking)
         note(f"the hosts file now allows {', '.join(lacking)} on {settings.scope}; `spore config rollback` undoes that")

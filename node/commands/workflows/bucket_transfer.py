@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import socket
 import time
 from collections.abc import Callable
@@ -30,6 +29,7 @@ from node.external.mirror.endpoint.channel import ChannelBrokenError, EndpointEr
 from node.external.objectstore.locations import Location, is_url, read_location, settings_of
 from node.external.objectstore.opening import open_bucket
 from node.external.objectstore.values import ANYTHING, BucketError, BucketUnusableError, RequestControl
+from protocol import shell
 from protocol.errors import Code, SporeError, code_of
 
 POLL_SECONDS = 0.1
@@ -301,7 +301,7 @@ def _retry_command(report: str, options: Options) -> str:
     """Return the retry command with the endpoint options. A report that set them could redirect the credentials."""
     stated = ((f"--{name.replace('_', '-')}", value) for name, value in settings_of(options).items())
     words = [word for pair in stated for word in pair if word is not True] + ["--anonymous"] * options.anonymous
-    return shlex.join(["spore", "transfer", "--retry", report, *words])
+    return shell.command("spore", "transfer", "--retry", report, *words)
 
 
 def _read(origin: str, options: Options) -> bytes:

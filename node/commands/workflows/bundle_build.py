@@ -15,6 +15,7 @@ from urllib.parse import unquote, urlsplit
 from node.agent.enrollment.installer import BUNDLES
 from node.base.host.atomic_files import make_node_folder
 from node.base.ipc.errors import CommandError
+from protocol import shell
 from protocol.errors import Code
 
 SCRIPT = "deploy/standalone.py"
@@ -47,7 +48,8 @@ def _source(work: str) -> Path:
         return source
     source = Path(unquote(urlsplit(origin["url"]).path))
     if not (source / SCRIPT).exists():
-        message = f"{source} is not a checkout of spore; run `uv run {SCRIPT}` in one, or install spore from a git URL"
+        build = shell.command("uv", "run", SCRIPT)
+        message = f"{source} is not a checkout of spore; run `{build}` in one, or install spore from a git URL"
         raise CommandError(message, code=Code.NOT_FOUND)
     return source
 

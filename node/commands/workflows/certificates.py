@@ -20,6 +20,7 @@ from node.peers.pki.issuer_revival import manifest_fact, recreate_own, renew_own
 from node.peers.pki.rotation import STEPS, behind, state
 from node.peers.pki.second_issuer import send_key
 from node.peers.pki.tokens import TOKEN_PREFIX, TOKENS_FILE, TokenError, TokenStore, TokenStoreDamagedError, parse_token
+from protocol import shell
 from protocol.errors import Code, code_of
 from protocol.scope import ScopeError, quota_name
 
@@ -114,7 +115,10 @@ def add_issuer(directory: Path, node: str) -> None:
             host = load_fleet(directory / HOSTS_FILE_NAME).host(node)
             if not host.issuer or not host.dial_address:
                 message = f"{node} needs `issuer: true` and an address in {directory / HOSTS_FILE_NAME}; run "
-                message += f"`spore config set hosts.{node}.{'address HOST:PORT' if host.issuer else 'issuer true'}`"
+                configure = shell.command(
+                    "spore", "config", "set", f"hosts.{node}.{'address HOST:PORT' if host.issuer else 'issuer true'}"
+                )
+                message += f"`{configure}`"
                 raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG)
             send_key(Identity.load(directory, now=time.time()), node, host.dial_address, clock=time.time)
     except (IssuerRequestError, OSError) as error:

@@ -18,6 +18,7 @@ from node.commands.workflows.errors import usage_errors
 from node.config import FILE_BYTES_MAX, HOSTS_FILE_NAME, ConfigError, inspect_fleet, parse_fleet
 from node.config.editing import EditError, keys_of, value_at, with_value, without_value
 from node.peers.pki.signed import pack
+from protocol import shell
 from protocol.errors import Code, code_of
 
 Facts = dict[str, Any]
@@ -89,7 +90,8 @@ class ConfigCommands:
             text = _edited(name)
             facts = None if text == before["text"] else self._submit(text, before["base"], "edit")
         except CommandError as error:
-            kept = f"your edit is kept in {name}: correct it, and run `spore config apply {name}`"
+            configure = shell.command("spore", "config", "apply", name)
+            kept = f"your edit is kept in {name}: correct it, and run `{configure}`"
             raise CommandError(f"{error.message}; {kept}", error.exit_code, code=error.code) from error
         os.unlink(name)
         return facts

@@ -16,6 +16,7 @@ from node.base.render.text import in_bytes
 from node.capture.watch.registry import FILE_NAME, read_registrations
 from node.config import apply_environment, load_fleet
 from node.config.local_host import root_of
+from protocol import shell
 from protocol.errors import SporeError
 from protocol.fleet import Fleet
 from protocol.scope import Access, GuestScope
@@ -28,7 +29,7 @@ CAP_PERCENT_MAX = 99
 CANDIDATES_MAX = 1_000  # one page of `browse`
 
 
-def disk_warnings(directory: Path, node: str, dir_option: str) -> Iterator[str]:
+def disk_warnings(directory: Path, node: str, dir_option: list[str]) -> Iterator[str]:
     """Yield a warning for each limit on replicas that this node has reached or is close to. The agent need not run."""
     with suppress(SporeError, OSError):
         fleet = load_fleet(directory)
@@ -37,26 +38,30 @@ def disk_warnings(directory: Path, node: str, dir_option: str) -> Iterator[str]:
         try:
             with Client(directory) as client:
                 disk = client.ask("status")["disk"]
-            setting = f"run `spore config set{dir_option} hosts.{node}."
+            action = "run"
         except NoAgentError:
             disk = _measure(directory, fleet, node)
-            setting = f"start the agent and run `spore config set{dir_option} hosts.{node}."
+            action = "start the agent and run"
+        setting = ("spore", "config", "set", *dir_option)
         used = disk["used_percent"]
         cap = disk["cap_percent"]
         if used > cap - NEAR_CAP_POINTS:
             room = in_bytes(int(disk["capacity_bytes"] * max(0, cap - used) / 100))
             stores = f"only {room} more" if disk["accepting"] else "nothing"
             raised = min(math.ceil(max(90, used + 2 * NEAR_CAP_POINTS)), CAP_PERCENT_MAX)
-            change = f", or {setting}max_disk_usage_percent {raised}`" if raised > max(cap, used) else ""
+            remedy = shell.command(*setting, f"hosts.{node}.max_disk_usage_percent", raised)
+            change = f", or {action} `{remedy}`" if raised > max(cap, used) else ""
             yield (
                 f"warning: the disk of {node} is {used:.0f}% full and its cap is {cap:g}%, so it will store {stores} "
                 f"for other machines; free space{change}"
             )
         elif disk["max_bytes"] and disk["held_bytes"] > disk["max_bytes"] * NEAR_QUOTA_SHARE:
             held = f"{in_bytes(disk['held_bytes'])} of at most {in_bytes(disk['max_bytes'])}"
-            yield f"warning: {node} stores {held} for other machines; {setting}max_bytes {2 * disk['held_bytes']}`"
+            remedy = shell.command(*setting, f"hosts.{node}.max_bytes", 2 * disk["held_bytes"])
+            yield f"warning: {node} stores {held} for other machines; {action} `{remedy}`"
         elif not disk["accepting"]:
-            yield f"warning: {node} stores nothing for other machines; see `spore doctor{dir_option}`"
+            doctor = shell.command("spore", "doctor", *dir_option)
+            yield f"warning: {node} stores nothing for other machines; see `{doctor}`"
 
 
 def _measure(directory: Path, fleet: Fleet, node: str) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from node.peers.pki.identity import Identity, IdentityError
 from node.peers.pki.issuer_client import IssuerRequestError, post_to_node
 from node.peers.pki.load_node import load_node
 from node.peers.pki.tls import IdentityContexts
+from protocol import shell
 from protocol.errors import Code
 
 GOODBYE_SECONDS = 30.0  # for an issuer to learn that the agent has stopped
@@ -156,8 +157,9 @@ def _have_removed(identity: Identity, issuers: dict[str, str]) -> None:
             return
         except IssuerRequestError as error:
             problems.append(f"{issuer}: {error}")
+    remove = shell.command("spore", "remove", identity.node)
     message = (
         f"the agent has stopped and no data depends on this node, but no issuer removed it ({'; '.join(problems)}); "
-        f"run `spore remove {identity.node}` on an issuer. {identity.folder} is kept"
+        f"run `{remove}` on an issuer. {identity.folder} is kept"
     )
     raise CommandError(message, code=Code.ISSUER_UNAVAILABLE)

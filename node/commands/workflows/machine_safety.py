@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from node.commands.workflows.background import ensure_agent, has_identity
 from node.commands.workflows.errors import usage_errors
 from node.commands.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from node.commands.workflows.safety import request_verdict
+from protocol import shell
 from protocol.errors import Code
 
 GRACE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
@@ -42,7 +42,7 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
         except CommandError as error:
             if node == directory:
                 raise
-            advice = f"--ignore {shlex.quote(f'{node}/*')} leaves that node out"
+            advice = shell.command("--ignore", f"{node}/*") + " leaves that node out"
             raise CommandError(f"{error}; {advice}", error.exit_code, code=error.code) from error
         if answers[node]["safe"]:
             verified += answers[node].get("verified", [])
@@ -93,7 +93,7 @@ def _ask(node: Path, arguments: dict[str, Any], scope: dict[str, Any], started: 
 def directory_option(node: Path) -> str:
     """Return the option that a command in the user's shell needs to reach a node."""
     is_implied = node.resolve() == Path(os.environ.get(FOLDER_VARIABLE) or default_folder()).resolve()
-    return "" if is_implied else f" --dir {shlex.quote(str(node.absolute()))}"
+    return "" if is_implied else " " + shell.command("--dir", node.absolute())
 
 
 def _merged(answers: list[Answer]) -> Answer:

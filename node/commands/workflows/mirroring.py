@@ -36,6 +36,7 @@ from node.external.mirror.endpoint.tree import LINK_LEAVES
 from node.external.mirror.errors import MirrorError, mirror_reason, skip_reason
 from node.external.mirror.plans import Plan, local_path, source_path
 from node.external.mirror.registry import Registered, folders_of, register, registered
+from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason, code_of
 
 REACTION_SECONDS = 30.0  # for a mirror's process to react to a stop or pause request
@@ -221,7 +222,8 @@ def _await(mirror: Registered, state: str) -> None:
 
 def _status(mirror: Registered) -> Fields:
     row: Fields = {"name": mirror.name, "state": "running", "pid": None, "notes": [], "destinations": []}
-    ended = {"state": "ended", "notes": [f"its process has exited; `spore mirrors resume {mirror.name}` restarts it"]}
+    resume = shell.command("spore", "mirrors", "resume", mirror.name)
+    ended = {"state": "ended", "notes": [f"its process has exited; `{resume}` restarts it"]}
     return row | (mirror.status() if mirror.is_running() else ended)
 
 

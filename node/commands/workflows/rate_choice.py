@@ -12,6 +12,7 @@ from node.commands.workflows import HOSTS_FILE
 from node.commands.workflows.errors import read_limit
 from node.config import inspect_file
 from node.config.local_host import replace_host
+from protocol import shell
 from protocol.fleet import BANDWIDTH_VARIABLE, MEGABYTE, PROVIDER_BANDWIDTH, Fleet
 
 
@@ -41,14 +42,16 @@ def limit_here(place: Path, node: str, asked: str) -> str:
     if not host.listed:
         return f"{said}; {BANDWIDTH_VARIABLE} in its agent's environment changes that"
     key = f"hosts.{node}.bandwidth_limit" if by_provider or host.bandwidth_limit else "bandwidth_limit"
-    return f"{said}; `spore config set {key} RATE` changes that"
+    configure = shell.command("spore", "config", "set", key, "RATE")
+    return f"{said}; `{configure}` changes that"
 
 
 def check_invited(place: Path, node: str, asked: str) -> None:
     """Refuse a limit for a node that is listed already, because a join changes no entry. Raises CommandError."""
     fleet = _fleet_at(place)
     if asked and fleet is not None and node in fleet.hosts:
-        remedy = f"omit --limit, and run `spore config set hosts.{node}.bandwidth_limit '{asked}'`"
+        configure = shell.command("spore", "config", "set", f"hosts.{node}.bandwidth_limit", asked)
+        remedy = f"omit --limit, and run `{configure}`"
         raise CommandError(f"{node} is already in the hosts file: {remedy}", EXIT_USAGE)
 
 

@@ -8,6 +8,7 @@ from node.base.ipc.address import LINE_BYTES_MAX
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.base.render.text import Fields
+from protocol import shell
 
 ERASED_AT_ONCE = LINE_BYTES_MAX // 4096  # names of the greatest length fit into one request
 
@@ -38,7 +39,8 @@ def select_version(client: Client, name: str, version: str) -> Fields:
     """Return the one version of `name` whose digest starts with `version`."""
     rows = [row for row in client.ask("versions", name=name) if row["digest"].startswith(version.lower())]
     if len({row["digest"] for row in rows}) != 1:
-        raise CommandError(f"{version} does not identify one version; see `spore versions {name}`", EXIT_USAGE)
+        listing = shell.command("spore", "versions", name)
+        raise CommandError(f"{version} does not identify one version; see `{listing}`", EXIT_USAGE)
     return {**rows[0], "folder": False}
 
 

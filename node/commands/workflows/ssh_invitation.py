@@ -15,6 +15,7 @@ from typing import NamedTuple
 from node.agent.enrollment.installer import newest_bundles
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
+from protocol import shell
 from protocol.errors import Code
 
 SSH_OPTIONS = "46AaCfGgKkMNnqsTtVvXxYyB:b:c:D:E:e:F:I:i:J:L:l:m:O:o:P:p:Q:R:S:W:w:"  # the synopsis of ssh(1)
@@ -55,7 +56,8 @@ def open_tunnel(directory: Path, destination: Destination, port: int) -> int:
         raise CommandError("--ssh needs the ssh program; install OpenSSH's client", code=Code.PROGRAM_FAILED)
     for bundle in newest_bundles(directory):
         if WITHOUT_TUNNELS.fullmatch(bundle.version):
-            remedy = f"first run `spore invite --build {bundle.machine}`"
+            invite = shell.command("spore", "invite", "--build", bundle.machine)
+            remedy = f"first run `{invite}`"
             raise CommandError(f"the bundle's spore {bundle.version} cannot use a tunnel; {remedy}", EXIT_USAGE)
     with Client(directory) as client:
         if sys.stdin.isatty():  # lets ssh ask about a new machine's host key, which the agent cannot do

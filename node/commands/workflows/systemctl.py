@@ -9,6 +9,7 @@ from pathlib import Path
 from node.base.host.init_system import BOOTED
 from node.base.ipc.errors import CommandError
 from node.commands.workflows.systemd_unit import Unit, units_of
+from protocol import shell
 from protocol.errors import Code
 
 LOG_LINES = 5
@@ -30,7 +31,8 @@ def control(unit: Unit, verb: str, *options: str) -> None:
     if not done.returncode:
         return
     if unit.system and os.geteuid():
-        message = f"the agent runs as the system unit {unit.path.name}; run `sudo systemctl {verb} {unit.name}`"
+        remedy = shell.command("sudo", "systemctl", verb, unit.name)
+        message = f"the agent runs as the system unit {unit.path.name}; run `{remedy}`"
         raise CommandError(message, code=Code.PERMISSION_DENIED)
     if verb == "start" and (why := startup_error(unit)):
         raise CommandError(f"the agent does not start: {why}", code=Code.STARTUP_FAILED)
@@ -46,7 +48,7 @@ def startup_error(unit: Unit) -> str:
 
 
 def journal(unit: Unit) -> str:
-    return " ".join(["journalctl", *unit.scope, "-u", unit.name])
+    return shell.command("journalctl", *unit.scope, "-u", unit.name)
 
 
 def main_process(unit: Unit) -> int:
@@ -58,7 +60,7 @@ def main_process(unit: Unit) -> int:
 def systemctl(unit: Unit, *words: str) -> str:
     done = run("systemctl", *unit.scope, *words)
     if done.returncode:
-        message = f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}"
+        message = f"`{shell.command('systemctl', *unit.scope, *words)}` failed: {done.stderr}"
         raise CommandError(message, code=Code.PROGRAM_FAILED)
     return done.stdout.strip()
 

@@ -16,6 +16,7 @@ from node.commands.workflows.background import ANSWER_SECONDS, process_of, start
 from node.commands.workflows.lifecycle import AGENT_VARIABLES, stop_agent
 from node.commands.workflows.systemctl import is_booted, journal, main_process, run, startup_error, systemctl
 from node.commands.workflows.systemd_unit import Unit
+from protocol import shell
 from protocol.errors import Code
 
 
@@ -125,15 +126,16 @@ def _enable_linger(unit: Unit) -> str:
         return "it starts at every boot, and restarts if it exits"
     if not run("loginctl", "--no-ask-password", "enable-linger", user).returncode:
         return "it starts at every boot, and restarts if it exits: `loginctl enable-linger` is now on for you"
-    return f"IT STOPS WHEN YOU LOG OUT, until you run `sudo loginctl enable-linger {user}`"
+    remedy = shell.command("sudo", "loginctl", "enable-linger", user)
+    return f"IT STOPS WHEN YOU LOG OUT, until you run `{remedy}`"
 
 
 def _removal(unit: Unit) -> str:
     """Return the command with which the current user removes a unit."""
-    command = "spore service remove"
+    words = ["spore", "service", "remove"]
     is_root = os.geteuid() == 0
     if unit.system != is_root:
-        command += " --system" if unit.system else " --user"
+        words += ["--system" if unit.system else "--user"]
     if unit.name != "spore":
-        command += f" --name {unit.name}"
-    return command
+        words += ["--name", unit.name]
+    return shell.command(*words)

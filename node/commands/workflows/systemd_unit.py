@@ -18,6 +18,7 @@ from pathlib import Path
 from node.base.ipc.address import user_name
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
+from protocol import shell
 
 MARK = "# Written by `spore service install` for "
 STOP_MARGIN_SECONDS = 30  # added to the final flush, like `spore_agent_stop_margin_seconds` in the Ansible role
@@ -104,7 +105,7 @@ class Unit:
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])
         lines = [
             f"{MARK}{directory}",
-            f"# `systemctl {' '.join([*self.scope, 'edit', self.name])}` makes changes that the next install keeps.",
+            f"# `{shell.command('systemctl', *self.scope, 'edit', self.name)}` makes changes that a new install keeps.",
             "[Unit]",
             f"Description=spore agent of {node} in {fleet.cluster}",
             *([SYSTEM_ORDER, f"RequiresMountsFor={mounts}"] if self.system else []),

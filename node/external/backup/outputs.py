@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import shlex
 from contextlib import suppress
 from pathlib import Path
 
 from node.external.mirror.endpoint.access import Access
 from node.external.mirror.permissions import workspace_of
+from protocol import shell
 from protocol.errors import NO_REASON, Reason, code_of
 from protocol.fleet import ExternalStorage, Routing
 from storage.portable.attributes import set_mode
@@ -31,7 +31,7 @@ def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: P
         if not os.path.isdir(folder):
             return Reason(code_of(error), f"cannot create {folder}, the directory for {storage.url}: {error.strerror}")
         first = "move it away, then " * os.path.lexists(link)
-        command = shlex.join(["ln", "-s", folder, link])
+        command = shell.command("ln", "-s", folder, link)
         text = f"output in {link} does not reach {storage.url} ({error.strerror}): {first}run `{command}`"
         return Reason(code_of(error), text)
     return NO_REASON

@@ -22,6 +22,7 @@ from node.base.host.interpreter import python_running
 from node.external.mirror.endpoint.channel import EndpointError
 from node.external.mirror.errors import MirrorError
 from node.external.mirror.plans import Plan
+from protocol import shell
 from protocol.errors import Code, with_codes
 
 FOLDER = "mirrors"
@@ -47,7 +48,8 @@ class Registered:
             stored = json.loads(self.file.read_bytes())
             return Plan(**{key: value for key, value in stored.items() if key in Plan._fields})
         except (OSError, ValueError, TypeError, AttributeError):
-            raise MirrorError(f"{self.file} cannot be read; run `spore mirrors stop {self.name}`") from None
+            stop = shell.command("spore", "mirrors", "stop", self.name)
+            raise MirrorError(f"{self.file} cannot be read; run `{stop}`") from None
 
     def lock(self, tries: int = LOCK_TRIES) -> IO[bytes] | None:
         """Take the lock, or return None if it is held. It stays held while any process has the file open."""
@@ -106,7 +108,8 @@ def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
     for other in registered(*folders):
         if other.plan().pairs == plan.pairs:
             if other.is_running():
-                raise MirrorError(f"this mirror runs already; see `spore mirrors stop {other.name}`", Code.CONFLICT)
+                stop = shell.command("spore", "mirrors", "stop", other.name)
+                raise MirrorError(f"this mirror runs already; see `{stop}`", Code.CONFLICT)
             other.remove()
     word = re.sub(r"[^\w-]+", "-", Path(next(iter(plan.pairs))).name)[:40].strip("-") or "mirror"
     taken, numbers = {other.name for other in registered(*folders)}, count(2)

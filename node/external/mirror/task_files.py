@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,6 +18,7 @@ from node.external.mirror.endpoint.channel import reason
 from node.external.mirror.errors import MirrorError
 from node.external.mirror.plans import Plan, local_path, source_path
 from node.external.objectstore.locations import is_url, read_location
+from protocol import shell
 from protocol.errors import Code, SporeError
 
 COPY, MODES = "COPY", ("MOUNT", "MOUNT_CACHED", "COPY")
@@ -67,7 +67,7 @@ def read_envs(words: Sequence[str]) -> dict[str, str]:
         if not re.fullmatch(r"[A-Za-z_]\w*", name):
             raise MirrorError(f"--env takes NAME=VALUE or NAME, and {name[:40]!r} is not a name")
         if not equals and name not in os.environ:
-            raise MirrorError(f"{name} is not set here; pass --env {name}=VALUE")
+            raise MirrorError(f"{name} is not set here; pass {shell.command('--env', name + '=VALUE')}")
         envs[name] = value if equals else os.environ[name]
     return envs
 
@@ -146,7 +146,8 @@ def _stated_mounts(task: dict[str, Any], envs: dict[str, Any], file: Path) -> It
             yield there, Mount(problem=str(error))
     for there in section(task.get("volumes"), f"{file}, volumes", lower=False):
         path = _VARIABLE.sub(lambda found: str(envs.get(found[1] or found[2]) or found[0]), there)
-        remedy = f"run `spore watch {shlex.quote(path)}` on the nodes to replicate it"
+        watch = shell.command("spore", "watch", path)
+        remedy = f"run `{watch}` on the nodes to replicate it"
         yield path, Mount(problem=f"it is a volume, so what jobs write there is not protected; {remedy}")
 
 
@@ -165,7 +166,7 @@ def _filled(text: str, envs: dict[str, Any]) -> str:
 
 
 def _unset(name: str) -> UnsupportedMountError:
-    return UnsupportedMountError(f"{name} has no value; pass --env {name}=VALUE")
+    return UnsupportedMountError(f"{name} has no value; pass {shell.command('--env', name + '=VALUE')}")
 
 
 def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:

@@ -39,6 +39,7 @@ from node.peers.pki.certificates import (
     key_matches,
     split_pem,
 )
+from protocol import shell
 from protocol.errors import Code, SporeError
 from protocol.names import check_node
 from protocol.scope import GuestScope
@@ -98,8 +99,10 @@ class Identity:
         _check_folder(folder, directory)
         identity = _read(folder, directory)
         if now > identity.facts.not_after:
-            rejoin = f"run `spore join TOKEN {directory} --anew` with a new token from `spore token` on an issuer"
-            renew = f"run `spore restart --dir {directory}`, because an issuer renews its own when it starts"
+            join = shell.command("spore", "join", "TOKEN", directory, "--anew")
+            rejoin = f"run `{join}` with a new token from `spore token` on an issuer"
+            restart = shell.command("spore", "restart", "--dir", directory)
+            renew = f"run `{restart}`, because an issuer renews its own when it starts"
             raise IdentityError("expired", f"our {identity.facts} has expired: {renew if identity.issuer else rejoin}")
         if cluster is not None and identity.cluster != cluster:
             raise IdentityError(
@@ -292,7 +295,8 @@ def _refuse_existing(directory: Path, *, anew: bool = False, pin: str = "") -> N
             "exists", f"{folder} holds a cluster's authority key and is never replaced: use another folder{retired}"
         )
     if not anew:
-        rejoin = f"or rejoin with `spore join TOKEN {directory} --anew`"
+        join = shell.command("spore", "join", "TOKEN", directory, "--anew")
+        rejoin = f"or rejoin with `{join}`"
         raise IdentityError("exists", f"{directory} already has an identity: use another folder, {rejoin}")
 
 
@@ -333,16 +337,19 @@ def restore_modes(directory: Path) -> bool:
 def _check_folder(folder: Path, directory: Path) -> None:
     try:
         if open_to_others(folder):
-            raise IdentityError("permissions", f"{folder} is open to other users: run `chmod 700 {folder}`")
+            chmod = shell.command("chmod", "700", folder)
+            raise IdentityError("permissions", f"{folder} is open to other users: run `{chmod}`")
         for name in (NODE_KEY, CA_KEY, CA_NEXT_KEY):
             path = folder / name
             if path.exists() and open_to_others(path):
-                raise IdentityError("permissions", f"{path} is open to other users: run `chmod 600 {path}`")
+                remedy = shell.command("chmod", "600", path)
+                raise IdentityError("permissions", f"{path} is open to other users: run `{remedy}`")
     except FileNotFoundError:
+        init = shell.command("spore", "init", directory)
+        join = shell.command("spore", "join", "TOKEN", directory)
         raise IdentityError(
             "missing",
-            f"{directory} has no identity: run `spore init {directory}` to create a cluster, "
-            f"or `spore join TOKEN {directory}` to join one",
+            f"{directory} has no identity: run `{init}` to create a cluster, or `{join}` to join one",
         ) from None
     except OSError as error:
         raise _unreadable(folder, error) from error
@@ -388,7 +395,8 @@ def _read_file(path: Path) -> bytes:
 def _repair(folder: Path) -> str:
     """Return the command that replaces a damaged identity. The only issuer could not join anywhere."""
     is_issuer = (folder / CA_KEY).exists()
-    return f"`spore renew --dir {folder.parent}`" if is_issuer else f"`spore join TOKEN {folder.parent} --anew`"
+    words = ("renew", "--dir", folder.parent) if is_issuer else ("join", "TOKEN", folder.parent, "--anew")
+    return f"`{shell.command('spore', *words)}`"
 
 
 def _unreadable(path: Path, problem: OSError) -> IdentityError:

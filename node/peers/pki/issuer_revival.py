@@ -31,6 +31,7 @@ from node.peers.pki.identity import (
     IdentityError,
     replace_certificate,
 )
+from protocol import shell
 from protocol.clock import stamp_ms
 
 AWAY_SECONDS_MAX = 110 * DAY_SECONDS  # leaves ten days for tombstones that it had not received when it stopped
@@ -48,11 +49,13 @@ def check_absence(identity: Identity, now: float) -> None:
     wrote = stamp_ms(int(manifest_fact(directory, "last_hlc") or 0)) / 1000
     active = max(identity.facts.not_before + BACKDATED_SECONDS, wrote if wrote <= now else 0)
     if now - active > AWAY_SECONDS_MAX:
+        renew = shell.command("spore", "renew", "--dir", directory)
+        join = shell.command("spore", "join", "TOKEN", directory, "--anew")
         raise IdentityError(
             "expired",
             f"our {identity.facts} has expired, and this issuer was last active {(now - active) // DAY_SECONDS:.0f} "
-            f"days ago: if all nodes were off, run `spore renew --dir {directory}`; if others kept running, run "
-            f"`spore join TOKEN {directory} --anew` with a token from another issuer, or deleted data may return",
+            f"days ago: if all nodes were off, run `{renew}`; if others kept running, run "
+            f"`{join}` with a token from another issuer, or deleted data may return",
         )
 
 

@@ -9,6 +9,7 @@ from node.config import HOSTS_FILE_NAME, load_fleet
 from node.config.errors import StartupError
 from node.peers.pki.identity import Identity, IdentityError
 from node.peers.pki.issuer_revival import check_absence, expired_issuer, renew_own
+from protocol import shell
 from protocol.fleet import Fleet
 
 
@@ -24,9 +25,10 @@ def load_node(directory: Path) -> tuple[Identity, Fleet]:
         renew_own(expired, now)
     identity = Identity.load(directory, now=now, cluster=fleet.cluster)
     if identity.node not in fleet.hosts and not identity.facts.ephemeral:
+        join = shell.command("spore", "join", "TOKEN", directory, "--anew")
         raise StartupError(
             f"node {identity.node} is not in {directory / HOSTS_FILE_NAME}; add it under hosts, or run "
-            f"`spore join TOKEN {directory} --anew` with a token from `spore token` on an issuer"
+            f"`{join}` with a token from `spore token` on an issuer"
         )
     return identity, fleet
 

@@ -46,6 +46,7 @@ from node.run.agent.bucket import (
     run_names,
 )
 from node.run.logs import print_log, print_note
+from protocol import shell
 from protocol.errors import Code, SporeError
 from protocol.streams.output import output_stream
 from protocol.streams.summary import short_name, stream_of
@@ -233,7 +234,8 @@ def node_following(
 
 def _no_such_run_error(url: str, name: str) -> CommandError:
     """Return the error for a run that has no lease in the bucket."""
-    return CommandError(f"{url} has no run {name}; `spore runs --to {url}` lists its runs", code=Code.NOT_FOUND)
+    listing = shell.command("spore", "runs", "--to", url)
+    return CommandError(f"{url} has no run {name}; `{listing}` lists its runs", code=Code.NOT_FOUND)
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from pathlib import Path
 from node.run.checkpoint.inventory import NAMES_CHECKPOINTS, Scan
 from node.run.events import Events
 from node.saves.names import may_be_save
+from protocol import shell
 from protocol.retention.regressions import is_input
 from protocol.steps import step_of
 from storage.portable.walk import ignore_error, walk
@@ -116,7 +117,7 @@ class Coverage:
         contains_checkpoints = os.path.isdir(target) and step_of(target.name) is None  # rather than being one
         folder = target if contains_checkpoints else target.parent
         self._unprotected[folder] = link
-        self._say(f"warning: {link} is a symlink, so {target} is not protected; add --dir {folder}")
+        self._say(f"warning: {link} is a symlink, so {target} is not protected; add {shell.command('--dir', folder)}")
         self._events.write("warning", kind="symlink", path=str(link))
 
     def _has_saves(self, link: Path, target: Path) -> bool:

@@ -18,6 +18,7 @@ from node.commands.restore.workflow import Restored, restore, salvage_save
 from node.commands.workflows.errors import usage_errors
 from node.run.hosts.save_steps import newest_step
 from node.run.hosts.saves import Recipient, Saves
+from protocol import shell
 from protocol.errors import Code
 from protocol.runs.restored_files import may_delete_saves
 from protocol.steps import step_of
@@ -117,7 +118,8 @@ class RunSaves:
             return self._restore_selection(folder, step, others, only, options)
         if not step:
             if self._rows and not follows and not (is_current and self._rows[0].get("replaced")):
-                listing = f"`spore restore {self._name} --list`"
+                remedy = shell.command("spore", "restore", self._name, "--list")
+                listing = f"`{remedy}`"
                 warn(f"none of the checkpoints that several hosts wrote is restored; see {listing}")
             return restore(self._directory, self._name, folder, **options)
         newest = next(row for row in self._rows if row["whole"])

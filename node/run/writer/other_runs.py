@@ -7,7 +7,6 @@ agent may still be uploading them, and because the command may need one that onl
 from __future__ import annotations
 
 import os
-import shlex
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from node.saves.attempts import last_attempt
 from node.saves.checkpoint_globs import matches
 from node.saves.names import is_log_in_checkpoint, may_be_save, mentions_data, mentions_state
 from node.saves.save_names import is_report
+from protocol import shell
 from protocol.errors import Code
 from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
 
@@ -162,10 +162,11 @@ class RunFiles:
         name = self._options.name
         if record.run == name:
             owner = f"the deleted run {name}"
-            on_purpose = f"`spore undelete watch/{name}` brings that run back"
+            undelete = shell.command("spore", "undelete", f"watch/{name}")
+            on_purpose = f"`{undelete}` brings that run back"
         else:
             owner = f"the run {record.run}"
-            restore = shlex.join(["spore", "restore", record.watch, str(top), *self._options.restore_options])
+            restore = shell.command("spore", "restore", record.watch, str(top), *self._options.restore_options)
             on_purpose = f"to start from them on purpose, first run `{restore}`"
         problem = f"{self._folder} has files of {owner}, such as {path}, from which {name} could resume"
         return CommandError(f"{problem}; use another --dir or move them away; {on_purpose}", code=Code.CONFLICT)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 
 from node.base.render.text import moment
 from node.run.agent.alerting import AlertPrinter
+from protocol import shell
 from protocol.streams.summary import command_of, shortened
 
 
@@ -105,4 +105,4 @@ class ProtectionPrinter:
         what = f"the snapshot with {row['checkpoint']}" if row["checkpoint"] else "the previous snapshot"
         words = ["spore", "restore", self._run, str(self._folder), "--rollback", row["snapshot"], *self._options]
         self._say(f"warning: {row['why']}, so {what} is protected until {moment(row['until'])}")
-        self._say(f"to go back to it, stop this run and use: {shlex.join(words)}")
+        self._say(f"to go back to it, stop this run and use: {shell.command(*words)}")

@@ -14,6 +14,7 @@ from node.base.ipc.runs import RUNNING
 from node.external.backup.streams.archive import Inventory
 from node.reader.backups.ssh_index import noted
 from protocol import events as e
+from protocol import shell
 from protocol.composites import is_index
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.holds import hold_of
@@ -79,7 +80,8 @@ class AdoptionHandler:
         if not taking:
             raise ApiError(f"no bucket of this node takes {name}; {HINT}", EXIT_USAGE)
         if not core.backlog.is_alone:
-            why = f"this node has peers, which need copies of {name}; run `spore adopt {taking[0].storage.url}`"
+            adopt = shell.command("spore", "adopt", taking[0].storage.url)
+            why = f"this node has peers, which need copies of {name}; run `{adopt}`"
             raise ApiError(why, EXIT_USAGE)
         indexes: list[Record] = []
         unsafe: list[UnsafeHold] = []

@@ -29,6 +29,7 @@ from node.capture.directories.marks import is_directory
 from node.capture.live import marks
 from node.peers.content.range_reader import SourceFailedError
 from node.peers.content.remote_ranges import RemoteReader
+from protocol import shell
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import position_of
 from protocol.errors import Code, code_of
@@ -401,6 +402,5 @@ def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
     for index, entry in enumerate(layout.listing.entries):
         if entry.path == path and entry.type == "file":
             return entry, layout.contents[index]
-    raise ApiError(
-        f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it", code=Code.NOT_FOUND
-    )
+    listing = shell.command("spore", "ls", f"{called(record.name)}/")
+    raise ApiError(f"{called(record.name)} has no file {path}; `{listing}` lists it", code=Code.NOT_FOUND)

@@ -12,6 +12,7 @@ from node.agent.api.run_history import id_of
 from node.agent.api.run_saves import meant_saves
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.context import procedures
+from protocol import shell
 from protocol.composites import Position, is_index
 from protocol.errors import Code
 from protocol.holds import INPUT_LABEL, LABEL, Cause, Hold
@@ -69,7 +70,8 @@ class HistoryHandler:
         """End the holds with a label. The retention policy then applies to their snapshots again."""
         view, held = self.agent.core.streams, [hold for hold in self._held(name) if hold.label == label]
         if not held:
-            message = f"{short_name(name)} has no hold {label[:80]!r}; `spore restore {name} --list` shows the holds"
+            listing = shell.command("spore", "restore", name, "--list")
+            message = f"{short_name(name)} has no hold {label[:80]!r}; `{listing}` shows the holds"
             raise ApiError(message, code=Code.NOT_FOUND)
         if label == INPUT_LABEL:
             held = self._unused(name, held)
@@ -138,7 +140,8 @@ class HistoryHandler:
         else:
             index = next(filter(view.is_available, known), None)
         if index is None or not is_index(index.name) or view.whole(index) is None:
-            message = f"{short_name(name)} has no such snapshot; see `spore restore {short_name(name)} --list --all`"
+            listing = shell.command("spore", "restore", short_name(name), "--list", "--all")
+            message = f"{short_name(name)} has no such snapshot; see `{listing}`"
             raise ApiError(message, code=Code.NOT_FOUND)
         _require_access(index, name, user)
         return index

@@ -16,6 +16,7 @@ from node.peers.pki.identity import IdentityError
 from node.peers.pki.rotation import state
 from node.peers.pki.tokens import TokenStoreDamagedError
 from protocol import events as e
+from protocol import shell
 from protocol.errors import Code, reason_of
 from protocol.gossip.documents import Meta
 from protocol.gossip.removed_nodes import removal_meta, removed_name, revoked_name
@@ -71,8 +72,9 @@ class NodeHandler:
         """
         self._check_other(node)
         if self.agent.core.members.is_alive(node):
+            revoke = shell.command("spore", "revoke", node)
             raise ApiError(
-                f"{node} is alive; drain and stop it first, or revoke it with `spore revoke {node}`",
+                f"{node} is alive; drain and stop it first, or revoke it with `{revoke}`",
                 code=Code.CONFLICT,
             )
         core, since = self.agent.core, int(time.time())

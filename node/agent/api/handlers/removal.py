@@ -24,6 +24,7 @@ from node.capture.directories.marks import is_directory
 from node.capture.live import marks
 from node.capture.streams.writer import StreamError, ask_all
 from protocol import events as e
+from protocol import shell
 from protocol.clock import is_written_by
 from protocol.composites import position_of
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
@@ -79,9 +80,8 @@ class RemovalHandler:
         if is_composite(removed.name):
             return await self._rm_snapshot(called(name), removed)
         if removed.name != name:
-            raise ApiError(
-                f"this version is the conflict copy {removed.name}: `spore rm '{removed.name}'` removes it", EXIT_USAGE
-            )
+            remove = shell.command("spore", "rm", removed.name)
+            raise ApiError(f"this version is the conflict copy {removed.name}: `{remove}` removes it", EXIT_USAGE)
         newest = (await ask_core(self.agent, lambda number: e.Remove(number, name, version=removed.digest))).record
         assert newest is not None, "a removal is answered with the version that stays"
         return {
@@ -111,7 +111,8 @@ class RemovalHandler:
             message = (
                 f"this snapshot of {name} is its only one or later ones build on it, so it cannot be deleted alone"
             )
-            raise ApiError(f"{message}; `spore rm {name}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
+            remove = shell.command("spore", "rm", name)
+            raise ApiError(f"{message}; `{remove}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
         try:
             await ask_all(agent, [*map(holding.released, protections), *events])
         except StreamError as error:
@@ -290,7 +291,8 @@ class RemovalHandler:
             index = view.at(stream, hold.position) if hold.label and not hold.released else None
             if index is not None and not view.trash.hides(index) and number in (None, hold.position.number):
                 run = short_name(top_of(stream) if hold.needs is None else stream)
-                release = f"`spore restore {run} --release {hold.label}` releases it"
+                restore = shell.command("spore", "restore", run, "--release", hold.label)
+                release = f"`{restore}` releases it"
                 if hold.label == INPUT_LABEL:
                     release += ", and `--purge --run-inputs` erases it even if a run needs it"
                 raise ApiError(f"{stream} has a snapshot that is held as {hold.label}; {release}", code=Code.CONFLICT)
@@ -304,7 +306,8 @@ class RemovalHandler:
         writers = [epoch.origin for epoch in epochs if is_active(agent.core.streams, epoch)]
         writers += [agent.node] * (stream in agent.streams.writers)
         if writers and kind_in(stream) == WATCH_KIND and not is_output(stream):
-            message = f"{stream} is still watched; run `spore unwatch {stream.partition('/')[2]}` on {writers[0]} first"
+            unwatch = shell.command("spore", "unwatch", stream.partition("/")[2])
+            message = f"{stream} is still watched; run `{unwatch}` on {writers[0]} first"
             raise ApiError(message, code=Code.CONFLICT)
         others = sorted({record.origin for epoch in epochs for record in epoch.records.values()} - {agent.node})
         if others and agent.core.members.own.ephemeral:

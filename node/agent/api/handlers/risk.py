@@ -11,6 +11,7 @@ from node.agent.api import responses as r
 from node.agent.api.snapshots import newest_snapshot
 from node.agent.only_copies import only_copies
 from node.base.ipc.address import CLUSTER_RISKS_MAX
+from protocol import shell
 from protocol.catalog import HOLDERS_MAX
 from protocol.clock import age_ms
 from protocol.composites import INHERITED_MARK
@@ -145,7 +146,8 @@ class RiskHandler:
             if urls and not cluster:
                 row["why"] = Reason(Code.BACKED_UP, f"it is verified in {', '.join(urls)}; in the fleet, {why}")
             elif urls and row["lost"]:
-                row["why"] = Reason(code_in(why), f"{why}; `spore adopt {urls[0]}` restores it")
+                adopt = shell.command("spore", "adopt", urls[0])
+                row["why"] = Reason(code_in(why), f"{why}; `{adopt}` restores it")
         return rows
 
     async def cluster_risk(self) -> list[r.RiskRow]:

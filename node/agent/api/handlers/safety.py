@@ -29,6 +29,7 @@ from node.base.ipc.folder_names import record_name
 from node.capture.root.barrier import ingest_barrier
 from node.external.bucket_jobs.job_watcher import existing_mounts
 from protocol import events as e
+from protocol import shell
 from protocol.errors import Code, Reason, code_in, reason_of
 from protocol.fleet import matches_any
 from protocol.names import called, folder_name
@@ -62,9 +63,10 @@ class SafetyHandler:
         record, late = await self._just_written(name, timeout_seconds)
         asked = max(copies, domains)
         if asked > self.agent.core.ctx.min_copies(record) and asked > (expected := self.policy.expected_copies(record)):
+            put = shell.command("spore", "put", "--wait", asked)
             raise ApiError(
                 f"{record.name} will get only {expected} remote copies, so {asked} copies will never come: "
-                f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies",
+                f"`{put}` it again, `spore pin` it to more nodes, or raise min_copies",
                 code=Code.UNDER_REPLICATED,
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)

@@ -22,6 +22,7 @@ from node.base.host.release import release_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.config import few_issuers
 from node.peers.pki.rotation import renewed_name
+from protocol import shell
 from protocol.alerts.cluster import NEAR_CAP_POINTS
 from protocol.alerts.lag import ADVICE_SECONDS
 from protocol.errors import Code, Reason, code_in
@@ -217,7 +218,8 @@ class StatusHandler:
         others = [name for name in marked if name != agent.node]
         if agent.node in marked and others and not agent.contexts.identity.issuer:
             message = f"{agent.node} is marked as an issuer and has no key yet"
-            return f"{message}. Run `spore issuer {agent.node}` on {' or '.join(others)}."
+            authorize = shell.command("spore", "issuer", agent.node)
+            return f"{message}. Run `{authorize}` on {' or '.join(others)}."
         return ". ".join(few_issuers(agent.fleet) or ())
 
     async def peers(self) -> list[r.Peer]:

@@ -15,6 +15,7 @@ from node.agent.enrollment.ssh_session import Login, SshError
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.config.tunnel_routes import port_for
 from node.peers.pki.tokens import TokenError, TokenStoreDamagedError
+from protocol import shell
 from protocol.errors import Code, reason_of
 from protocol.guests.quotas import changed_quota, set_quota
 from protocol.scope import ScopeError, check_quota, token_of
@@ -61,9 +62,10 @@ class TokenHandler:
         agent = self.agent
         require_issuer(agent)
         if not agent.fleet.host(agent.node).dial_address:
-            remedy = (
-                f"run `spore config set hosts.{agent.node}.address HOST:{agent.listener.port}` with its private one"
+            configure = shell.command(
+                "spore", "config", "set", f"hosts.{agent.node}.address", f"HOST:{agent.listener.port}"
             )
+            remedy = f"run `{configure}` with its private one"
             raise ApiError(f"{agent.node} has no address, so no node would dial it; {remedy}", EXIT_USAGE)
         port = port or port_for(f"{agent.contexts.identity.ca_pin} {agent.node}")  # clusters may share a machine
         try:

@@ -6,7 +6,6 @@ import glob
 import json
 import os
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +15,7 @@ from node.agent.api import responses as r
 from node.agent.safety.advice import name_for
 from node.capture.root.unmatched import glob_of
 from node.capture.root.unprotected import WAITING, Group
+from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND
 
@@ -75,10 +75,10 @@ class UnprotectedHandler:
 
     def _watch_command(self, folder: Path) -> str:
         """Return the shell command that protects a directory. It must leave the places where spore itself writes."""
-        moved = f"~/{shlex.quote(folder.name)}"
-        command = f"mv -iT {shlex.quote(str(folder))} {moved} && spore watch {moved}"
+        moved = "~/" + shell.command(folder.name)
+        command = f"{shell.command('mv', '-iT', folder)} {moved} && {shell.command('spore', 'watch')} {moved}"
         if self.agent.core.ctx.scope:
-            command += f" --name {shlex.quote(name_for(self.agent, WATCH_KIND, str(folder)))}"
+            command += " " + shell.command("--name", name_for(self.agent, WATCH_KIND, str(folder)))
         return command
 
 

@@ -11,6 +11,7 @@ from node.commands.workflows.doctor.examination import Examination, Probe, is_mi
 from node.commands.workflows.home_warnings import NEAR_CAP_POINTS
 from node.config.tunnel_routes import is_private
 from node.peers.pki.certificates import DAY_SECONDS, describe_ca, renewal_due
+from protocol import shell
 from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
@@ -115,7 +116,8 @@ def _ports(found: Examination) -> Iterator[Finding]:
     tunnels = found.status.get("ssh_tunnels", ())
     for tunnel in tunnels:
         message = f"the SSH tunnel to {tunnel['host']} has been {tunnel['state']} for {in_time(tunnel['seconds'])}"
-        remedy = f"the agent keeps trying; if the machine is gone, run `spore invite --close {tunnel['host']}`"
+        invite = shell.command("spore", "invite", "--close", tunnel["host"])
+        remedy = f"the agent keeps trying; if the machine is gone, run `{invite}`"
         yield Finding("warning", f"{message}: {tunnel['why']}", remedy) if tunnel["why"] else Finding("ok", message)
     if own_address and not tunnels:
         yield _own_port(found, own_address)
@@ -141,7 +143,8 @@ def _unreachable(found: Examination, probe: Probe) -> Finding:
         return Finding("warning", message, f"run `spore doctor` on another node; if that fails too, {check}")
     if any(peer["node"] == probe.node and peer["state"] == "alive" for peer in found.peers):
         return Finding("warning", f"{message}; it is up and dials out", check)
-    return Finding("problem", message, f"start its agent, or {check}; if it is lost, run `spore remove {probe.node}`")
+    remove = shell.command("spore", "remove", probe.node)
+    return Finding("problem", message, f"start its agent, or {check}; if it is lost, run `{remove}`")
 
 
 def _clocks(found: Examination) -> Iterator[Finding]:
@@ -243,7 +246,8 @@ def _runs(found: Examination) -> Iterator[Finding]:
     """Check the runs of the whole cluster, and whether their saves fit."""
     troubled = {run["name"]: run["attention"] for run in found.status.get("runs", ())}
     for name, attention in troubled.items():
-        yield Finding("problem", attention, f"see `spore runs {name}`")
+        listing = shell.command("spore", "runs", name)
+        yield Finding("problem", attention, f"see `{listing}`")
     for run in found.runs:
         saves = f"{run['name']} saves {in_bytes(run['save_bytes'])}"
         if run["save_interval_seconds"]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -30,6 +29,7 @@ from node.external.objectstore.credentials.sources import (
     word,
 )
 from node.external.objectstore.values import BucketUnusableError
+from protocol import shell
 
 NONE = "there are no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 LOGINS = ("login_session", "sso_session", "sso_start_url")
@@ -49,7 +49,7 @@ def _lookup(settings: Settings) -> Credential:
         is_login = isinstance(error, exceptions.MissingDependencyException) or settings.profile().keys() & LOGINS
         if not (is_login and installed(settings.env, "aws")):
             raise
-    command = shlex.join(["aws", "configure", "export-credentials", "--profile", settings.name])
+    command = shell.command("aws", "configure", "export-credentials", "--profile", settings.name)
     return _converted(ProcessProvider("cli", lambda: {"profiles": {"cli": {"credential_process": command}}}).load())
 
 

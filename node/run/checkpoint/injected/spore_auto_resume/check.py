@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import traceback
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from . import ANYWAY_VARIABLE, EDITED, REQUIRED_VARIABLE, UNCHECKED, rejections, seeds, sources, weights
+from . import ANYWAY_VARIABLE, EDITED, REQUIRED_VARIABLE, UNCHECKED, rejections, seeds, shell, sources, weights
 from .attempt import mark, say
 from .labels import Checkpoint, Label
 from .ranks import Ranks
@@ -131,5 +130,5 @@ class Check:
         say(f"warning: the trainer stops, and {self._path} is kept: {reason}")
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")
-        say(f"run the same line again to train from step 0, or add --resume-anyway {shlex.quote(self._path)}")
+        say(f"run the same line again to train from step 0, or add {shell.command('--resume-anyway', self._path)}")
         raise SystemExit(EXIT_RETRY)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import secrets
-import shlex
 import shutil
 from collections import ChainMap
 from collections.abc import Callable, Mapping
@@ -25,6 +24,7 @@ from . import (
     records,
     rejections,
     seeds,
+    shell,
     sources,
 )
 from .attempt import REMEDY, run_directories, say
@@ -211,7 +211,7 @@ def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
     is_expected = is_next_model or saved.reruns < label.reruns
     say(f"{'' if is_expected else 'warning: '}the trainer starts from step 0, and not from {path}: {reasons}")
     if TRIAL not in changed:
-        option = f"--resume-anyway {shlex.quote(path)}"
+        option = shell.command("--resume-anyway", path)
         say(f"to resume from it anyway, with its weights and optimizer settings, add {option}")
     # Under `--require-resume`, an expected start stops the run only if the command has loaded nothing before it saves.
     is_declined = not (is_expected and os.environ.get(REQUIRED_VARIABLE) == "1")
