@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from node.agent.space_advice import space_advice
+from node.base.host.tcp import LOOPBACK
 from node.base.host.tuning import release_free_memory
 from node.capture.context.polling import next_poll
 from node.peers.pki.certificates import renewal_due
+from node.peers.pki.tls import WEB_ALPN
 from protocol.clock import COUNTER_BITS
 from protocol.effects import Report
 from protocol.events import DiskChanged, Withdrawn
+from protocol.fleet import split_address
 from protocol.names import OWN_FOLDER, held_facts
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.replication.withdrawals import MISSED_MS
@@ -132,6 +136,22 @@ async def watch_transfers(context: AgentContext) -> None:
             await context.in_thread(context.relay_server.tidy)
 
 
+async def probe_links(context: AgentContext) -> None:
+    """Find the links that drop large packets."""
+    sessions = context.sessions
+    while True:
+        await next_poll(WATCH_SECONDS)
+        addresses = {}
+        for peer in {*context.core.members.current(), *context.fleet.hosts}:
+            with suppress(ValueError):  # the peer has no valid address
+                host, port = split_address(context.address_of(peer) or "")
+                if not LOOPBACK.fullmatch(host):
+                    addresses[peer] = (host, port)
+        failing = [breaker["peer"] for breaker in context.breakers.facts()]
+        troubled = [*failing, *sessions.stalled(), *sessions.unreached.why]
+        await sessions.black_holes.check(context.contexts.client(WEB_ALPN), addresses, sessions.peers(), troubled)
+
+
 async def watch_log(context: AgentContext) -> None:
     """Log when writers have to wait for WAL space, and when they no longer do."""
     told = False
@@ -218,6 +238,7 @@ PERMANENT_TASKS = (
     remove_stale_links,
     count_held,
     watch_transfers,
+    probe_links,
     watch_log,
     sweep,
     renew_when_due,

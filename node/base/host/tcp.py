@@ -16,23 +16,27 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, as_completed, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
+from typing import TypeVar
 
 from node.base.host.proxy import parse_proxy, proxy_url
 
 HEAD_START_SECONDS = 2.0  # allows for one lost SYN
 SHORT_HEAD_START_SECONDS = 0.25  # once an address has needed the proxy; the delay of RFC 8305, section 5
 OUTAGE_SECONDS = 30.0  # a direct route that has worked must fail for this long, so that a restart involves no proxy
+SMALL_SEGMENT_BYTES = 1_024  # passes nearly all tunnels (RFC 4821, section 7.2)
 
-_LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")  # at the proxy, these mean another machine
+LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")  # at the proxy, these mean another machine
 _ADVICE = {
     403: "; many proxies allow only port 443, so have this port allowed, or give the node an address with port 443",
     407: "; check the user and the password in HTTPS_PROXY",
 }
 
 Address = tuple[str, int]
+T = TypeVar("T")
 
+small_segments: set[Address] = set()  # the addresses behind links that drop large packets
 _direct_only_until: dict[Address, float] = {}
 _head_starts: dict[Address, float] = {}
 
@@ -40,11 +44,13 @@ _head_starts: dict[Address, float] = {}
 def proxy_towards(address: Address) -> str:
     """Return the URL of the proxy that may be used for a node, or ""."""
     host = address[0].lower()
-    return "" if _LOOPBACK.fullmatch(host) else proxy_url(os.environ, "https", host, address[1])
+    return "" if LOOPBACK.fullmatch(host) else proxy_url(os.environ, "https", host, address[1])
 
 
 def connect(address: Address, seconds: float) -> socket.socket:
     """Connect to a node. `seconds` limits each step. Any thread may call this. Raises OSError."""
+    if address in small_segments:
+        return connect_with_small_segments(address, seconds)
     if not proxy_towards(address):
         return socket.create_connection(address, seconds)
     if time.monotonic() < _direct_only_until.get(address, 0):
@@ -62,6 +68,17 @@ def connect(address: Address, seconds: float) -> socket.socket:
     raise OSError(errno.EHOSTUNREACH, f"{_failure(direct)}, and through HTTPS_PROXY: {_failure(proxied)}")
 
 
+def connect_with_small_segments(address: Address, seconds: float) -> socket.socket:
+    """Connect directly. Set before the connection, TCP_MAXSEG limits the segments of both ends (tcp(7))."""
+    for family, kind, _, _, resolved in socket.getaddrinfo(*address, type=socket.SOCK_STREAM):
+        with suppress(OSError), socket.socket(family, kind) as sock:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SMALL_SEGMENT_BYTES)
+            sock.settimeout(seconds)
+            sock.connect(resolved)
+            return sock.dup()
+    raise OSError(errno.EHOSTUNREACH, "it accepts no connection")
+
+
 def connect_https(address: Address, context: ssl.SSLContext, seconds: float) -> HTTPSConnection:
     """Return a connection whose TLS handshake is complete. Raises OSError."""
     connection = HTTPSConnection(*address, context=context, timeout=seconds)
@@ -71,11 +88,9 @@ def connect_https(address: Address, context: ssl.SSLContext, seconds: float) -> 
     return connection
 
 
-def start_attempt(
-    route: Callable[[Address, float], socket.socket], address: Address, seconds: float
-) -> Future[socket.socket]:
+def start_attempt(route: Callable[[Address, float], T], address: Address, seconds: float) -> Future[T]:
     """Connect in a new thread. An executor would queue it behind unreachable nodes, and delay the process's exit."""
-    attempt: Future[socket.socket] = Future()
+    attempt: Future[T] = Future()
     attempt.set_running_or_notify_cancel()
 
     def run() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
-from node.base.host.tcp import Address, close_unused, connect, proxy_towards, start_attempt
+from node.base.host.tcp import Address, close_unused, connect, proxy_towards, small_segments, start_attempt
 from node.peers.pki.admission import HandshakeFault, PeerRejectedError, explain_handshake_error
 from node.peers.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
 from node.peers.pki.tokens import TokenError, check_address
@@ -65,7 +65,7 @@ class Unreached:
 async def route_to(address: Address, seconds: float) -> dict[str, Any]:
     """Return the arguments with which asyncio opens a TLS connection to a node. Raises OSError."""
     host, port = address
-    if not proxy_towards(address):
+    if not proxy_towards(address) and address not in small_segments:
         return {"host": host, "port": port}
     attempt = start_attempt(connect, address, seconds)
     try:
@@ -76,7 +76,7 @@ async def route_to(address: Address, seconds: float) -> dict[str, Any]:
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Lets `node.base.host.tcp` choose the route wherever a proxy applies."""
+    """Lets `node.base.host.tcp` connect wherever a proxy or small segments apply."""
 
     step_seconds: float
 
@@ -87,7 +87,7 @@ class _Connector(aiohttp.TCPConnector):
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - aiohttp's signature
     ) -> ResponseHandler:
         address = (req.host, req.port or 443)
-        if not proxy_towards(address):
+        if not proxy_towards(address) and address not in small_segments:
             return await super()._create_connection(req, traces, timeout)
         route = await route_to(address, self.step_seconds)
         assert isinstance(req.ssl, ssl.SSLContext)

@@ -31,6 +31,7 @@ CODE_DUPLICATE = 4002
 CODE_TWIN = 4003
 REASON_BYTES_MAX = 120  # RFC 6455 section 5.5: a control frame holds 125 bytes, two are the code
 POLL_SECONDS = 0.005  # between checks whether this node or its peer has caught up
+LATE_PONG_SECONDS = 3.0  # longer than a usual round trip, and shorter than a heartbeat
 READS_BEFORE_YIELD = 32  # messages read before other tasks run, so that one peer cannot starve them
 
 
@@ -154,6 +155,9 @@ class Session:
         self._ping_number += 1
         self._ping = PING.pack(self._ping_number)
         self._wake.set()
+
+    def is_stalled(self) -> bool:
+        return self._answered < self._ping_number and self._loop.time() - self._pinged_at > LATE_PONG_SECONDS
 
     async def write(self) -> None:
         """Send queued frames until the session ends. Pings and pongs go first."""

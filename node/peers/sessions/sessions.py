@@ -26,6 +26,7 @@ from node.peers.pki.admission import PeerRejectedError
 from node.peers.pki.certificates import CertificateFacts, describe
 from node.peers.pki.rejection_log import RefusalLog
 from node.peers.pki.tls import IdentityContexts, shown_certificate
+from node.peers.sessions.black_holes import BlackHoles
 from node.peers.sessions.dialer import (
     FRAME_BYTES_MAX,
     REASON_HEADER,
@@ -100,6 +101,7 @@ class Sessions:
         self._report = report
         self._refusals = refusals
         self.unreached = Unreached(report)
+        self.black_holes = BlackHoles()
         self.releases: dict[NodeId, str] = {}  # the version that each peer reported in its last session
         self._limits = limits or SessionLimits()
         self._client: aiohttp.ClientSession | None = None
@@ -184,6 +186,9 @@ class Sessions:
 
     def peers(self) -> tuple[NodeId, ...]:
         return tuple(sorted(peer for peer, session in self._sessions.items() if not session.why))
+
+    def stalled(self) -> list[NodeId]:
+        return [peer for peer, session in self._sessions.items() if session.is_stalled()]
 
     def rtt_ms(self, peer: NodeId) -> float | None:
         """Return the last measured round-trip time, or None."""

@@ -41,6 +41,7 @@ from node.peers.pki.rejection_log import RefusalLog
 from node.peers.pki.second_issuer import take_key
 from node.peers.pki.tls import IdentityContexts, shown_certificate
 from node.peers.sessions.app_server import AppServer
+from node.peers.sessions.black_holes import PADDING_HEADER
 from node.peers.sessions.metrics_port import TEXT
 from protocol.chunks import LIST_PAGE_CHUNKS
 from protocol.effects import Report
@@ -174,7 +175,8 @@ class Web(AppServer):
 
     async def _healthz(self, request: web.Request) -> web.Response:
         identity = self._contexts.identity
-        return web.json_response({"status": "ok", "cluster": identity.cluster, "node": identity.node})
+        padding = {PADDING_HEADER: "x" * len(request.headers.get(PADDING_HEADER, ""))}
+        return web.json_response({"status": "ok", "cluster": identity.cluster, "node": identity.node}, headers=padding)
 
     async def _answer_metrics(self, request: web.Request) -> web.Response:
         return web.Response(body=await self._metrics(), headers={"Content-Type": TEXT})

@@ -71,6 +71,16 @@ class Machines:
             chain = "add chain inet spore in { type filter hook input priority 0; }"
             self.run(here, "nft", "-f", "-", stdin="\n".join(["add table inet spore", chain, *rules, ""]))
 
+    def drop_large_packets(self, node: str, directions: Sequence[str] = ("from", "to"), mtu: int = 1_400) -> None:
+        """Silently drop the larger packets from or to a machine, as a tunnel does whose ICMP errors are filtered."""
+        for receiver in self.nodes:
+            self.run(receiver, "ip", "link", "set", "eth0", "gso_max_segs", "1")  # or the filter sees merged packets
+            rules = ["add table inet spore", "add chain inet spore in { type filter hook input priority 0; }"]
+            for direction in directions:
+                end = f"{'saddr' if direction == 'from' else 'daddr'} {self.address(node)}"
+                rules.append(f"add rule inet spore in iif eth0 ip {end} meta length > {mtu} drop")
+            self.run(receiver, "nft", "-f", "-", stdin="\n".join([*rules, ""]))
+
     def unblock(self, *nodes: str) -> None:
         for node in nodes:
             self.run(node, "nft", "flush", "ruleset")

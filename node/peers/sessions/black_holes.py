@@ -1,0 +1,82 @@
+"""Finds the links that pass small packets and silently drop large ones: path MTU black holes (RFC 2923, section 2.1).
+
+A probe is an HTTPS request that fills several packets in both directions. Only the side that can dial probes a link.
+It then dials that peer with small segments, because the report of the fault would otherwise be lost on the same link.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+import ssl
+import time
+from collections.abc import Collection, Mapping
+from functools import partial
+from http.client import HTTPException, HTTPSConnection
+
+from node.base.host import tcp
+from node.base.host.http_request import http_request
+from protocol.values import NodeId
+
+PADDING_HEADER = "Spore-Padding"  # `/v1/healthz` returns as many bytes, except in 0.6.0 and earlier
+PADDING_BYTES = 3_000  # two full Ethernet packets
+STEP_SECONDS = 4.0  # for each round trip of a probe; TCP retransmits several times meanwhile
+TROUBLED_SECONDS = 15.0  # between the probes of a link that fails
+QUIET_SECONDS = 120.0  # between two probes of the other links together, which thus cost about 100 bytes a second
+PROBES_MAX = 8  # at a time, each in a thread
+
+
+class BlackHoles:
+    def __init__(self) -> None:
+        self.peers: dict[NodeId, tcp.Address] = {}  # those behind a black hole
+        self._probed_at: dict[NodeId, float] = {}
+
+    async def check(
+        self,
+        tls: ssl.SSLContext,
+        addresses: Mapping[NodeId, tcp.Address],
+        connected: Collection[NodeId],
+        troubled: Collection[NodeId],
+    ) -> None:
+        """Probe the links that are due, and forget the peers that are not in `addresses`."""
+        now = time.monotonic()
+        self._probed_at = {peer: self._probed_at.get(peer, -math.inf) for peer in addresses}
+        pauses = dict.fromkeys(connected, QUIET_SECONDS * len(connected))
+        pauses.update(dict.fromkeys([*troubled, *self.peers], TROUBLED_SECONDS))
+        due = sorted((at, peer) for peer, at in self._probed_at.items() if now - at > pauses.get(peer, math.inf))
+        probes = {}
+        for _, peer in due[:PROBES_MAX]:
+            self._probed_at[peer] = now
+            probes[peer] = tcp.start_attempt(partial(drops_large_packets, tls), addresses[peer], STEP_SECONDS)
+        found = {peer: address for peer, address in self.peers.items() if peer in addresses and peer not in probes}
+        for peer, probe in probes.items():
+            if await asyncio.wrap_future(probe):
+                found[peer] = addresses[peer]
+        self.peers = found
+        tcp.small_segments.intersection_update(found.values())
+        tcp.small_segments.update(found.values())
+
+
+def drops_large_packets(tls: ssl.SSLContext, address: tcp.Address, seconds: float) -> bool:
+    """Whether a request stalls in full segments and is prompt in small ones, twice, which rules out a paused peer."""
+    try:
+        for _ in range(2):
+            if not _stalls(tls, socket.create_connection(address, seconds)):
+                return False
+            if _stalls(tls, tcp.connect_with_small_segments(address, seconds / 2)):
+                return False
+    except (OSError, HTTPException, ValueError):
+        return False
+    return True
+
+
+def _stalls(tls: ssl.SSLContext, sock: socket.socket) -> bool:
+    connection = HTTPSConnection("spore", context=tls)
+    try:
+        with sock:  # the TLS socket takes over its descriptor
+            connection.sock = tls.wrap_socket(sock)
+        http_request(connection, "GET", "/v1/healthz", 0, {PADDING_HEADER: "x" * PADDING_BYTES})
+    except TimeoutError:
+        return True
+    return False
