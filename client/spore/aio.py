@@ -70,6 +70,7 @@ def _as_async(function: Callable[Arguments, Result]) -> Callable[Arguments, Coro
     return awaited
 
 
+arrival = _as_async(api.arrival)
 check_database = _as_async(api.check_database)
 checksum = _as_async(api.checksum)
 compare = _as_async(api.compare)

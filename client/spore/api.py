@@ -16,11 +16,12 @@ from spore.errors import (
 )
 from spore.games import configurations, find
 from spore.integrity import check_database, checksum, compare
-from spore.queries import ls, newest, plan, recommend, status, where
+from spore.queries import arrival, ls, newest, plan, recommend, status, where
 from spore.safety import risk, safe, wait
 from spore.syncing import sync
 from spore.upload import put
 from spore.values import (
+    Arrival,
     Artifact,
     Configuration,
     Database,
@@ -42,9 +43,9 @@ from spore.values import (
 )
 
 __all__ = [
-    "Agent", "Artifact", "Configuration", "Damaged", "Database", "Fetched", "Found", "Holder", "Interrupted", "NoAgent",
-    "NotAllowed", "NotFound", "NotMoved", "OldAgent", "OutOfReach", "Progress", "Recommendation", "Refused", "Risk",
-    "Safety", "Saved", "SporeError", "Status", "Synced", "Target", "TimedOut", "Unprotected", "Verdict", "Whereabouts",
-    "check_database", "checksum", "compare", "configurations", "find", "get", "ls", "newest", "plan", "put", "read",
-    "recommend", "risk", "safe", "start", "status", "stop", "sync", "wait", "where",
+    "Agent", "Arrival", "Artifact", "Configuration", "Damaged", "Database", "Fetched", "Found", "Holder", "Interrupted",
+    "NoAgent", "NotAllowed", "NotFound", "NotMoved", "OldAgent", "OutOfReach", "Progress", "Recommendation", "Refused",
+    "Risk", "Safety", "Saved", "SporeError", "Status", "Synced", "Target", "TimedOut", "Unprotected", "Verdict",
+    "Whereabouts", "arrival", "check_database", "checksum", "compare", "configurations", "find", "get", "ls", "newest",
+    "plan", "put", "read", "recommend", "risk", "safe", "start", "status", "stop", "sync", "wait", "where",
 ]  # fmt: skip

@@ -106,6 +106,27 @@ def problems(path: str, copy: str) -> list[str]:
         return [str(error)]
 
 
+def differences(source: str, copy: str, scratch: str) -> list[str]:
+    """Compare the committed rows of two databases, and check the second. SQLite opens only copies in `scratch`."""
+    import sqlite3
+
+    from spore.sqlite_checks import have_same_rows
+
+    ours = Path(scratch, "source")
+    theirs = Path(scratch, "copy")
+    if found := problems(copy, str(theirs)):
+        return [f"{copy}: {problem}" for problem in found]
+    try:
+        snapshot(source, str(ours))
+        with closing(_connect(ours, "rw")) as first, closing(_connect(theirs, "rw")) as second:
+            first.text_factory = second.text_factory = os.fsdecode  # a text column may hold invalid UTF-8
+            return [] if have_same_rows(first, second) else [f"the rows of {copy} differ from those of {source}"]
+    except sqlite3.OperationalError:  # locked, or disk full: not evidence of a difference
+        raise
+    except sqlite3.DatabaseError as error:
+        return [f"{source}: {error}"]
+
+
 def _try_snapshot(source: Path, copy: Path) -> str:
     """Try once to copy a database. Return "plain" (byte-identical), "snapshot", or "" if it changed meanwhile."""
     import shutil

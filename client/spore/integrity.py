@@ -9,6 +9,7 @@ from pathlib import Path
 from spore import databases
 from spore.connection import Location
 from spore.errors import Refused
+from spore.portable.sqlite_files import SIDECARS
 from spore.portable.walk import walk
 from spore.values import Verdict
 
@@ -32,7 +33,11 @@ def check_database(path: Location) -> Verdict:
 
 
 def compare(source: Location, copy: Location) -> Verdict:
-    """Check that two files or two directories have the same content, and that copied databases are not corrupt."""
+    """Check that two files or two directories have the same content, and that copied databases are not corrupt.
+
+    SQLite databases are compared by their schema and committed rows, and may be in use. That needs space for both in
+    `$TMPDIR`.
+    """
     first, second = Path(source), Path(copy)
     first.stat()  # a missing source is an error, not a difference
     if not second.exists():
@@ -53,22 +58,27 @@ def compare(source: Location, copy: Location) -> Verdict:
 
 
 def _differences(source: Path, copy: Path) -> list[str]:
+    from tempfile import TemporaryDirectory
+
+    if _is_database(source):
+        with TemporaryDirectory(prefix="spore-check-") as folder:
+            return databases.call_in_helper(databases.differences, source, copy, folder)
     size, copied = source.stat().st_size, copy.stat().st_size
     if size != copied:
         return [f"{copy} has {copied:,} bytes, not {size:,}"]
-    if checksum(source) != checksum(copy):
-        return [f"{copy} differs from {source}"]
-    logs = [Path(f"{each}-wal") for each in (source, copy)]
-    if len({checksum(log) if log.is_file() and log.stat().st_size else "" for log in logs}) > 1:
-        return [f"the write-ahead logs of {source} and {copy} differ, so their rows may differ too"]
-    is_database = databases.call_safely(databases.is_database, copy)
-    return [f"{copy}: {problem}" for problem in check_database(copy).problems] if is_database else []
+    return [] if checksum(source) == checksum(copy) else [f"{copy} differs from {source}"]
+
+
+def _is_database(path: Path) -> bool:
+    return path.is_file() and databases.call_safely(databases.is_database, path)
 
 
 def _types_below(folder: Path) -> dict[str, str]:
-    """Return the type of each path below a directory, as text for a message."""
+    """Return the type of each path below a directory, as text for a message. A database includes its sidecar files."""
     found = {}
     for path, entry in walk(folder):
+        if path.endswith(SIDECARS) and _is_database(folder / path.rpartition("-")[0]):
+            continue
         if entry.is_symlink():
             found[path] = f"a link to {os.readlink(entry.path)}"
         elif entry.is_dir():

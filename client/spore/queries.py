@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
-from spore.connection import Connection, Location, ask, call
+from spore.connection import Connection, Deadline, Location, ask, call
 from spore.errors import NotFound, OldAgent
 from spore.names import by_name
-from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, parse
+from spore.values import (
+    Arrival,
+    Artifact,
+    Holder,
+    JsonObject,
+    Recommendation,
+    Saved,
+    Status,
+    Target,
+    Whereabouts,
+    parse,
+)
 
 USABLE = 0.8  # the share of (notice period * upload bandwidth) that the agent counts on
 COUNTER_BITS = 16  # the low bits of a hybrid timestamp, below its milliseconds
@@ -56,6 +68,22 @@ def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
             return artifact_of(ranked[-1]) if ranked else None
 
     return call(directory, work)
+
+
+def arrival(
+    glob: str, *, after: Arrival | None = None, timeout: float | None = None, directory: Location | None = None
+) -> Arrival:
+    """Wait until the newest artifact that matches `glob` is in this node's root, and is not `after`. Raises TimedOut.
+
+    Pass each result to the next call, to learn of every change, including a rollback. Versions that were replaced
+    between two calls are skipped.
+    """
+    limit = Deadline(timeout)
+    known = after.version if after else None
+    row = call(
+        directory, lambda agent: agent.ask("arrival", glob=glob, after=known, timeout_seconds=limit.left()), limit
+    )
+    return parse(Arrival, row, path=Path(row["path"]))
 
 
 def _is_candidate(row: JsonObject, glob: str) -> bool:

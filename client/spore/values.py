@@ -68,6 +68,18 @@ class Saved:
 
 
 @dataclass(frozen=True)
+class Arrival:
+    """A file or directory that has arrived in this node's root. It can be used as a path."""
+
+    name: str
+    path: Path
+    version: str  # differs for each name and content
+
+    def __fspath__(self) -> str:
+        return str(self.path)
+
+
+@dataclass(frozen=True)
 class Fetched:
     """The result of `get`. It can be used as a path."""
 

@@ -1,4 +1,4 @@
-"""Checks an SQLite database whose schema may use collations, functions and modules that only its own program defines.
+"""Checks and compares SQLite databases, whose schemas may use their programs' own collations, functions and modules.
 
 SQLite refuses to check such a database, although it is healthy. Stubs let the check run. It still reads every
 page and record, and skips only what depends on the real definitions: index contents, key order and generated values.
@@ -12,7 +12,7 @@ import re
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import islice
+from itertools import islice, zip_longest
 
 STUBS_MAX = 1_000  # for one statement; each costs one more attempt to compile it
 FINDINGS_MAX = 2**31 - 1  # SQLite's own limit: findings that stubs cause must not end the check
@@ -24,6 +24,8 @@ _UNTRUSTED = re.compile(r"unsafe use of .+\(\)")
 _MODULE = re.compile(r"no such (?:module|tokenizer)|unknown tokenizer|vtable constructor failed")
 _VALUE = re.compile(r"\S+ value in (.+)", re.DOTALL)
 _TABLES = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0"
+# The query planner's statistics are not data (sqlite.org/fileformat2.html, section 2.6).
+_SCHEMA = "FROM sqlite_master WHERE name NOT GLOB 'sqlite_stat[1-4]'"
 
 
 def load_schema(connection: sqlite3.Connection) -> list[str]:
@@ -37,6 +39,25 @@ def load_schema(connection: sqlite3.Connection) -> list[str]:
     for name in custom:
         connection.create_collation(name, _stub_collation)
     return custom
+
+
+def have_same_rows(first: sqlite3.Connection, second: sqlite3.Connection) -> bool:
+    """Whether two databases have the same schema and rows, which `VACUUM` preserves. Raises sqlite3.Error."""
+    return all(ours == theirs for ours, theirs in zip_longest(_rows(first), _rows(second)))
+
+
+def _rows(database: sqlite3.Connection) -> Iterator[object]:
+    """Yield the settings and the schema, and then each table's name and rows. A row includes its values' types."""
+    load_schema(database)
+    yield from database.execute("PRAGMA user_version")
+    yield from database.execute("PRAGMA application_id")
+    yield from database.execute(f"SELECT name, sql {_SCHEMA} ORDER BY name")
+    tables = database.execute(f"SELECT name {_SCHEMA} AND type = 'table' AND rootpage > 0 ORDER BY name").fetchall()
+    for (table,) in tables:
+        yield table
+        quoted = table.replace('"', '""')
+        for row in database.execute(f'SELECT * FROM "{quoted}" NOT INDEXED'):  # noqa: S608 - the name is quoted
+            yield row, list(map(type, row))
 
 
 def findings(connection: sqlite3.Connection, pragma: str, limit: int) -> list[str]:

@@ -180,7 +180,23 @@ def test_a_snapshot_includes_the_wal_of_a_crashed_program(tmp_path: Path) -> Non
             subprocess.run(["cp", source, target], cwd=tmp_path, check=True)
     assert databases.call_in_helper(databases.snapshot, tmp_path / "left.db", tmp_path / "copy") == "snapshot"
     assert (games_in(tmp_path / "copy"), (tmp_path / "left.db-shm").exists()) == (2000, False)
-    assert "logs" in spore.compare(tmp_path / "left.db", tmp_path / "plain.db").problems[0]
+    assert "rows" in spore.compare(tmp_path / "left.db", tmp_path / "plain.db").problems[0]
+
+
+@pytest.mark.parametrize("change", ["DELETE FROM games WHERE rowid = 7", "INSERT INTO games VALUES ('more')"])
+def test_a_replica_equals_an_open_database_while_it_has_the_same_rows(tmp_path: Path, change: str) -> None:
+    source = write_folder(tmp_path / "source", {"notes-wal": b"no sidecar"})
+    replica = write_folder(tmp_path / "replica", {"notes-wal": b"no sidecar"})
+    with closing(database(source / "games.db", "WAL")) as player:
+        player.executescript("INSERT INTO games VALUES (CAST(x'ff' AS TEXT))")
+        player.execute("VACUUM INTO ?", [str(replica / "games.db")])
+        assert spore.compare(source / "games.db", replica / "games.db").problems == ()
+        assert spore.compare(source, replica).problems == ()
+        player.executescript(change)
+        (replica / "notes-wal").unlink()
+        missing, different = spore.compare(source, replica).problems
+    assert missing.endswith("notes-wal is missing")
+    assert different.startswith("the rows of")
 
 
 def test_a_corrupt_database_fails_the_check_and_the_comparison_with_itself(tmp_path: Path) -> None:

@@ -129,6 +129,7 @@ def answers(fleet: LocalFleet) -> Iterator[tuple[str, Any]]:
         ("put", {"kind": "model", "name": "empty", "size": 0}),
         ("take", {"path": "/elsewhere/models/best.pth"}),
         ("latest", {"glob": "model/*"}),
+        ("arrival", {"glob": name["name"]}),
         ("missing", {"records": [known]}),
         ("wait", {**name, "copies": 1}),
         ("sync", {"to": "b"}),

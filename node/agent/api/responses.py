@@ -204,6 +204,12 @@ class Find(TypedDict):
 # --- deleting and restoring ---
 
 
+class Arrival(TypedDict):
+    name: str
+    path: str  # absolute, below this node's root
+    version: str  # an opaque value for `after`
+
+
 class Removed(TypedDict):
     name: str
     state: str

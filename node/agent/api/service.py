@@ -9,6 +9,7 @@ from typing import Any
 from node.agent.agent import Agent
 from node.agent.api.handlers.adoption import AdoptionHandler
 from node.agent.api.handlers.alerts import AlertsHandler
+from node.agent.api.handlers.arrival import ArrivalHandler
 from node.agent.api.handlers.broadcast import BroadcastHandler
 from node.agent.api.handlers.config import ConfigHandler
 from node.agent.api.handlers.conflict import ConflictHandler
@@ -67,6 +68,7 @@ class Service(AgentApi):
         self._handlers = {
             "adoption": AdoptionHandler(agent),
             "alerts": AlertsHandler(agent),
+            "arrival": ArrivalHandler(agent),
             "broadcast": BroadcastHandler(agent, policy, directories),
             "config": ConfigHandler(agent),
             "conflict": conflict,

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -97,12 +99,13 @@ class DeliveryMonitor:
 
     def __init__(self, context: AgentContext, replicas: Replicas, directories: DirectoryReplicas) -> None:
         self._context = context
-        self._expected_of = partial(expected_of, context, replicas, directories)
+        self.expected_of = partial(expected_of, context, replicas, directories)
         self._replicas = replicas
         self._directories = directories
         self.gaps: dict[str, Gap] = {}
         self._extra = ExtraFiles(context, (replicas, directories))
         self._changed: set[str] = set()
+        self._listeners: dict[asyncio.Event, str] = {}  # with the glob of each
         self._deleted: dict[str, float] = {}  # names, and when their paths should be empty
         self._snapshots: dict[str, Record] = {}  # by name, the newest of a live file since the last poll
         self._needs_sweep = False  # some names were left out of `gaps` or `_changed`
@@ -126,6 +129,9 @@ class DeliveryMonitor:
                 self.sweep_soon()
                 return
             name = subject_of(record.name, node)
+            for listener, glob in self._listeners.items():
+                if fnmatchcase(name, glob):
+                    listener.set()
             if record.state is State.DELETED and len(self._deleted) < NAMES_MAX:
                 self._deleted[name] = time.monotonic() + POLL_SECONDS
             is_own_file = record.origin == node and record.kind != RESERVED_KIND
@@ -137,6 +143,16 @@ class DeliveryMonitor:
                 self._changed.add(name)
             elif record.order >= self._snapshots.get(name, record).order:
                 self._snapshots[name] = record
+
+    @contextmanager
+    def changes_of(self, glob: str) -> Iterator[asyncio.Event]:
+        """Yield an event that each new record of a matching name sets. A burst above NAMES_MAX may not set it."""
+        changed = asyncio.Event()
+        self._listeners[changed] = glob
+        try:
+            yield changed
+        finally:
+            del self._listeners[changed]
 
     def sweep_soon(self) -> None:
         """Note that this node may want other files than before, without a call of `on_committed`."""
@@ -188,7 +204,7 @@ class DeliveryMonitor:
         """Compare up to a page of names with the root now. Returns how many of them are wanted, and their gaps."""
         context = self._context
         context.core.ctx.catalog.expect([*names, *map(folder_name, names)])
-        wanted = list(filter(None, map(self._expected_of, names)))
+        wanted = list(filter(None, map(self.expected_of, names)))
         gaps: list[Gap] | None = []
         if wanted:
             gaps = await context.store_monitor.unless_hanging(lambda: self._compare(wanted), None)

@@ -152,6 +152,16 @@ ROUTES: Mapping[str, Route] = {
         },
         reads="glob",
     ),
+    # Waits until the root has a new version of the match that was saved last.
+    "arrival": Route(
+        "arrival",
+        {
+            "glob": _TEXT,  # ranked as by `get --newest`
+            "after": _WORD,  # the `version` of the previous answer
+            "timeout_seconds": _SECONDS,  # the longest wait; 0: no limit
+        },
+        reads="glob",
+    ),
     # Finds the full name for a path or a suffix. Every other request takes exact names.
     "resolve": Route(
         "resolve",

@@ -21,9 +21,9 @@ from node.base.files.stability import log_identity
 from node.base.host.atomic_files import fsync_folder
 from node.capture.live.occupied_paths import OccupiedPaths
 from node.capture.live.replica_notes import NOTES_FOLDER, ChangedByUserError, InUseError, Note, Notes, Signature
-from node.capture.live.same_rows import have_same_rows
 from node.capture.live.stored_pages import content_of, open_copy_of
 from node.capture.root.cut_replicas import is_part_of
+from node.sqlite.checks import have_same_rows
 from node.sqlite.header import HEADER_BYTES
 from node.sqlite.snapshot import connect_at_rest
 from protocol.errors import SporeError
