@@ -1,5 +1,5 @@
 ---
-# Prints each host's status and changes nothing. It fails if an agent is unhealthy or does not respond.
+# Prints each host's status and changes nothing. It fails if an agent lists an error or does not respond.
 # An absent ephemeral host is only listed.
 - name: Query every host
   hosts: spore
@@ -25,5 +25,8 @@
           {% if spore_status.rc == 0 %}{% set s = spore_status.stdout | from_json -%}
           {{ s.release }}, {{ s.members.alive }} alive, {{ s.members.down }} down, {{ s.at_risk.artifacts }} at risk,
           disk {{ s.disk.used_percent }}% of {{ s.disk.cap_percent }}%{{ ', draining' if s.draining else '' -}}
+          {% for p in s.problems | default([]) %}; {{ p.severity }}: {{ p.message }} [{{ p.code }}]
+          -> run `{{ p.remedy }}` on {{ p.remedy_node or 'any node' }}{% endfor -%}
           {% else %}no agent answers{% endif %}
-      failed_when: spore_status.rc != 0 or not (spore_status.stdout | from_json).healthy
+      # An agent up to 0.6.0 has no `well`.
+      failed_when: spore_status.rc != 0 or not (spore_status.stdout | from_json).well | default((spore_status.stdout | from_json).healthy)

@@ -28,8 +28,10 @@ from node.agent.enrollment.enrollment import Enrollment
 from node.agent.enrollment.membership import membership_in
 from node.agent.enrollment.ssh_tunnels import SshTunnels
 from node.agent.enrollment.token_role import stored_role
+from node.agent.health import Health
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.leftovers import Leftovers
+from node.agent.local_problems import Examined
 from node.agent.metrics import Metrics
 from node.agent.only_copies import STATUS_PAGES_MAX, only_copies
 from node.agent.rate_limits import Limits
@@ -45,7 +47,7 @@ from node.agent.transport_setup import TransportSetup
 from node.agent.unreadable_files import UnreadableFiles
 from node.base.host.cloud_detection import detect
 from node.base.ipc.address import LAPTOP_MARK
-from node.capture.context.context import AgentContext, ReportSink, Stage
+from node.capture.context.context import ReportSink, Stage
 from node.capture.context.group_commit import GroupCommitter
 from node.capture.context.polling import next_poll
 from node.capture.context.store_monitor import HANG_SECONDS, StoreMonitor
@@ -101,7 +103,7 @@ PROBE_SECONDS = 1.0  # between probes of the store
 LOST_PROBES = 3  # in a row before a restart: a recursive removal or a swap of directories may still be running
 
 
-class Agent(AgentContext):
+class Agent(Examined):
     """One running node. Call `start`, then `stop`."""
 
     def __init__(
@@ -140,9 +142,8 @@ class Agent(AgentContext):
         self.database_lags = DatabaseLags(self, self.live, self.watches, self.external)
         self.delivery_monitor = DeliveryMonitor(self, self.live.replicas, self.directories.replicas)
         self.unreadable = UnreadableFiles(self, self.watches)
-        self.alerts = Alerts(
-            self, self.run_monitor, self.absent_content, self.database_lags, self.delivery_monitor, self.unreadable
-        )
+        self.health: Health = Health(self, self.run_monitor)
+        self.alerts = Alerts(self, self.run_monitor, self.absent_content, self.health)
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
@@ -600,5 +601,4 @@ class Agent(AgentContext):
 
     async def render_metrics(self) -> bytes:
         runs = await self.run_monitor.recent_in_turns()
-        unreadable = await self.unreadable.current()
-        return self.metrics.render(self, runs, await self.exposure(), self.delivery_monitor, len(unreadable))
+        return await self.metrics.render(self, runs, await self.exposure(), self.delivery_monitor, self.health)

@@ -12,17 +12,15 @@ from node.agent.absent_content import AbsentContent
 from node.agent.alerts.delivery import deliver
 from node.agent.alerts.payload import notice_of_test, payload_of
 from node.agent.alerts.settings import AlertSettingsError, Settings, load_settings
-from node.agent.database_lags import DatabaseLags
-from node.agent.delivery.monitor import DeliveryMonitor
-from node.agent.unreadable_files import UnreadableFiles
+from node.agent.health import Health
 from node.base.ipc.errors import ApiError
 from node.capture.context import procedures
 from node.capture.context.polling import next_poll
 from node.peers.pki.certificates import describe_ca
 from node.peers.pki.rotation import known_authorities, renewed_name
 from protocol.alerts import cluster
-from protocol.alerts.monitor import Inputs, Monitor
-from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, UNREADABLE, Role
+from protocol.alerts.monitor import Monitor
+from protocol.alerts.records import EXPIRES, Role
 from protocol.alerts.sender import POLL_MS, Failure, Sender
 from protocol.alerts.values import Notice
 from protocol.effects import Report
@@ -30,7 +28,7 @@ from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import Declare
 from protocol.names import RESERVED_KIND
 from protocol.run_states import RUNNING
-from protocol.values import Record, number_in, text_in
+from protocol.values import Record
 
 if TYPE_CHECKING:
     from node.agent.run_monitor import RunMonitor
@@ -40,6 +38,7 @@ if TYPE_CHECKING:
 SETTINGS_SECONDS = 5.0  # between readings of the settings and of the certificate's dates
 POLL_SHARE, POLL_SECONDS_MAX = 50, 5.0  # observing thousands of runs takes at most 1/50 of the time
 SCAN_SECONDS, SCAN_SHARE = 5.0, 100  # likewise for the search for data without a copy, while no node comes or goes
+HOST_SCAN_SHARE = 1_000  # on the many hosts that send no alerts
 SUSPECTS_MAX = 500  # each is checked in every poll
 FLUSH_SECONDS = 20.0  # three attempts
 
@@ -47,25 +46,16 @@ FLUSH_SECONDS = 20.0  # three attempts
 class Alerts:
     """Call `start` once the core exists."""
 
-    def __init__(
-        self,
-        context: AgentContext,
-        runs: RunMonitor,
-        absent: AbsentContent,
-        lags: DatabaseLags,
-        delivery: DeliveryMonitor,
-        unreadable: UnreadableFiles,
-    ) -> None:
-        self._unreadable = unreadable
-        self._delivery = delivery
-        self._lags = lags
+    def __init__(self, context: AgentContext, runs: RunMonitor, absent: AbsentContent, health: Health) -> None:
+        self._health = health
         self._absent = absent
         self._context, self._runs = context, runs
-        self._inputs = Inputs()
+        self._inputs = health.inputs
         self._settings = Settings()
         self._settings_error = NO_REASON
         self._turn = asyncio.Lock()  # one procedure of the sender at a time
         self._has_tasks = False
+        self._is_scanning = False
         self._flushes = 0
 
     def start(self) -> None:
@@ -150,6 +140,8 @@ class Alerts:
             await self._read_settings()
             if context.core.ctx.routing.max_bytes is not None:
                 self._inputs.held_bytes = (await context.space_state()).held_bytes
+            await self._health.refresh()
+            self._start_scan()
             async with self._turn:
                 with suppress(ApiError):
                     await self._publish_conditions()
@@ -169,29 +161,35 @@ class Alerts:
             self._sender.retry_now()
         self._settings, self._settings_error = settings, NO_REASON
         self._inputs.thresholds, self._inputs.sends = settings.thresholds, bool(settings.to)
-        if self._sender.is_active() and not self._has_tasks:  # most nodes never need these
+        if self._sender.is_active() and not self._has_tasks:  # most nodes never need it
             self._has_tasks = True
             context.spawn(context.persist(self._send), permanent="periodic: send_alerts")
-            context.spawn(context.persist(self._scan), permanent="periodic: scan_for_alerts")
+
+    def _start_scan(self) -> None:
+        if not self._is_scanning and self._should_scan():
+            self._is_scanning = True
+            self._context.spawn(self._context.persist(self._scan))
+
+    def _should_scan(self) -> bool:
+        """Whether to search for data without a live copy. A sender always does, and a host while a node is down."""
+        core = self._context.core
+        is_host = core.ctx.scope is None and not core.members.is_ephemeral(core.ctx.node)
+        has_settled = time.monotonic() - self._context.started > SETTINGS_SECONDS  # all peers are down at first
+        return self._sender.is_active() or (is_host and has_settled and core.members.down() > 0)
 
     async def _publish_conditions(self) -> None:
-        """Tell the senders while this node's certificate is about to expire, or a file has a problem."""
+        """Tell the other nodes of this node's problems. A healthy node writes no record."""
         context, identity = self._context, self._context.contexts.identity
         self._inputs.authority_expires_ms = 1000 * describe_ca(identity.authority_pem).not_after
         facts, name = identity.facts, renewed_name(context.node)
         is_expiring = cluster.is_expiring(facts.not_before, facts.not_after, int(time.time() * 1000))
         known = context.core.ctx.current(name)
-        stated = known.meta if known is not None else ()
-        expires = facts.not_after if is_expiring else None
-        texts = {
-            LAGGING: self._lags.alert_text(),
-            UNDELIVERED: self._delivery.alert_text(),
-            UNREADABLE: await self._unreadable.alert_text(),
-        }
-        stated_texts = {field: text_in(stated, field) for field in texts}
-        if number_in(stated, EXPIRES) != expires or stated_texts != texts:
-            expiry = ((EXPIRES, facts.not_after),) if is_expiring else ()
-            meta = (("authorities", known_authorities(identity)), *expiry, *texts.items())
+        stated = {key: value for key, value in known.meta if key != "authorities" and value} if known else {}
+        fields: dict[str, str | int] = {**self._health.report()}
+        if is_expiring:
+            fields[EXPIRES] = facts.not_after
+        if fields != stated:
+            meta = (("authorities", known_authorities(identity)), *fields.items())
             await procedures.declare(context, Declare(0, name, meta))
 
     # --- sending ---
@@ -235,22 +233,27 @@ class Alerts:
         The second kind of search skips the pages that persistent nodes hold, unless one of those nodes has gone.
         """
         core = self._context.core
-        scanned_with = persistent = frozenset[str]()
+        persistent = frozenset[str]()
+        scanned_with = (persistent, 0)
         due = 0.0
         held_pages: dict[int, int] = {}
-        while True:
+        while self._should_scan():
             alive = cluster.answering_nodes(core.streams)
+            nodes = (alive, len(core.members.alive))  # a suspect's death changes only the count
             began = time.monotonic()
             is_complete = began >= due or not persistent <= alive
-            if self._sender.is_active() and (is_complete or alive != scanned_with or self._has_recovered()):
-                scanned_with = alive
+            if is_complete or nodes != scanned_with or self._has_recovered():
+                scanned_with = nodes
                 persistent = frozenset(node for node in alive if not core.members.is_ephemeral(node))
                 if is_complete:
                     held_pages.clear()
                 self._inputs.suspects = await self._without_copies(alive, persistent, held_pages)
                 if is_complete:
-                    due = time.monotonic() + max(SCAN_SECONDS, SCAN_SHARE * (time.monotonic() - began))
+                    share = SCAN_SHARE if self._sender.is_active() else HOST_SCAN_SHARE
+                    due = time.monotonic() + max(SCAN_SECONDS, share * (time.monotonic() - began))
             await asyncio.sleep(POLL_MS / 1000)
+        self._inputs.suspects = None
+        self._is_scanning = False
 
     def _has_recovered(self) -> bool:
         """Whether a full list of suspects is out of date, so that others may have to take their place."""

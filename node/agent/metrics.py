@@ -15,12 +15,15 @@ from protocol.runs.health import Protection, RunHealth
 
 if TYPE_CHECKING:
     from node.agent.delivery.monitor import DeliveryMonitor
+    from node.agent.health import Health
     from node.capture.context.context import AgentContext
 
 # Investigate if it exceeds a minute for any `name`. Run `spore risk`.
 LAG = ("spore_replication_lag_seconds", "age of the oldest change to a live database or log that is not durable yet")
 # Investigate if it exceeds a few minutes. At most 100 files are listed.
 UNDELIVERED = ("spore_undelivered_seconds", "for how long a file that this node wants has been missing or behind")
+# Investigate if it exists. `spore status` on any node shows the remedy.
+PROBLEM = ("spore_problem", "1 for each entry in the cluster's list of problems; `about` is its node")
 GAUGES = {
     # Investigate if it does not return to 0 within minutes of the last write. Run `spore risk`.
     "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
@@ -114,18 +117,18 @@ RUN_GAUGES = {  # labelled with `run`
 class Metrics:
     """Reads the gauges at each scrape. The first scrape imports the libraries, since most agents are never scraped."""
 
-    def render(
-        self,
-        context: AgentContext,
-        runs: list[RunHealth],
-        exposure: Exposure,
-        monitor: DeliveryMonitor,
-        unreadable: int,
+    async def render(
+        self, context: AgentContext, runs: list[RunHealth], exposure: Exposure, monitor: DeliveryMonitor, health: Health
     ) -> bytes:
         from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
+        problems = await health.problems()
         registry, values = CollectorRegistry(), self._read(context, exposure)
-        values["spore_unreadable_paths"] = unreadable
+        values["spore_unreadable_paths"] = len(health.unreadable)
+        values["spore_members_known"] = values["spore_members_alive"] + len(health.missing())
+        listed = Gauge(*PROBLEM, labelnames=["code", "about", "severity"], registry=registry)
+        for problem in problems:
+            listed.labels(problem["code"], problem["node"], problem["severity"]).set(1)
         delivery = monitor.facts()
         values["spore_undelivered_files"] = delivery["undelivered"]
         undelivered = Gauge(*UNDELIVERED, labelnames=["name", "state", "code"], registry=registry)
@@ -162,7 +165,6 @@ class Metrics:
             "spore_draining": float(context.core.drain.active),
             "spore_certificate_seconds": context.contexts.identity.facts.not_after - time.time(),
             "spore_members_alive": 1 + len(members.alive),
-            "spore_members_known": 1 + len(members.alive) + members.down(),
             "spore_wal_bytes": usage.bytes,
             "spore_wal_entries": usage.live_entries,
             "spore_wal_waits_seconds": context.committer.waits_seconds(),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from node.base.render.text import in_time
+from protocol import shell
+from protocol.alerts.values import Event, Problem
 from protocol.run_states import RUNNING
 from protocol.runs.health import Protection, RunHealth
 
@@ -33,15 +35,22 @@ def stopped_saving_text(health: RunHealth, now_ms: int) -> str:
     return f"{health.name} has not saved for {age}, although it saved every {in_time(health.interval_ms / 1000)}"
 
 
-def attention_of(health: RunHealth, now_ms: int) -> str:
-    """Return the most pressing reason why somebody should look at a run, or ""."""
+def problem_of(health: RunHealth, now_ms: int) -> Problem | None:
+    """Return the most pressing reason why somebody should look at a run."""
     if health.protection is Protection.AT_RISK:
-        return at_risk_text(health, now_ms)
-    if health.stopped_saving:
-        return stopped_saving_text(health, now_ms)
-    if health.went_backwards and health.state == RUNNING:
-        return f"{health.name} went backwards, because {health.went_backwards}"
-    return ""
+        code, message = Event.RUN_NOT_DURABLE, at_risk_text(health, now_ms)
+    elif health.stopped_saving:
+        code, message = Event.RUN_NOT_SAVING, stopped_saving_text(health, now_ms)
+    elif health.went_backwards and health.state == RUNNING:
+        code, message = Event.RUN_WENT_BACKWARDS, f"{health.name} went backwards, because {health.went_backwards}"
+    else:
+        return None
+    return Problem(code, health.node, message, shell.command("spore", "runs", health.name), health.name)
+
+
+def attention_of(health: RunHealth, now_ms: int) -> str:
+    problem = problem_of(health, now_ms)
+    return problem.message if problem else ""
 
 
 def _age(then_ms: int, now_ms: int) -> str:

@@ -6,15 +6,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.base.host.accounts import permission_denied
-from protocol.alerts.values import printable
 from protocol.errors import Reason
 
 if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
     from node.capture.watch.service import Watches
-
-ALERT_BYTES_MAX = 320  # shares a record's 2,048 bytes of metadata with the texts about lag and delivery
-PATH_CHARACTERS_MAX = 120  # leaves room for the remedy
 
 
 class UnreadableFiles:
@@ -34,11 +30,3 @@ class UnreadableFiles:
             for path in await watcher.unprotected.unreadable():
                 found[str(self._context.store.root / path)] = permission_denied()
         return found
-
-    async def alert_text(self) -> str:
-        """Return the text for the senders of alerts, or ""."""
-        found = await self.current()
-        if not found:
-            return ""
-        path = min(found)
-        return printable(f"{path[-PATH_CHARACTERS_MAX:]} {found[path]}", ALERT_BYTES_MAX)

@@ -1,11 +1,13 @@
-"""The alerts that are not about runs: data without a live copy, full holders, lags and certificates."""
+"""Lists the problems that the replicated rows show, so that every node finds the same ones."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
-from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, UNREADABLE, NodeReport, stated_problems
-from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
+from protocol import shell
+from protocol.alerts.records import NodeReport, all_reports, all_sent
+from protocol.alerts.reports import Stated, all_stated, without_commands
+from protocol.alerts.values import Event, Inputs, Key, Problem, duration
 from protocol.clock import age_ms
 from protocol.gossip.members import Membership
 from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
@@ -13,20 +15,17 @@ from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Standing
-from protocol.values import Member, NodeId, Record, number_in, text_in
+from protocol.values import Member, NodeId, Record
 
 NAMED_MAX = 3  # artifacts in one message
-NEAR_CAP_POINTS = 5.0  # of disk usage, as in `spore doctor`
+NEAR_CAP_POINTS = 5.0  # of disk usage
 RECOVERY_POINTS = 2.0  # more, so that a disk at the threshold causes one alert
 QUOTA_SHARE, QUOTA_RECOVERY_SHARE = 0.9, 0.85
 EXPIRY_SHARE = 6  # a certificate is renewed with a third of its life left, so with a sixth, renewals have long failed
 AUTHORITY_MS = 180 * 86_400_000  # twice the life of a node's certificate
 AUTHORITY = "the certificate authority"  # no node has this name
-_LAGS = (  # the meta field in which a node reports each, its event and its message
-    (LAGGING, Event.DATABASE_LAGGING, "commits on {node} are not durable after a minute, in {text}"),
-    (UNDELIVERED, Event.NOT_DELIVERED, "on {node}, {text}. `spore status` there lists all such files"),
-    (UNREADABLE, Event.FILE_UNREADABLE, "data on {node} has no copy: {text}. `spore risk` there lists all such files"),
-)
+RISKS = "spore risk --cluster"
+_UNSENT = frozenset({Event.AT_RISK, Event.DATABASE_LAGGING, Event.WAL_FULL})
 
 
 def is_answering(members: Membership, node: NodeId) -> bool:
@@ -65,92 +64,164 @@ def answering_nodes(view: StreamView) -> frozenset[NodeId]:
     return frozenset([view.ctx.node, *[node for node in view.members.alive if is_answering(view.members, node)]])
 
 
-def observe_copies(view: StreamView, suspects: Sequence[Record], thresholds: Thresholds, found: Observation) -> None:
-    """Add one alert for each node whose return would restore data. `suspects` are versions that may have no copy."""
-    names: dict[NodeId, set[str]] = {}
-    for record in suspects:
-        if has_no_live_copy(view, record):
-            holders = [holding.node for holding in view.ctx.catalog.holdings(record.digest)]
-            node = min(holders or [record.origin], key=lambda each: (view.members.is_ephemeral(each), each))
-            names.setdefault(node, set()).add(called(record.name))
-    for node, lost in sorted(names.items()):
-        listed = ", ".join([name[:120] for name in sorted(lost)[:NAMED_MAX]]) + " and more" * (len(lost) > NAMED_MAX)
-        why = "no longer has the data" if is_answering(view.members, node) else "had the data, and is down"
-        message = f"there is no live copy of {listed}: {node} {why}; see `spore risk --cluster`"
-        found.add(Event.NO_LIVE_COPY, node, message, wait_ms=thresholds.no_live_copy_ms)
-
-
 def is_quota_short(held_bytes: int, max_bytes: int | None, was_short: bool) -> bool:
     return max_bytes is not None and held_bytes >= max_bytes * (QUOTA_RECOVERY_SHARE if was_short else QUOTA_SHARE)
-
-
-def observe_holders(
-    view: StreamView, reports: dict[NodeId, NodeReport], sent: Collection[Key], wait_ms: int, found: Observation
-) -> None:
-    """Add the alerts about persistent holders that are nearly full or have another root. `sent` has the open ones."""
-    members = view.members
-    for node in (view.ctx.node, *members.peers):
-        row, key = members.own if node == view.ctx.node else members.row(node), (Event.HOLDER_FULL, node)
-        if row is None or row.excluded or node in members.removed or members.is_ephemeral(node):
-            continue
-        report = reports.get(node, NodeReport())
-        if report.root_alert:
-            found.add(Event.ROOT_CHANGED, node, report.root_alert)
-        if not members.is_alive(node):
-            found.undecided.add(key)
-        elif message := _shortage_of(view, row, report, key in sent):
-            found.add(Event.HOLDER_FULL, node, f"{message}; run `spore doctor` there", wait_ms=wait_ms)
-
-
-def _shortage_of(view: StreamView, row: Member, report: NodeReport, was_sent: bool) -> str:
-    if row.failed:
-        return f"the disk of {row.node} has failed"
-    cap_percent = view.ctx.fleet.routing_for(row.node).disk_cap_percent
-    used_percent = 100 * row.used_bytes / max(1, row.capacity_bytes)
-    usage = f"its disk is {used_percent:.0f}% full, and the cap for replicas is {cap_percent:g}%"
-    if report.is_quota_short:
-        return f"{row.node} is nearly full: its replicas are close to max_bytes"
-    if not row.accepting:
-        return f"{row.node} accepts no replicas, because it is full or drained: {usage}"
-    is_near = used_percent >= cap_percent - NEAR_CAP_POINTS - RECOVERY_POINTS * was_sent
-    return f"{row.node} is nearly full: {usage}" if is_near else ""
-
-
-def observe_lags(view: StreamView, found: Observation) -> None:
-    """Add an alert for each node that reports a lagging, missing or unreadable file. Its loss is no recovery."""
-    for record in stated_problems(view.ctx):
-        node = record.origin
-        for field, event, message in _LAGS:
-            text = text_in(record.meta, field)
-            if not text or node in view.members.removed:
-                continue
-            if view.members.is_alive(node):
-                found.add(event, node, message.format(node=node, text=text))
-            else:
-                found.undecided.add((event, node))
 
 
 def is_expiring(not_before_seconds: int, not_after_seconds: int, now_ms: int) -> bool:
     return not_after_seconds - now_ms // 1000 < (not_after_seconds - not_before_seconds) // EXPIRY_SHARE
 
 
-def observe_certificates(view: StreamView, authority_expires_ms: int, found: Observation) -> None:
-    """Add an alert for each node that has reported an expiring certificate, and for the certificate authority."""
-    ctx, members = view.ctx, view.members
-    for record in stated_problems(ctx):
-        node, expires_seconds = record.origin, number_in(record.meta, EXPIRES)
-        if expires_seconds is None or node in members.removed:
-            continue
-        is_rented = members.is_ephemeral(node) or node in members.guests
-        if is_rented and not members.is_alive(node):  # it is gone, or its certificate has expired
-            found.undecided.add((Event.CERTIFICATE_EXPIRING, node))
-            continue
-        when = _expiry(expires_seconds * 1000 - ctx.now_ms)
-        message = f"the certificate of {node} {when}; start an issuer, and run `spore renew` on {node}"
-        found.add(Event.CERTIFICATE_EXPIRING, node, message)
-    if authority_expires_ms and authority_expires_ms - ctx.now_ms < AUTHORITY_MS:
-        message = f"{AUTHORITY} {_expiry(authority_expires_ms - ctx.now_ms)}; replace it with `spore rotate`"
-        found.add(Event.CERTIFICATE_EXPIRING, AUTHORITY, message)
+def first_issuer(members: Membership) -> NodeId:
+    """Return a node that can change the configuration, and a live one if possible."""
+    issuers = [name for name, host in members.ctx.fleet.hosts.items() if host.issuer]
+    return min(issuers, key=lambda name: (not members.is_alive(name), name), default="")
+
+
+class Survey:
+    """The problems at one moment. The work grows with the number of nodes, and not with that of files."""
+
+    def __init__(self, view: StreamView, inputs: Inputs) -> None:
+        self._view = view
+        self._members = view.members
+        self.sent = all_sent(view.ctx)
+        self.reports = all_reports(view.ctx)
+        self.problems: dict[Key, list[Problem]] = {}
+        self.undecided: set[Key] = set()  # those of absent nodes, whose loss is no recovery
+        self._has_scanned = inputs.suspects is not None
+        for problem in inputs.own or ():
+            self.problems.setdefault(problem.key, []).append(problem)
+        for stated in all_stated(view.ctx):
+            if stated.node not in self._members.removed:
+                self._check_certificate(stated)
+                if stated.node != view.ctx.node or inputs.own is None:
+                    self._add_stated(stated)
+        for node in (view.ctx.node, *self._members.peers):
+            if not (node in self._members.removed or self._is_rented(node)):
+                self._check_host(node)
+        self._check_copies(inputs.suspects or ())
+        left_ms = inputs.authority_expires_ms - view.ctx.now_ms
+        if inputs.authority_expires_ms and left_ms < AUTHORITY_MS:
+            message = f"{AUTHORITY} {_expiry(left_ms)}"
+            issuer = first_issuer(self._members)
+            self._add(Problem(Event.CERTIFICATE_EXPIRING, "", message, "spore rotate", AUTHORITY, issuer, True))
+
+    def listed(self) -> list[Problem]:
+        """Return the problems to show. A live node's data may seem gone briefly, so a sender must confirm that."""
+        listed = []
+        for (code, node), problems in self.problems.items():
+            if code is not Event.NO_LIVE_COPY or self._is_open(code, node) or not is_answering(self._members, node):
+                listed += problems
+        for (code, node), last in self.sent.items():
+            if code is Event.NO_LIVE_COPY and last.is_open and not self._has_scanned:
+                listed.append(Problem(code, node, last.alert.message, RISKS, remedy_node=last.node))
+        return listed
+
+    def missing(self) -> set[NodeId]:
+        """Return the nodes that are down and have a problem."""
+        nodes = {node for code, node in self.problems if code in (Event.NODE_DOWN, Event.NO_LIVE_COPY)}
+        return {node for node in nodes if not self._members.is_alive(node) and self._members.is_expected(node)}
+
+    def _add(self, problem: Problem) -> None:
+        """Add a problem, unless its node has reported it with more details."""
+        self.problems.setdefault(problem.key, [problem])
+
+    def _is_open(self, code: Event, node: NodeId) -> bool:
+        last = self.sent.get((code, node))
+        return last is not None and last.is_open
+
+    def _is_rented(self, node: NodeId) -> bool:
+        return self._members.is_ephemeral(node) or node in self._members.guests
+
+    def _add_stated(self, stated: Stated) -> None:
+        """Add a node's report. A rental that is killed at work loses its last seconds, which is no problem."""
+        members = self._members
+        node = stated.node
+        for problem in stated.problems:
+            if members.is_alive(node):
+                self._add(without_commands(problem) if node in members.guests else problem)
+                continue
+            self.undecided.add(problem.key)
+            if problem.code in _UNSENT and self._is_rented(node) and members.is_expected(node):
+                message = f"{node} is down, and had overdue data; start its agent if its disk exists, or else remove it"
+                remedy = shell.command("spore", "remove", node, "--keep-token")
+                self._add(Problem(Event.NODE_DOWN, node, message, remedy, remedy_node=first_issuer(members)))
+
+    def _check_certificate(self, stated: Stated) -> None:
+        node = stated.node
+        if stated.expires_seconds is None:
+            return
+        if self._is_rented(node) and not self._members.is_alive(node):  # it is gone, or its certificate has expired
+            self.undecided.add((Event.CERTIFICATE_EXPIRING, node))
+            return
+        when = _expiry(stated.expires_seconds * 1000 - self._view.ctx.now_ms)
+        message = f"the certificate of {node} {when}; its renewal needs a running issuer"
+        self._add(Problem(Event.CERTIFICATE_EXPIRING, node, message, "spore renew", is_warning=True))
+
+    def _check_host(self, node: NodeId) -> None:
+        """Check a persistent node. A suspected one that still has a session is probably only slow."""
+        members = self._members
+        is_slow = members.is_alive(node) and members.is_connected(node)
+        if not (is_answering(members, node) or is_slow):
+            remove = shell.command("spore", "remove", node)
+            message = f"{node} is down or cannot be reached; if it is lost for good, run `{remove}`"
+            self._add(Problem(Event.NODE_DOWN, node, message, "spore restart"))
+        row = members.own if node == self._view.ctx.node else members.row(node)
+        if row is None or row.excluded:
+            return
+        report = self.reports.get(node, NodeReport())
+        if report.root_alert:
+            has_all_data = "only copy" not in report.root_alert  # 0.6.0 reports no severity
+            self._add(Problem(Event.ROOT_CHANGED, node, report.root_alert, RISKS, is_warning=has_all_data))
+        if not members.is_alive(node):
+            self.undecided |= {(Event.HOLDER_FULL, node), (Event.DISK_FAILING, node)}
+        elif row.failed:
+            self._add(Problem(Event.DISK_FAILING, node, f"the disk of {node} fails; repair it first", "spore restart"))
+        elif self.problems.keys().isdisjoint({(Event.DRAINED, node), (Event.DISK_FAILING, node)}):
+            self._check_space(row, report)
+
+    def _check_space(self, row: Member, report: NodeReport) -> None:
+        node = row.node
+        cap_percent = self._view.ctx.fleet.routing_for(node).disk_cap_percent
+        used_percent = 100 * row.used_bytes / max(1, row.capacity_bytes)
+        usage = f"its disk is {used_percent:.0f}% full, and the cap for replicas is {cap_percent:g}%"
+        if not row.accepting:
+            message = f"{node} accepts no replicas, because it is full or drained: {usage}"
+        elif report.is_quota_short:
+            message = f"{node} is nearly full: its replicas are close to max_bytes"
+        elif used_percent >= cap_percent - NEAR_CAP_POINTS - RECOVERY_POINTS * self._is_open(Event.HOLDER_FULL, node):
+            message = f"{node} is nearly full: {usage}; free space, or raise max_disk_usage_percent"
+        else:
+            return
+        self._add(Problem(Event.HOLDER_FULL, node, message, "spore du", is_warning=row.accepting))
+
+    def _check_copies(self, suspects: Sequence[Record]) -> None:
+        """Add one problem for each node whose return would restore data. `suspects` may have no copy."""
+        view = self._view
+        names: dict[NodeId, dict[str, Record]] = {}
+        for record in suspects:
+            if has_no_live_copy(view, record):
+                holders = [holding.node for holding in view.ctx.catalog.holdings(record.digest)]
+                node = min(holders or [record.origin], key=lambda each: (view.members.is_ephemeral(each), each))
+                names.setdefault(node, {})[called(record.name)] = record
+        for node, lost in sorted(names.items()):
+            self._add(self._loss(node, lost))
+
+    def _loss(self, node: NodeId, lost: dict[str, Record]) -> Problem:
+        names = sorted(lost)
+        listed = ", ".join([name[:120] for name in names[:NAMED_MAX]]) + " and more" * (len(names) > NAMED_MAX)
+        why = "no longer has the data" if is_answering(self._members, node) else "had the data, and is down"
+        message = f"there is no live copy of {listed}: {node} {why}"
+        if (Event.NODE_DOWN, node) in self.problems and not self._is_rented(node):
+            return Problem(Event.NO_LIVE_COPY, node, message, "spore restart", names[0])
+        record = lost[names[0]]
+        words = ["spore", "rm", names[0]]
+        if any(other.digest != record.digest for other in self._view.ctx.versions(record.name)):
+            words += ["--version", record.digest.hex()[:16]]  # the earlier versions stay
+        is_one_artifact = not is_composite(record.name) and set(names[0]).isdisjoint("*?[")
+        remedy = shell.command(*words) if is_one_artifact else RISKS
+        message += "; if that disk is gone, give the data up"
+        return Problem(Event.NO_LIVE_COPY, node, message, remedy, names[0], first_issuer(self._members))
 
 
 def _expiry(left_ms: int) -> str:

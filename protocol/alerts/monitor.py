@@ -3,34 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Protocol
 
-from protocol.alerts import cluster, hosts, records, runs
+from protocol.alerts import cluster, hosts, runs
 from protocol.alerts.records import NodeReport, Role, Sent
-from protocol.alerts.values import Alert, Event, Key, Observation, Thresholds, short_hash
+from protocol.alerts.values import Alert, Event, Inputs, Key, Observation, Problem, new_alert, printable, short_hash
 from protocol.clock import stamp_ms
 from protocol.run_states import INTERRUPTED, RUNNING
 from protocol.runs.health import RECENT_MS, RunHealth
 from protocol.streams.view import StreamView
-from protocol.values import NodeId, Record
+from protocol.values import NodeId
 
 
 class RunSource(Protocol):
     def recent(self) -> Sequence[RunHealth]:
         """Describe the runs that are live, or were within a day."""
-
-
-@dataclass(slots=True)
-class Inputs:
-    """The facts that only the driver has. It may change them at any time."""
-
-    thresholds: Thresholds = Thresholds()  # noqa: RUF009 - it is frozen
-    sends: bool = False  # this node's own settings name a webhook or a command
-    suspects: Sequence[Record] | None = None  # the versions that no live node held in the last scan, if there was one
-    authority_expires_ms: int = 0
-    held_bytes: int = 0
-    root_alert: str = ""  # this node's root is another one than before
 
 
 class Monitor:
@@ -46,8 +34,11 @@ class Monitor:
 
     def refresh(self) -> None:
         ctx = self._view.ctx
-        self.sent, self.reports = records.all_sent(ctx), records.all_reports(ctx)
+        survey = cluster.Survey(self._view, self._inputs)
+        self.sent, self.reports = survey.sent, survey.reports
         found = self._observe()
+        found.undecided |= survey.undecided
+        found.alerts += [self._alert_of(problems[0]) for problems in survey.problems.values()]
         self.seen = Observation([], found.undecided, found.past)
         before, self._first_seen_ms = self._first_seen_ms, {}
         self._pending = set()
@@ -76,11 +67,14 @@ class Monitor:
         found.undecided |= {key for key in still_open if self.sent[key].alert.run and key[1] not in names}
         if inputs.suspects is None:
             found.undecided |= {key for key in still_open if key[0] is Event.NO_LIVE_COPY}
-        cluster.observe_copies(view, inputs.suspects or (), inputs.thresholds, found)
-        cluster.observe_holders(view, self.reports, still_open, inputs.thresholds.holder_full_ms, found)
-        cluster.observe_lags(view, found)
-        cluster.observe_certificates(view, inputs.authority_expires_ms, found)
         return found
+
+    def _alert_of(self, problem: Problem) -> Alert:
+        wait_ms = 0 if problem.is_overdue else self._inputs.thresholds.wait_ms(problem.code)
+        message = f"{problem.message}; run `{problem.remedy}` on {problem.remedy_node or problem.node or 'any node'}"
+        if printable(message) != message:  # a truncated command could do something else
+            message = problem.message
+        return replace(new_alert(*problem.key, message, wait_ms=wait_ms), problem=problem)
 
     def _is_adopted(self, run: RunHealth) -> bool:
         """Whether a run came from a bucket, so that its last writer has sent its alerts."""

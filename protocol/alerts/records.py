@@ -4,8 +4,7 @@
     spore/alerting/NODE       whether the node sends alerts, how full its `max_bytes` is, and if its root has changed
 
 A node whose certificate is about to expire adds `expires` to `spore/renewed/NODE`, which a guest may write too.
-A node with a lagging database adds `lagging` there, because released nodes accept no other record about a guest.
-A node that lacks a wanted file adds `undelivered`, and one that cannot read a file adds `unreadable`.
+`reports` describes the other problems in that record.
 """
 
 from __future__ import annotations
@@ -79,16 +78,6 @@ def _sent_of(record: Record) -> tuple[Key, Sent] | None:
 
 def all_sent(ctx: Context) -> dict[Key, Sent]:
     return dict(ctx.catalog.parsed_below(SENT, RECORDS_MAX, _sent_of))
-
-
-def stated_problems(ctx: Context) -> list[Record]:
-    """Return the records in which nodes report an expiring certificate, a lagging database or a missing file."""
-    return ctx.catalog.parsed_below(RENEWED, RECORDS_MAX, _if_problem)
-
-
-def _if_problem(record: Record) -> Record | None:
-    text = text_in(record.meta, LAGGING) or text_in(record.meta, UNDELIVERED) or text_in(record.meta, UNREADABLE)
-    return record if text or number_in(record.meta, EXPIRES) is not None else None
 
 
 def after(notice: Notice, before: Sent | None, node: NodeId) -> Sent:

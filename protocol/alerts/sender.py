@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from protocol.alerts import cluster, records
-from protocol.alerts.monitor import Inputs, Monitor
+from protocol.alerts.monitor import Monitor
 from protocol.alerts.outbox import Outbox
 from protocol.alerts.records import NodeReport, Role, Sent
-from protocol.alerts.values import Key, Notice, printable
+from protocol.alerts.values import Inputs, Key, Notice, printable
 from protocol.leases.procedures import Procedure, Timer, catch_up
 from protocol.streams.view import StreamView
 

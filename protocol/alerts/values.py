@@ -1,15 +1,20 @@
-"""The events that spore alerts on, their thresholds, and the values that describe one alert."""
+"""The codes of problems and alerts, their thresholds, and the values that describe one of each."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import blake2b
+
+from protocol.values import NodeId, Record
 
 MESSAGE_BYTES_MAX, SUBJECT_BYTES_MAX = 1_000, 200  # a record's metadata has 2,048
 
 
 class Event(StrEnum):
+    """Problems are listed in this order, which puts causes before their effects."""
+
     RUN_FINISHED = "run_finished"
     RUN_FAILED = "run_failed"
     RUN_UNSAFE = "run_unsafe"
@@ -18,12 +23,28 @@ class Event(StrEnum):
     RUN_NOT_DURABLE = "run_not_durable"
     RUN_NOT_SAVING = "run_not_saving"
     RUN_WENT_BACKWARDS = "run_went_backwards"
-    NO_LIVE_COPY = "no_live_copy"
-    DATABASE_LAGGING = "database_lagging"
-    NOT_DELIVERED = "not_delivered"
-    FILE_UNREADABLE = "file_unreadable"
-    HOLDER_FULL = "holder_full"
+    REJECTED = "rejected"
+    NODE_DOWN = "node_down"
+    LINK_BROKEN = "link_broken"
+    TASK_STOPPED = "task_stopped"
+    DISK_FAILING = "disk_failing"
     ROOT_CHANGED = "root_changed"
+    HOLDER_FULL = "holder_full"
+    NO_LIVE_COPY = "no_live_copy"
+    CONFIG_DIFFERS = "config_differs"
+    TOO_FEW_HOLDERS = "too_few_holders"
+    FILE_NOT_CAPTURED = "file_not_captured"
+    FILE_UNREADABLE = "file_unreadable"
+    BACKUP_FAILING = "backup_failing"
+    NOT_DELIVERED = "not_delivered"
+    DATABASE_LAGGING = "database_lagging"
+    AT_RISK = "at_risk"
+    WAL_FULL = "wal_full"
+    EXTRA_FILE = "extra_file"
+    FILES_UNPROTECTED = "files_unprotected"
+    DRAINED = "drained"
+    CONFIG_NOT_APPLIED = "config_not_applied"
+    NOTICES_UNREADABLE = "notices_unreadable"
     CERTIFICATE_EXPIRING = "certificate_expiring"
     TEST = "test"
 
@@ -33,6 +54,8 @@ HAPPENINGS = frozenset({Event.RUN_FINISHED, Event.RUN_FAILED, Event.RUN_UNSAFE, 
 WITHOUT_RECOVERY = frozenset({Event.RUN_FINISHED, Event.TEST})
 _INFORMATIVE = frozenset({Event.RUN_FINISHED, Event.TEST})
 _WARNINGS = frozenset({Event.RUN_NOT_SAVING, Event.RUN_NOT_CONTINUED, Event.HOLDER_FULL, Event.CERTIFICATE_EXPIRING})
+_URGENT = frozenset({Event.DATABASE_LAGGING, Event.FILE_UNREADABLE, Event.ROOT_CHANGED, Event.CERTIFICATE_EXPIRING})
+_RANKS = {event: rank for rank, event in enumerate(Event)}
 
 Key = tuple[Event, str]  # with the subject
 
@@ -47,6 +70,51 @@ class Thresholds:
     not_saving_ms: int = 0  # since the last save; with 0, `runs.health` decides by the run's own intervals
     no_live_copy_ms: int = 120_000
     holder_full_ms: int = 120_000  # pruning frees space soon after a save
+    problem_ms: int = 120_000  # any other problem; longer than a reboot or an upgrade
+
+    def wait_ms(self, code: Event) -> int:
+        """Return how long a problem lasts before it is sent."""
+        specific = {Event.NO_LIVE_COPY: self.no_live_copy_ms, Event.HOLDER_FULL: self.holder_full_ms}
+        return 0 if code in _URGENT else specific.get(code, self.problem_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One entry of the cluster's list of problems."""
+
+    code: Event
+    node: NodeId  # "" if every node finds it by itself, so that none reports it
+    message: str
+    remedy: str  # a shell command
+    subject: str = ""  # a path, a peer, a backup or a run
+    remedy_node: NodeId = ""  # where to run the command, if not on `node`
+    is_warning: bool = False  # the cluster is well in spite of it
+    is_overdue: bool = False  # its node has waited for the alert's threshold already
+
+    @property
+    def severity(self) -> str:
+        return "warning" if self.is_warning else "error"
+
+    @property
+    def key(self) -> Key:
+        """The key of its alert. A node's problems with one code share an alert."""
+        return self.code, self.node or self.subject or "the cluster"
+
+    def rank(self) -> tuple[bool, int, NodeId]:
+        return self.is_warning, _RANKS[self.code], self.node
+
+
+@dataclass(slots=True)
+class Inputs:
+    """The facts that only the driver has. It may change them at any time."""
+
+    thresholds: Thresholds = Thresholds()
+    sends: bool = False  # this node's own settings name a webhook or a command
+    suspects: Sequence[Record] | None = None  # the versions that no live node held in the last scan, if there was one
+    authority_expires_ms: int = 0
+    held_bytes: int = 0
+    root_alert: str = ""  # this node's root is another one than before
+    own: Sequence[Problem] | None = None  # newer and more complete than this node's report
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +124,7 @@ class Alert:
     message: str
     occurrence: str = ""  # tells apart the alerts of one key, such as the failures of two attempts
     wait_ms: int = 0  # how long a node must have observed it
+    problem: Problem | None = None
 
     @property
     def key(self) -> Key:
@@ -67,6 +136,8 @@ class Alert:
 
     @property
     def severity(self) -> str:
+        if self.problem is not None:
+            return self.problem.severity
         if self.event in _INFORMATIVE:
             return "info"
         return "warning" if self.event in _WARNINGS else "error"

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from random import Random
 
 from protocol.alerts.cluster import answering_nodes
-from protocol.alerts.monitor import Inputs, Monitor
+from protocol.alerts.monitor import Monitor
 from protocol.alerts.outbox import TAKEOVER_MS
 from protocol.alerts.records import EXPIRES, RENEWED
 from protocol.alerts.sender import POLL_MS, Sender
-from protocol.alerts.values import Event, Thresholds
+from protocol.alerts.values import Event, Inputs, Thresholds
 from protocol.events import Declare
 from protocol.run_states import FAILED, FINISHED, PREEMPTED, STOPPED, UNSAFE
 from protocol.runs.tracking import BLOCKED_MS

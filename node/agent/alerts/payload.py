@@ -45,6 +45,7 @@ def payload_of(settings: Settings, notice: Notice, cluster: str, node: str, now:
         "severity": "info" if notice.is_recovery else alert.severity,
         "subject": printable(alert.subject),
         "message": message,
+        "remedy": alert.problem.remedy if alert.problem else "",
         "id": short_hash(f"{cluster} {alert.event} {alert.subject} {alert.occurrence}"),
         "cluster": cluster,
         "node": node,

@@ -33,6 +33,7 @@ THRESHOLDS = {
     "not_saving_after": "not_saving_ms",
     "no_live_copy_after": "no_live_copy_ms",
     "holder_full_after": "holder_full_ms",
+    "problem_after": "problem_ms",
 }
 
 

@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from string import Template
 
 FIELDS = (
-    "text", "plain", "markdown", "message", "event", "subject", "status", "severity", "id", "cluster", "node", "time"
+    "text", "plain", "markdown", "message", "event", "subject", "status", "severity", "id", "cluster", "node", "time",
+    "remedy",
 )  # fmt: skip
 PRESETS = {
     "json": "{}",

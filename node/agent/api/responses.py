@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         MemberCounts,
         Notices,
         OutdatedFiles,
+        ProblemRow,
         RelayStatus,
         RepairStatus,
         RunAttention,
@@ -500,6 +501,8 @@ class Status(TypedDict):
     unreadable: dict[str, Reason]  # for at most 100 paths that the agent cannot read, the cause and the remedy
     members: MemberCounts
     catching_up: bool  # the node still lacks much of the cluster's metadata
+    well: bool  # no entry of `problems` is an error
+    problems: list[ProblemRow]  # of the whole cluster
     healthy: bool  # false after a failed disk write; the node then accepts nothing
     not_running: list[str]  # background tasks that have stopped unexpectedly
     not_applied: list[str]  # a message for each changed setting that is not in effect

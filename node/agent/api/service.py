@@ -56,6 +56,7 @@ class Service(AgentApi):
 
     def __init__(self, agent: Agent, notices: Callable[[], Mapping[str, Any]] = dict, page: Page | None = None) -> None:
         self._agent = agent
+        agent.health.notices = notices
         policy, unprotected = PolicyHandler(agent), UnprotectedHandler(agent)
         self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
         directories = DirectoryHandler(agent, self._put)

@@ -28,8 +28,7 @@ LINGER_SECONDS = 10.0  # keep polling after the last tab closes, so that a reloa
 TICK_SECONDS = 0.2  # minimum between ticks, because each redraws the whole page and updates come in bursts
 OWN_CHECK_SECONDS, ASKED_CHECK_SECONDS = 4.0, 60.0  # safety check deadlines; the second matches `spore safe`
 CHART_SECONDS = 120.0
-ALERTS_MAX = 10
-UNDELIVERED_MAX = 3
+PROBLEMS_MAX = 10
 AGES_MAX, PUSHES_MAX = 12, 3
 AGES_NODES_MAX = 100  # `age` plans across all nodes for each origin, which takes seconds in larger clusters
 RISKS_MAX = 200  # rows fetched; any further artifacts count as not backed up
@@ -39,7 +38,7 @@ MEMBERSHIP_EVENTS = frozenset(
 )  # events that invalidate a safety check
 STATUS = (
     "node", "cluster", "role", "ephemeral", "excluded", "release", "notices", "artifacts", "bytes", "kinds", "members",
-    "external", "healthy", "not_running", "draining", "drain_why", "shut_out", "repair",
+    "external", "draining", "repair",
 )  # fmt: skip
 
 _LOGGER = logging.getLogger("spore")
@@ -188,12 +187,11 @@ class Feed:
         facts = {key: status[key] for key in STATUS}
         facts["only_copy"] = status.get("only_copy", "")
         facts["role_notice"] = status.get("role_notice", "")
-        delivery = status.get("delivery", {})
-        facts["undelivered"] = delivery.get("undelivered", 0)
-        facts["undelivered_files"] = delivery.get("files", [])[:UNDELIVERED_MAX]
-        facts["config_alarms"] = status.get("config", {}).get("alarms", [])
+        problems = status.get("problems", [])
+        facts["problems"] = problems[:PROBLEMS_MAX]
+        facts["problem_count"] = len(problems)
         facts["disk"] = {key: status["disk"][key] for key in ("used_percent", "cap_percent", "accepting", "trouble")}
-        self._publish("status", {**facts, "log_full": bool(status["wal"]["waits_seconds"])}, began)
+        self._publish("status", facts, began)
         self._publish("moving", self._moving(status), began)
         self._publish_verdict()
         return status
@@ -228,7 +226,6 @@ class Feed:
     async def _alerts(self) -> None:
         """An alert about a run is shown in that run's row."""
         self._current_alerts = (await self._api.route("alerts")())["alerts"]
-        self._publish("alerts", [alert for alert in self._current_alerts if not alert["run"]][:ALERTS_MAX])
 
     async def _risk(self) -> None:
         status = self._evidence.status

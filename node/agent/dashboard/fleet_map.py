@@ -57,7 +57,6 @@ def drawn(rows: list[JsonObject]) -> JsonObject:
         "domains": [_domain(*place, places[place], named=len(rows) <= NAMED_MAX) for place in shown],
         "domains_count": len(places),
         "away": [{key: row[key] for key in (*SHOWN, "unreachable")} for row in away[:ALARMS_MAX]],
-        "away_count": len(away),
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.agent.delivery.expected import Expected, records_needed
@@ -27,6 +28,7 @@ REMEDIES = {
     Code.FILE_IN_USE: "close the program that has it open",
     Code.PERMISSION_DENIED: "let the agent's user write there, and run `{get}`",
 }
+OWN_SYMLINK = "its path has your own symlink to another file"
 NOT_WRITTEN = "this node's store has the content, but has not written it to its path"
 OTHER_REMEDY = "see `spore logs`, and run `{get}`"
 
@@ -71,6 +73,18 @@ def explain(blobstore: BlobStore, expected: Expected, found: Found, download: Do
     return Reason(code, f"{cause}; {remedy}")
 
 
+def command_for(why: Reason, name: str, path: Path) -> str:
+    """Return the command that delivers a file, once any obstacle that `why` describes is gone."""
+    sync = shell.command("spore", "sync", name)
+    if why.startswith(OWN_SYMLINK):
+        return f"{shell.command('unlink', path)} && {sync}"
+    if why.code is Code.PEER_NOT_ACCEPTING:
+        return "spore drain --undo"
+    if why.code in (Code.IN_PROGRESS, Code.QUEUED, Code.HOLDERS_DOWN, Code.FILE_IN_USE, Code.DISK_FULL):
+        return sync
+    return shell.command("spore", "get", name, "--here")
+
+
 def _cause(blobstore: BlobStore, expected: Expected, found: Found, download: Download) -> str:
     if expected.replica and expected.replica.obstacle:  # first, because a busy file is always downloading too
         return expected.replica.obstacle
@@ -82,7 +96,7 @@ def _cause(blobstore: BlobStore, expected: Expected, found: Found, download: Dow
     if os.path.islink(path):  # `get --here` does not replace one
         sync = shell.command("spore", "sync", expected.name)
         remedy = f"to get the published version, delete it and run `{sync}`"
-        return Reason(Code.CONFLICT, f"its path has your own symlink to another file; {remedy}")
+        return Reason(Code.CONFLICT, f"{OWN_SYMLINK}; {remedy}")
     if found.exists and not found.is_replica:
         return Reason(Code.CONFLICT, "its path has your own file, or a replica that was changed")
     parent = next(filter(os.path.lexists, path.parents))

@@ -22,7 +22,6 @@ from node.agent.delivery.extra import ExtraFiles
 from node.agent.delivery.on_disk import Found, find
 from node.base.files.budget import Budget
 from node.capture.context.polling import next_poll
-from protocol.alerts.values import printable
 from protocol.errors import Code, Reason
 from protocol.events import ReviewPaths
 from protocol.fleet import WATCH_KIND
@@ -37,10 +36,8 @@ if TYPE_CHECKING:
     from node.capture.live.replicas import Replicas
 
 GRACE_SECONDS = 10.0  # a healthy cluster delivers a commit within this time
-ALERT_SECONDS = 120.0
 DOWNLOAD_ALERT_SECONDS = 3600.0  # a large file, or a new node's backlog, takes long without any fault
 DOWNLOADING = (Code.IN_PROGRESS, Code.QUEUED)
-ALERT_BYTES_MAX = 600  # shares a record's 2,048 bytes of metadata with the lag's text
 POLL_SECONDS = 2.0
 RECHECK_SECONDS_MAX = 30.0
 SWEEP_SECONDS_MIN = 30.0
@@ -115,7 +112,6 @@ class DeliveryMonitor:
         self._untracked = 0  # the gaps beyond NAMES_MAX, as of the last sweep
         self._refresh: asyncio.Task[None] | None = None
         self._refreshed_at = 0.0
-        self._alert = ("", "")  # the name of a file, and the text about it
 
     def start(self) -> None:
         context = self._context
@@ -170,9 +166,9 @@ class DeliveryMonitor:
             "wanted": max(self._wanted, count),
             "partial": self._changes_counted != self._changes,
             "undelivered": count,
-            "without_space": sum(gap.why.code is Code.DISK_FULL for gap in overdue),
+            "without_space": self.without_space(),
             "files": [gap.row() for gap in overdue[:LISTED_MAX]],
-            "extra": self._extra.rows(GRACE_SECONDS),
+            "extra": self.extra(),
         }
 
     async def fresh_facts(self) -> DeliveryStatus:
@@ -183,20 +179,17 @@ class DeliveryMonitor:
             await asyncio.wait([self._refresh], timeout=FRESH_SECONDS)
         return self.facts()
 
-    def _stuck(self) -> list[Gap]:
-        """Return the gaps that call for an alert."""
-        old = (gap for gap in self.gaps.values() if gap.seconds >= ALERT_SECONDS)
-        return [gap for gap in old if gap.why.code not in DOWNLOADING or gap.seconds >= DOWNLOAD_ALERT_SECONDS]
+    def stuck(self) -> list[Gap]:
+        """Return the gaps that are problems. A conflict comes last, because it may be the user's choice."""
+        overdue = (gap for gap in self.gaps.values() if gap.is_overdue)
+        stuck = [gap for gap in overdue if gap.why.code not in DOWNLOADING or gap.seconds >= DOWNLOAD_ALERT_SECONDS]
+        return sorted(stuck, key=lambda gap: (gap.why.code is Code.CONFLICT, gap.name))
 
-    def alert_text(self) -> str:
-        """Return the text for the senders of alerts, or "". It lasts as long as its gap: a change costs a record."""
-        named = self.gaps.get(self._alert[0])
-        if named is None or not named.is_overdue:
-            self._alert = ("", "")
-            if gap := max(self._stuck(), key=lambda each: each.seconds, default=None):
-                text = f"{gap.path[:200]} has been {gap.state} for over {gap.seconds // 60:.0f} min: {gap.why}"
-                self._alert = (gap.name, printable(text, ALERT_BYTES_MAX))
-        return self._alert[1]
+    def without_space(self) -> int:
+        return sum(gap.why.code is Code.DISK_FULL for gap in self.gaps.values())
+
+    def extra(self) -> list[UndeliveredFile]:
+        return self._extra.rows(GRACE_SECONDS)
 
     # --- checking ---
 

@@ -23,8 +23,8 @@ from node.cli.options import command, folder_argument
 def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory: Path, as_json: bool) -> int:
     """Check this node's set-up and say what to correct.
 
-    Checks the agent, the configuration, certificates, ports, clocks, disk caps, rate limits, runs, delivery,
-    versions and alerts, and changes nothing. Exits 1 if it finds a problem, and 0 if there are at most warnings.
+    Lists the cluster's problems, as `spore status` does. Then checks the configuration, certificates, ports, clocks,
+    rate limits, versions and alerts. Exits 1 if it finds a problem, and 0 if there are at most warnings.
 
     It connects to up to 32 nodes. A clock that differs by over 2 s is a warning, and by over 5 min a problem. To check
     this node's firewall, run the command on another node.
@@ -45,7 +45,8 @@ def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory
         findings += [("features", finding) for finding in check_features(found, volume)]
     problems, warnings = (sum(finding.level == level for _, finding in findings) for level in ("problem", "warning"))
     if as_json:
-        print_json({"ok": not problems, "findings": [{"check": name, **asdict(each)} for name, each in findings]})
+        rows = [{"check": name, **asdict(each)} for name, each in findings]
+        print_json({"ok": not problems, "findings": rows, "problems": [] if test_alert else found.problems})
     else:
         for name, finding in findings:
             print(f"{finding.level:8} {name.replace('_', ' '):13} {plain(finding.message)}")

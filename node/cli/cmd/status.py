@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from node.base.render.problems import problem_lines, problems_in
 from node.base.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 from node.cli.cmd.peers import print_peers
 from node.cli.options import ask, command
@@ -17,7 +18,7 @@ from protocol import shell
 @command("spore status", "spore status --cluster", wide=True)
 @click.option("--cluster", is_flag=True, help="Also show cluster totals and every node.")
 def status(cluster: bool, directory: Path, as_json: bool) -> None:
-    """Show this node's health, disk usage and data at risk."""
+    """Show the cluster's problems and this node's state."""
     facts = ask(directory, "status", cluster=cluster)
     if as_json:
         print_json(facts)
@@ -53,14 +54,12 @@ def _print_lags(lags: dict[str, float], advice: dict[str, str], shown: int = 10)
 def _print_status(facts: dict[str, Any]) -> None:
     traits = [facts["role"], *(trait for trait in ("ephemeral", "excluded") if facts.get(trait))]
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
-    if facts.get("shut_out"):
-        print(f"rejected {plain(facts['shut_out'])}")
+    for line in problem_lines(problems_in(facts), shown=20):
+        print(line)
     if facts.get("release"):
         print(f"version  {plain(facts['release'])}")
     print(f"known    {amount(facts)}")
     _print_risk(facts)
-    for run in facts.get("runs", ()):
-        print(f"run      {plain(run['attention'])}")
     _print_disk(facts["disk"], facts.get("delivery", {}).get("without_space", 0))
     _print_delivery(facts)
     _print_root(facts.get("store", {}))
@@ -88,7 +87,7 @@ def _print_status(facts: dict[str, Any]) -> None:
         _print_breakers(broken)
 
 
-def _print_risk(facts: dict[str, Any], shown: int = 5) -> None:
+def _print_risk(facts: dict[str, Any]) -> None:
     """Print how much data is not fully replicated, and any spot preemption notices."""
     risk = facts["at_risk"]
     unreadable = facts.get("unreadable", {})
@@ -99,8 +98,6 @@ def _print_risk(facts: dict[str, Any], shown: int = 5) -> None:
         print(f"at risk  {amount(risk)}{changes and ', and '}{changes}  (see `spore risk`)")
     elif changes or not unreadable:
         print(f"at risk  {changes or amount(risk)}")
-    for path in list(unreadable)[:shown]:
-        print(plain(f"at risk  {path} {unreadable[path]}"))
     if facts.get("survival", {}).get("lost_artifacts"):
         print(f"         if this node died now you would lose {loss(risk, facts)}")
     if facts.get("unprotected", {}).get("files"):
@@ -110,8 +107,6 @@ def _print_risk(facts: dict[str, Any], shown: int = 5) -> None:
         print(f"spot     {plain(facts['ephemeral_by'])}")
     for coming in facts.get("notices", {}).get("coming", ()):
         print(f"notice   {plain(coming['why'])}")
-    for source, why in facts.get("notices", {}).get("blind", {}).items():
-        print(f"notice   preemption notices from {plain(source)} cannot be read: {plain(why)}")
 
 
 def _print_delivery(facts: dict[str, Any], shown: int = 10) -> None:
@@ -123,8 +118,6 @@ def _print_delivery(facts: dict[str, Any], shown: int = 10) -> None:
         so_far = "; the check has not covered all files yet" if delivery.get("partial") else ""
         print(f"delivery {delivery['undelivered']} of {wanted} missing or behind{so_far}")
         _print_files(delivery["files"], delivery["undelivered"], shown)
-    if extra := delivery.get("extra"):
-        _print_files(extra, len(extra), shown)
 
 
 def _print_files(files: list[dict[str, Any]], count: int, shown: int) -> None:
@@ -150,12 +143,8 @@ def _print_disk(disk: dict[str, Any], without_space: int) -> None:
 
 
 def _print_root(store: dict[str, Any]) -> None:
-    if changed := store.get("changed"):
-        print(f"root     {plain(changed)}")
     if peers := store.get("mates"):
         print(f"root     shared with {plain(', '.join(peers))}: one store, which holds each artifact once")
-    for message in store.get("contradictions", ()):
-        print(f"config   {plain(message)}")
 
 
 def _print_conflicts(facts: dict[str, Any]) -> None:
@@ -207,20 +196,11 @@ def _next_copy(place: dict[str, Any]) -> str:
 def _print_health(facts: dict[str, Any]) -> None:
     if facts.get("issuers"):
         print(f"issuers  {plain(facts['issuers'])}")
-    for message in (*facts.get("config", {}).get("alarms", ()), *facts.get("not_applied", ())):
-        print(f"config   {plain(message)}")
     if facts.get("draining"):
         print(f"drained  this node accepts no replicas; {plain(facts.get('drain_why') or 'it may be stopped')}")
-    if not facts.get("healthy", True):
-        print("health   a disk write failed: no new data is accepted; see the agent's log")
     for name, why in sorted(facts.get("transports", {}).items()):
         if why:
             print(f"disabled {name}: {plain(why)}")
-    waits = facts.get("wal", {}).get("waits_seconds", 0)
-    if waits:
-        print(f"WAL      full: new writes have waited {in_time(waits)}; `spore risk` shows why")
-    if facts.get("not_running"):
-        print(f"health   stopped unexpectedly: {plain(', '.join(facts['not_running']))}; restart the agent")
 
 
 def _print_transfers(moving: list[dict[str, Any]]) -> None:

@@ -50,6 +50,11 @@ class BackupScheduler:
         self.context = context
         self.job: Job | None = None
         self.buckets = Buckets(context)
+        self._to_retry: set[ExternalStorage] = set()
+
+    def retry_failed(self) -> None:
+        """Repeat the backups that have failed on every node, instead of waiting for their next scheduled time."""
+        self._to_retry = set(self.storages)
 
     @property
     def storages(self) -> tuple[ExternalStorage, ...]:
@@ -67,7 +72,13 @@ class BackupScheduler:
         if time.monotonic() - self.context.started < settled_seconds:
             return
         occurrence = last_due(storage.schedule, time.time())
-        if self.runner(storage, occurrence) == self.context.node:
+        node = self.runner(storage, occurrence)
+        if node is None and storage in self._to_retry:
+            states = {each.node: each.state for each in self.attempts(storage) if each.occurrence == occurrence}
+            if self.context.node in states and DONE not in states.values():
+                node = self.context.node
+        self._to_retry.discard(storage)
+        if node == self.context.node:
             await self._run(storage, occurrence)
 
     def runner(self, storage: ExternalStorage, occurrence: int) -> NodeId | None:

@@ -19,45 +19,33 @@ WELL = {
     "disk": {"accepting": True, "used_percent": 91.5},
     "members": {"alive": 3, "suspect": 0, "down": 0},
 }
-FULL = {"disk": {"accepting": False, "used_percent": 91.5}}
-TROUBLES: list[tuple[dict[str, Any], str]] = [
-    ({"at_risk": {"artifacts": 2, "bytes": 2048}}, "at risk: 2 artifacts, 2.0 KiB"),
-    ({"unprotected": {"files": 1, "bytes": 1}}, "not protected: 1 file"),
-    ({"unprotected": {"files": 0, "bytes": 0, "complete": False}}, "the scan of the root is incomplete"),
-    ({"databases": {"game/a/x.db": "x.db is damaged"}}, "no snapshot of 1 database"),
-    ({"databases": {"x": "it has changed since"}, "database_codes": {"x": "disk_full"}}, "no snapshot of 1 database"),
-    ({"repair": {"waiting": 3}}, "too few copies of 3 artifacts"),
-    ({"members": {"alive": 1, "suspect": 0, "down": 0}}, "no other node"),
-    ({"notices": {"coming": [{"why": "aws takes it"}]}}, "about to be terminated: aws takes it"),
-    ({"external": [{"host": "nas", "last": {"state": "failed", "left": 0}}]}, "the backup to nas"),
-    ({"delivery": {"undelivered": 2}}, "missing or behind"),
-    ({"shut_out": "it was revoked"}, "rejected by the cluster"),
-    ({"healthy": False}, "the disk is failing"),
-    (FULL, "too full for copies (91.5% used)"),
-    ({**FULL, "draining": True}, "spore drain --undo"),
-    ({"wal": {"waits_seconds": 3}}, "the WAL is full"),
-    ({"not_running": ["the scrubber"]}, "the scrubber"),
-]
+WELL |= {"well": True, "problems": [], "only_copy": "", "repair": {"waiting": 0}, "databases": {}}
+WELL["unprotected"] = {"files": 0, "complete": True}
+DOWN = {"code": "node_down", "severity": "error", "message": "b is down", "remedy": "spore restart", "remedy_node": "b"}
 
 
-@pytest.mark.parametrize(("change", "says"), TROUBLES)
-def test_each_problem_has_one_line(change: dict[str, Any], says: str) -> None:
-    first, line = summary.summarize(WELL | change)
-    assert (first, says in line) == ("not all is well on a of fleet:", True)
+def test_the_summary_shows_the_first_problems_with_their_remedies() -> None:
+    lines = summary.summarize(WELL | {"well": False, "problems": [DOWN] * 6})
+    assert lines[:2] == ["not all is well on a of fleet:", "  problem  b is down [node_down]"]
+    assert lines[2].endswith("run `spore restart` on b")
+    assert "and 2 more" in lines[-1]
 
 
 @pytest.mark.parametrize(
-    "change", [{}, {**FULL, "excluded": True}, {"databases": {"x": "it has changed since its snapshot of 09:05:00"}}]
+    ("change", "says"),
+    [
+        ({}, "nothing here is at risk"),
+        ({"at_risk": {"artifacts": 2}}, "`spore risk` lists the copies to come"),
+        ({"unprotected": {"complete": False}}, "the scan of the root is incomplete"),
+    ],
 )
-def test_normal_conditions_are_reported_as_healthy(change: dict[str, Any]) -> None:
-    assert summary.summarize(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
+def test_work_in_progress_is_well_but_not_called_complete(change: dict[str, Any], says: str) -> None:
+    assert summary.summarize(WELL | change) == [f"all is well on a of fleet: 3 nodes up, {says}"]
 
 
-def test_an_unreachable_node_is_named_unless_ephemeral_or_removed() -> None:
-    peers = [{"node": "spot", "state": "down", "ephemeral": True}, {"node": "old", "state": "removed"}]
-    assert summary.summarize(WELL, peers)[0].startswith("all is well")
-    peers += [{"node": "b", "state": "down"}, {"node": "c", "state": "left"}, {"node": "d", "state": "alive"}]
-    assert summary.summarize(WELL, peers)[1] == "  no answer from b, c; see `spore peers`"
+def test_an_older_agent_is_not_called_well() -> None:
+    older = {key: value for key, value in WELL.items() if key not in ("well", "problems")}
+    assert summary.summarize(older)[0] == "the health of a of fleet is unknown:"
 
 
 def said() -> str:
@@ -72,7 +60,7 @@ def said() -> str:
 
 
 def test_the_summary_is_printed_above_the_help(agent: Agent) -> None:
-    assert "well on node-a of fleet" in said()
+    assert "node-a of fleet" in said()
 
 
 def test_without_an_agent_it_says_what_to_do(directory: Path) -> None:
@@ -114,14 +102,3 @@ def test_the_help_lists_each_command_once_without_truncation(monkeypatch: pytest
     lines = [line for line in groups if line.startswith(" ")]
     assert [line.split()[0] for line in lines] == list(command.commands)
     assert [line for line in lines if len(line) > 80 or line.endswith("...")] == []
-
-
-@pytest.mark.parametrize(("unsent", "why", "is_well"), [(0, "", True), (1, "", False), (0, "access denied", False)])
-def test_a_single_node_is_well_once_its_bucket_has_its_data(unsent: int, why: str, is_well: bool) -> None:
-    change = {
-        "members": {"alive": 1, "suspect": 0, "down": 0},
-        "at_risk": {"artifacts": 1, "bytes": 1},
-        "survival": {"lost_artifacts": unsent},
-        "external": [{"url": "s3://runs", "last": None, "why": why}],
-    }
-    assert summary.summarize(WELL | change)[0].startswith("all is well") is is_well

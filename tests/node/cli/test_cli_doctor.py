@@ -22,6 +22,7 @@ hosts:
   c: {{}}
 """
 DISK = {"used_percent": 10, "cap_percent": 70, "accepting": True, "trouble": ""}
+FULL = {"code": "holder_full", "severity": "error", "message": "c is full", "remedy": "spore du", "remedy_node": "c"}
 UNLIMITED = {"egress": "all of a", "bytes_per_second": None, "by": "hosts file"}
 
 
@@ -69,17 +70,14 @@ def test_a_healthy_node_passes_every_check(healthy: Examination) -> None:
     ("changes", "check", "level", "says"),
     [
         ({"starts_at_boot": False}, "agent", "warning", "spore service install"),
-        ({"peers": [peer("b"), peer("c", policy="differs")]}, "config", "problem", "differs on c"),
         ({"now": time.time() + 70 * DAY_SECONDS}, "certificates", "warning", "spore renew"),
         ({"now": time.time() - DAY_SECONDS}, "certificates", "problem", "clock"),
         ({"probes": [Probe("b", "10.0.0.2:7000", "no answer")]}, "ports", "warning", "open TCP port 7000"),
-        ({"probes": [Probe("d", "10.0.0.4:7000", "no answer")]}, "ports", "problem", "spore remove d"),
-        ({"peers": [peer("b"), peer("c"), peer("d", state="down")]}, "ports", "problem", "no answer from d"),
+        ({"probes": [Probe("d", "10.0.0.4:7000", "no answer")]}, "ports", "warning", "start its agent"),
+        ({"problems": [FULL]}, "disks", "problem", "c is full [holder_full] run `spore du` on c"),
+        ({"problems": [FULL | {"code": "later", "severity": "warning"}]}, "data", "warning", "[later]"),
         ({"probes": [Probe("b", "", "", 0.0), Probe("c", "", "", 30.0)]}, "clocks", "warning", "service there"),
         ({"probes": [Probe("b", "", "", -400.0), Probe("c", "", "", -400.0)]}, "clocks", "problem", "on this machine"),
-        ({"status": {"disk": DISK | {"used_percent": 67}}}, "disks", "warning", "spore du"),
-        ({"status": {"disk": DISK | {"accepting": False}}}, "disks", "problem", "max_disk_usage_percent"),
-        ({"peers": [peer("b"), peer("c", accepting=False)]}, "disks", "problem", "`spore doctor` on c"),
         ({"limits": [UNLIMITED | {"bytes_per_second": 20_000_000}]}, "rate_limits", "warning", "20 MB/s by default"),
         ({"limits": [UNLIMITED | {"by": "spore limit"}]}, "rate_limits", "warning", "default` ends"),
         ({"installed_release": "1.1"}, "versions", "warning", "spore restart"),

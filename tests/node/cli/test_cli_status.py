@@ -33,15 +33,13 @@ def test_status_separates_spore_disk_usage_from_other_files(agent: Agent) -> Non
     assert "3.0 GiB of replicas (at most 5.0 GiB), 1.0 MiB of own artifacts, 2.0 TiB of other files" in shown
 
 
-def test_status_shows_shared_root_peers_and_config_contradictions(agent: Agent) -> None:
-    shown = told(agent, store={"mates": ["node-b"], "contradictions": ["node-c has another root"]})
-    assert "root     shared with node-b" in shown
-    assert "config   node-c has another root" in shown
+def test_status_shows_shared_root_peers(agent: Agent) -> None:
+    assert "root     shared with node-b" in told(agent, store={"mates": ["node-b"]})
 
 
-def test_status_shows_why_preemption_notices_cannot_be_read(agent: Agent) -> None:
-    shown = told(agent, notices={"watched": ["aws"], "coming": [], "blind": {"aws": "it did not answer"}})
-    assert "notice   preemption notices from aws cannot be read: it did not answer" in shown
+def test_status_shows_each_problem_with_its_remedy(agent: Agent) -> None:
+    problem = {"code": "drained", "severity": "warning", "message": "b is drained", "remedy": "x", "remedy_node": "b"}
+    assert "warning  b is drained [drained]\n         -> run `x` on b" in told(agent, problems=[problem])
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import json
 from dataclasses import dataclass, field, replace
 
 from protocol.alerts.lag import DatabaseLag, LagReport
-from protocol.alerts.monitor import Inputs, Monitor
+from protocol.alerts.monitor import Monitor
 from protocol.alerts.records import LAGGING, RENEWED, UNDELIVERED, Role, own_report
 from protocol.alerts.sender import Sender
-from protocol.alerts.values import Event, Notice, Thresholds
+from protocol.alerts.values import Event, Inputs, Notice, Thresholds
 from protocol.errors import NO_REASON
 from protocol.events import Declare
 from protocol.fleet import Fleet, Host, Routing

@@ -26,6 +26,8 @@ def _metrics() -> Iterator[tuple[str, str, str]]:
     file = source("node/agent/metrics.py")
     for key in file.value("GAUGES").keys:
         yield f"`{key.value}`", metrics.GAUGES[key.value], _required_comment("node/agent/metrics.py", key)
+    name, meaning = metrics.PROBLEM
+    yield f"`{name}{{code,about,severity}}`", meaning, file.comment(file.definition("PROBLEM"))
     name, meaning = metrics.LAG
     yield f"`{name}{{name}}`", meaning, file.comment(file.definition("LAG"))
     name, meaning = metrics.UNDELIVERED

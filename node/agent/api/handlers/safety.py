@@ -102,6 +102,7 @@ class SafetyHandler:
             raise
 
     async def flush(self, deadline_seconds: float) -> r.Flush:
+        self.agent.external.retry_failed()
         until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
         watched = self.agent.watches.snapshot_all(self.agent.loop.time() + deadline_seconds * INGEST_SHARE, False)
         late, behind = await asyncio.gather(self._ingest_pending(deadline_seconds), watched)

@@ -16,7 +16,6 @@ from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.handlers.progress import transfer_row
 from node.agent.api.handlers.transport import TransportHandler
 from node.agent.api.handlers.unprotected import NOT_SCANNED, UnprotectedHandler
-from node.agent.run_alerts import attention_of
 from node.agent.space_advice import space_advice
 from node.base.host.release import release_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
@@ -40,8 +39,8 @@ if TYPE_CHECKING:
         ClusterTotals,
         Disk,
         EventRow,
+        MemberCounts,
         Notices,
-        RunAttention,
         StoreStatus,
         Survival,
         Totals,
@@ -50,10 +49,6 @@ if TYPE_CHECKING:
     from node.capture.root.watcher import Watcher
 
 VERIFY_PAGE = 200
-
-
-def _suspects(members: Membership) -> int:
-    return sum(members.standing(node) is Standing.SUSPECT for node in members.alive)
 
 
 @dataclass(frozen=True)
@@ -71,20 +66,19 @@ class StatusHandler:
         """Report this node's state. `brief` omits the fields that need a pass over all rows."""
         agent = self.agent
         delivery = agent.delivery_monitor.facts() if brief else await agent.delivery_monitor.fresh_facts()
-        totals = await agent.manifest.queries.totals()
         space, bounded = await agent.space_state(), agent.store_monitor.unless_hanging
         own = [*(pending.record for pending in agent.core.backlog.own_open()), *agent.core.repair.own_waiting()]
-        members, host, waiting = agent.core.members, agent.fleet.host(agent.node), agent.core.repair.waiting()
+        host, waiting = agent.fleet.host(agent.node), agent.core.repair.waiting()
         databases: dict[str, Reason] = await bounded(agent.ingestor.databases.unsaved, {})
-        kinds: dict[str, Totals] = {
-            k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
-        }
+        kinds = await self._kinds()
         lags = agent.database_lags.current()
-        unreadable = await agent.unreadable.current()
+        problems = await agent.health.problems()
         only_copy = str(agent.core.ctx.only_copy)
         facts: r.Status = {
             "node": agent.node,
             "cluster": agent.fleet.cluster,
+            "well": all(problem["severity"] != "error" for problem in problems),
+            "problems": problems,
             "role": host.role,
             "provider": host.provider or "",
             "domain": agent.fleet.domain(agent.node),
@@ -113,8 +107,8 @@ class StatusHandler:
             "role_notice": scope_notice(agent.fleet, agent.core.ctx.host, agent.core.ctx.scope)
             or role_notice(agent.fleet, agent.core.ctx.host),
             "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
-            "unreadable": dict(sorted(unreadable.items())[:UNREADABLE_MAX]),
-            "members": {"alive": 1 + len(members.alive), "suspect": _suspects(members), "down": members.down()},
+            "unreadable": dict(sorted(agent.health.unreadable.items())[:UNREADABLE_MAX]),
+            "members": self._member_counts(),
             "catching_up": agent.core.anti_entropy.is_catching_up(),
             "healthy": agent.core.acceptance.healthy,
             "not_running": agent.not_running(),
@@ -132,7 +126,7 @@ class StatusHandler:
             "issuers": self._issuers(),
             "ssh_tunnels": agent.ssh_tunnels.facts(),
             "shut_out": rejection_reason(agent),
-            "runs": await self._runs(),
+            "runs": [{"name": p["subject"], "attention": p["message"]} for p in problems if p["code"][:4] == "run_"],
             "config": agent.enrollment.configuration.facts(),
         }
         await self._add_optional(facts, cluster, brief)
@@ -164,11 +158,14 @@ class StatusHandler:
         usage, waits_seconds = self.agent.wal.usage(), self.agent.committer.waits_seconds()
         return {"bytes": usage.bytes, "entries": usage.live_entries, "waits_seconds": round(waits_seconds, 1)}
 
-    async def _runs(self) -> list[RunAttention]:
-        """List the runs of the whole cluster that need attention."""
-        recent = await self.agent.run_monitor.recent_in_turns()
-        texts = {run.name: attention_of(run, self.agent.now_ms()) for run in recent}
-        return [{"name": name, "attention": text} for name, text in texts.items() if text]
+    async def _kinds(self) -> dict[str, Totals]:
+        kinds = (await self.agent.manifest.queries.totals()).kinds
+        return {k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in kinds if k.kind != RESERVED_KIND}
+
+    def _member_counts(self) -> MemberCounts:
+        members = self.agent.core.members
+        suspects = sum(members.standing(node) is Standing.SUSPECT for node in members.alive)
+        return {"alive": 1 + len(members.alive), "suspect": suspects, "down": len(self.agent.health.missing())}
 
     async def _survival(self) -> Survival:
         """Report what would be lost if this node died now, and how much could be uploaded after a preemption notice."""
@@ -191,7 +188,7 @@ class StatusHandler:
         if brief:
             return facts
         is_near_cap = space.used_percent > space.cap_percent - NEAR_CAP_POINTS
-        if is_near_cap or not space.accepting or self.agent.delivery_monitor.facts()["without_space"]:
+        if is_near_cap or not space.accepting or self.agent.delivery_monitor.without_space():
             facts["advice"] = await space_advice(self.agent, space)
         _, held_bytes = await self.agent.manifest.queries.held()
         return facts | {
@@ -226,6 +223,7 @@ class StatusHandler:
         agent = self.agent
         members = agent.core.members
         ways = {str(way["peer"]): str(way["why"]) for way in agent.breakers.facts()}
+        missing = agent.health.missing()
         rows: list[r.Peer] = []
         for node in members.current():
             member = members.row(node)
@@ -245,7 +243,7 @@ class StatusHandler:
                     "at_risk_bytes": member.at_risk_bytes if member else 0,
                     "used_bytes": member.used_bytes if member else 0,
                     "capacity_bytes": member.capacity_bytes if member else 0,
-                    "expected": members.is_expected(node),
+                    "expected": members.is_alive(node) or node in missing,
                     "unreachable": agent.sessions.unreached.why.get(node) or ways.get(node, ""),
                     "authorities": self._authorities_of(node),
                     "release": agent.sessions.releases.get(node, ""),

@@ -4,10 +4,9 @@ import { isLive, now, request, state } from "./agent.js";
 import { openArtifact } from "./artifacts.js";
 import { confirmed, drain } from "./dialogs.js";
 import { button, calm, chip, dated, h, head, name, sentence, show, table } from "./dom.js";
-import { STATES, awayState } from "./fleet.js";
+import { awayState } from "./fleet.js";
 import { bytes, capital, clock, counted, number, some, span } from "./words.js";
 
-const ALERT_TITLES = { no_live_copy: "Data has no live copy", database_lagging: "A database lags", not_delivered: "A node lacks a file", file_unreadable: "A file cannot be read", holder_full: "A holder is nearly full", root_changed: "A root has changed", certificate_expiring: "A certificate expires" };
 const HOLD_MS = 2500;
 let lastNo = { until: 0 };
 
@@ -88,43 +87,19 @@ export function showVerdict() {
   );
 }
 
-// If many nodes are unreachable, those that are down and have no data at risk share one line.
-function* away({ away: first, away_count: count }) {
-  const named = first.filter((node) => count <= 3 || node.state !== "down" || node.at_risk_bytes).slice(0, 3);
-  for (const node of named) {
-    const atRisk = node.at_risk_bytes ? `It last reported ${bytes(node.at_risk_bytes)} at risk; \`spore risk --cluster\` lists what has no copy. ` : "";
-    yield [STATES[node.state].tone, `${node.node} ${STATES[node.state].said}`, atRisk + node.unreachable];
-  }
-  const rest = count - named.length;
-  const such = first.filter((node) => !named.includes(node)).map((node) => node.node);
-  const title = `${counted(rest, named.length ? "more node" : "node")} ${rest > 1 ? "are" : "is"} unreachable`;
-  if (rest) yield ["bad", title, `${such.join(", ")}${rest > such.length ? ", …" : "."} If a machine is permanently lost, run \`spore remove NODE\`.`];
-}
-
-function* undelivered({ undelivered: count = 0, undelivered_files: files = [], role_notice: notice }) {
-  for (const file of files) yield [["in_progress", "queued"].includes(file.code) ? "warn" : "bad", `A wanted file is ${file.state}`, `\`${file.path}\`, for ${span(file.seconds)}: ${file.why}.`];
-  if (count > files.length) yield ["warn", `${number(count)} files are missing or behind in all`, "See `spore status`."];
-  if (notice) yield ["warn", "Check this node's role", notice];
-}
-
-function* alarms({ status, fleet, alerts = [] }) {
-  if (status.shut_out) yield ["bad", "Rejected by the cluster", status.shut_out];
-  if (!status.healthy) yield ["bad", "A disk write failed", "No new data is accepted; see the agent's log."];
-  if (status.disk.trouble) yield ["bad", "The store is failing", status.disk.trouble];
-  if (status.not_running.length) yield ["bad", "Restart the agent", `This stopped unexpectedly: ${status.not_running.join(", ")}.`];
-  if (status.log_full) yield ["bad", "The WAL is full", "New writes are waiting; `spore risk` shows why."];
-  for (const notice of status.notices.coming ?? []) yield ["bad", "This machine is being preempted", notice.why];
-  for (const [source, why] of Object.entries(status.notices.blind ?? {})) yield ["warn", `Preemption notices from ${source} cannot be read`, why];
-  for (const why of status.config_alarms) yield ["bad", "Check the configuration", capital(why)];
-  for (const alert of alerts) yield [alert.severity === "error" ? "bad" : "warn", ALERT_TITLES[alert.event] ?? "Alert", capital(alert.message)];
-  yield* undelivered(status);
-  if (fleet) yield* away(fleet);
-  if (status.draining) yield ["warn", "This machine is drained", `It accepts no replicas. ${status.drain_why}`];
-  else if (!status.disk.accepting && !status.excluded) yield ["warn", "This disk accepts no more replicas", `${status.disk.used_percent}% is used, and the cap is ${status.disk.cap_percent}%. It still sends.`];
+function alarm({ severity, message, remedy, remedy_node: node }) {
+  return h(`p.alarm.${severity === "error" ? "bad" : "warn"}`, h("strong", sentence(message)), " ", h("span", "Run ", h("code", remedy), ` on ${node || "any node"}.`));
 }
 
 export function showAlarms() {
-  show("alarms", [...alarms(state.parts)].map(([tone, title, text]) => h(`p.alarm.${tone}`, h("strong", title), " ", h("span", sentence(text)))));
+  const { problems, problem_count: count, notices, role_notice: role } = state.parts.status;
+  show(
+    "alarms",
+    (notices.coming ?? []).map((notice) => h("p.alarm.bad", h("strong", "This machine is being preempted"), " ", h("span", sentence(notice.why)))),
+    problems.map(alarm),
+    count > problems.length && h("p.alarm.warn", sentence(`and ${number(count - problems.length)} more: see \`spore doctor\``)),
+    role !== "" && h("p.alarm.warn", h("strong", "Check this node's role"), " ", h("span", sentence(role))),
+  );
 }
 
 function group(found) {

@@ -3,7 +3,7 @@
 from typing import NotRequired, TypedDict
 
 from node.base.ipc.json_types.artifacts import CheaperNode
-from node.base.ipc.json_types.nodes import TargetRow
+from node.base.ipc.json_types.nodes import ProblemRow, TargetRow
 from node.base.ipc.json_types.runs import PathReason, SnapshotName
 
 
@@ -40,8 +40,8 @@ class ConfigCheck(TypedDict):
 
 
 class FindingRow(TypedDict):
-    # `agent`, `config`, `certificates`, `ports`, `clocks`, `disks`, `rate_limits`, `runs`, `databases`, `versions`
-    # or `alerts`.
+    # `agent`, `config`, `certificates`, `ports`, `clocks`, `disks`, `rate_limits`, `runs`, `databases`, `versions`,
+    # `delivery`, `data` or `alerts`.
     check: str
     level: str  # `ok`, `warning` or `problem`
     message: str
@@ -51,6 +51,7 @@ class FindingRow(TypedDict):
 class Diagnosis(TypedDict):
     ok: bool  # no finding is a problem
     findings: list[FindingRow]
+    problems: list[ProblemRow]  # as in `status`; each is also a finding
 
 
 class PurposeUsage(TypedDict):

@@ -75,6 +75,16 @@ class RepairStatus(TypedDict):
     waiting: int
 
 
+class ProblemRow(TypedDict):
+    code: str
+    severity: str  # `error` or `warning`
+    node: str  # empty for the whole cluster
+    subject: str  # a path, a peer, a backup, a run, or empty
+    message: str
+    remedy: str  # a shell command
+    remedy_node: str  # where to run it; empty for any node
+
+
 class RunAttention(TypedDict):
     name: str
     attention: str  # a message: the run is at risk, has stopped saving or went backwards

@@ -1,4 +1,7 @@
-"""Turns an `Examination` into findings. Each warning and each problem says what to do. There is no I/O here."""
+"""Turns an `Examination` into findings. There is no I/O here.
+
+The agent judges the cluster's health. These checks add advice on the set-up, and the faults that it cannot see.
+"""
 
 from __future__ import annotations
 
@@ -6,21 +9,19 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from node.base.render.problems import remedy_of
 from node.base.render.text import counted, in_bytes, in_time
-from node.commands.workflows.doctor.examination import Examination, Probe, is_missing
-from node.commands.workflows.home_warnings import NEAR_CAP_POINTS
+from node.commands.workflows.doctor.examination import Examination, Probe
 from node.config.tunnel_routes import is_private
-from node.peers.pki.certificates import DAY_SECONDS, describe_ca, renewal_due
+from node.peers.pki.certificates import renewal_due
 from protocol import shell
 from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
-from protocol.scope import GUEST_ROLE
 
 Level = Literal["ok", "warning", "problem"]
 CLOCK_WARNING_SECONDS = 2.0  # any time service does better
 CLOCK_PROBLEM_SECONDS = FUTURE_MS_MAX / 1000  # beyond this, the nodes' logical clocks no longer follow each other
-AUTHORITY_WARNING_SECONDS = 180 * DAY_SECONDS  # twice a node certificate's lifetime
 EXAMPLE_BYTES = 10 << 30  # a typical checkpoint, to illustrate a rate limit
 NAMED_MAX = 5  # node names in one finding
 
@@ -40,8 +41,6 @@ def _agent(found: Examination) -> Iterator[Finding]:
         yield Finding("problem", str(found.no_agent), "see `spore logs`; if it hangs, run `spore restart --now`")
     elif code:
         yield Finding("problem", str(found.no_agent), "then run `spore doctor` again")
-    elif stopped := found.status.get("not_running"):
-        yield Finding("problem", f"{', '.join(stopped)} stopped unexpectedly", "run `spore restart`")
     else:
         yield Finding("ok", f"{found.status['node']} has been up for {in_time(found.status['uptime_seconds'])}")
     if found.starts_at_boot is False and not found.status.get("ephemeral"):
@@ -64,24 +63,13 @@ def _config(found: Examination) -> Iterator[Finding]:
     findings += [
         Finding("warning", problem.message, problem.suggestion or "see `spore check`") for problem in file.warnings
     ]
-    findings += [Finding("warning", message, "run `spore restart`") for message in status.get("not_applied", ())]
-    members = [peer for peer in found.peers if not peer.get("role", "").startswith(GUEST_ROLE)]
-    if differing := [p["node"] for p in members if p["state"] == "alive" and p.get("policy") == "differs"]:
-        message = f"the configuration differs on {_named(differing)}, so no old version is deleted anywhere"
-        findings.append(Finding("problem", message, "run `spore config apply` on an issuer, or site.yml with Ansible"))
-    else:
-        findings += [
-            Finding("warning", a, "see `spore config history`") for a in status.get("config", {}).get("alarms", ())
-        ]
-    yield from findings or [Finding("ok", "the hosts file is valid" + ", and all running nodes agree" * bool(status))]
+    do_all_agree = bool(status) and not status.get("config", {}).get("differing")
+    yield from findings or [Finding("ok", "the hosts file is valid" + ", and all running nodes agree" * do_all_agree)]
 
 
 def _certificates(found: Examination) -> Iterator[Finding]:
     if found.cannot_start and found.cannot_start.code is Code.CERTIFICATE_INVALID:
         yield Finding("problem", str(found.cannot_start), "`spore start` renews an issuer, or says how to rejoin")
-    if rejected := found.status.get("shut_out"):
-        message, _, remedy = rejected.partition(". ")
-        yield Finding("problem", message, remedy or "see `spore status`")
     if found.identity is None:
         return
     facts = found.identity.facts
@@ -91,10 +79,8 @@ def _certificates(found: Examination) -> Iterator[Finding]:
     elif renewal_due(facts, found.now):
         remedy = "run `spore renew`, which needs a reachable issuer"
         yield Finding("warning", f"this node's certificate is overdue for renewal, and expires in {left}", remedy)
-    elif not rejected:
+    else:
         yield Finding("ok", f"this node's certificate is valid for {left}")
-    if (seconds := describe_ca(found.identity.authority_pem).not_after - found.now) < AUTHORITY_WARNING_SECONDS:
-        yield Finding("warning", f"the cluster's CA expires in {in_time(seconds)}", "replace it with `spore rotate`")
     message, _, remedy = found.status.get("issuers", "").partition(". ")
     if message and all(problem.message != message for problem in found.hosts_file.warnings):
         yield Finding("warning", message, remedy or "see `spore issuer --help`")
@@ -106,9 +92,6 @@ def _ports(found: Examination) -> Iterator[Finding]:
         yield Finding("problem", f"another program uses the agent's port {found.taken_port}", remedy)
     failed = [probe for probe in found.probes if probe.failure]
     yield from (_unreachable(found, probe) for probe in failed)
-    probed = {probe.node for probe in found.probes}
-    if away := [p["node"] for p in found.peers if is_missing(p) and p["node"] not in probed]:
-        yield Finding("problem", f"no answer from {_named(away)}", "run `spore doctor` there")
     reached = {probe.node: probe.address for probe in found.probes if not probe.failure}
     own_address = reached.pop(found.status.get("node", ""), "")
     if reached:
@@ -137,14 +120,13 @@ def _own_port(found: Examination, address: str) -> Finding:
 def _unreachable(found: Examination, probe: Probe) -> Finding:
     message = f"{probe.node} cannot be reached at {probe.address}: {probe.failure}"
     if found.tunnel and probe.address.startswith("127."):
-        return Finding("problem", message, f"`spore status` on {found.tunnel.issuer} shows the SSH tunnel's state")
+        return Finding("warning", message, f"`spore status` on {found.tunnel.issuer} shows the SSH tunnel's state")
     check = f"open TCP port {probe.address.rpartition(':')[2]} in its firewall, or correct its address"
     if probe.node == found.status.get("node"):  # many NAT routers do not forward a machine's connections to itself
         return Finding("warning", message, f"run `spore doctor` on another node; if that fails too, {check}")
     if any(peer["node"] == probe.node and peer["state"] == "alive" for peer in found.peers):
         return Finding("warning", f"{message}; it is up and dials out", check)
-    remove = shell.command("spore", "remove", probe.node)
-    return Finding("problem", message, f"start its agent, or {check}; if it is lost, run `{remove}`")
+    return Finding("warning", message, f"start its agent, or {check}")
 
 
 def _clocks(found: Examination) -> Iterator[Finding]:
@@ -171,46 +153,12 @@ def _disks(found: Examination) -> Iterator[Finding]:
         return
     disk, holds = status["disk"], not status.get("excluded")
     usage = f"the disk is {disk['used_percent']:g}% full, and the cap for replicas is {disk['cap_percent']:g}%"
-    more = "free space (`spore du` shows what uses it), or raise max_disk_usage_percent and lower min_free_disk_percent"
-    if changed := status.get("store", {}).get("changed"):
-        yield Finding("problem" if status["store"]["lacks_data"] else "warning", changed, "see `spore risk --cluster`")
-    if disk.get("trouble") or not status.get("healthy", True):
-        yield Finding("problem", f"the disk fails: {disk.get('trouble') or 'a write failed'}", "see `spore logs`")
-    elif status.get("draining"):
-        yield Finding("warning", "this node is drained and accepts no replicas", "run `spore drain --undo`")
-    elif holds and not disk["accepting"]:
-        yield Finding(
-            "problem", f"this node accepts no replicas: {usage}", f"{more}; check max_bytes and min_free_bytes too"
-        )
-    elif holds and disk["used_percent"] > disk["cap_percent"] - NEAR_CAP_POINTS:
-        yield Finding("warning", usage, more)
-    else:
-        yield Finding("ok", usage if holds else "this node stores no replicas for others")
+    yield Finding("ok", usage if holds else "this node stores no replicas for others")
     if advice := disk.get("advice"):
         cause, _, remedy = advice.partition("; ")
         yield Finding("warning", f"space is short: {cause}", remedy)
-    yield from _holders(found)
-
-
-def _holders(found: Examination) -> Iterator[Finding]:
-    """Check that enough other nodes have space for this node's data."""
-    if note := found.status.get("only_copy"):
+    if note := status.get("only_copy"):
         yield Finding("ok", note)
-    if note or found.status.get("external"):
-        return
-    alive = [peer for peer in found.peers if peer["state"] == "alive"]
-    accepting = sum(peer["accepting"] for peer in alive)
-    needed = found.status.get("needed_copies", 1)  # an older agent does not say
-    if accepting < needed:
-        full = [peer["node"] for peer in alive if not (peer["accepting"] or peer["ephemeral"])]
-        remedy = (
-            f"run `spore doctor` on {_named(full)}" if full else "start the other nodes, or add one with `spore invite`"
-        )
-        yield Finding(
-            "problem",
-            f"replicas are accepted by {counted(accepting, 'other node')}, but each artifact needs {needed}",
-            remedy,
-        )
 
 
 def _rate_limits(found: Examination) -> Iterator[Finding]:
@@ -243,11 +191,7 @@ def _has_default_limit(found: Examination) -> bool:
 
 
 def _runs(found: Examination) -> Iterator[Finding]:
-    """Check the runs of the whole cluster, and whether their saves fit."""
-    troubled = {run["name"]: run["attention"] for run in found.status.get("runs", ())}
-    for name, attention in troubled.items():
-        listing = shell.command("spore", "runs", name)
-        yield Finding("problem", attention, f"see `{listing}`")
+    """Check whether the next saves of the cluster's runs will fit."""
     for run in found.runs:
         saves = f"{run['name']} saves {in_bytes(run['save_bytes'])}"
         if run["save_interval_seconds"]:
@@ -255,7 +199,7 @@ def _runs(found: Examination) -> Iterator[Finding]:
         for shortage in run["fit"]["shortages"]:
             level: Level = "problem" if shortage["resource"] in ("space", "quota") else "warning"
             yield Finding(level, f"{saves}; {shortage['message']}", shortage["remedy"])
-        if not (run["fit"]["shortages"] or run["name"] in troubled):
+        if not run["fit"]["shortages"]:
             space = run["fit"]["space_bytes"]
             yield Finding(
                 "ok", saves + ("" if space is None else f"; the other nodes have space for {in_bytes(space)}")
@@ -272,23 +216,14 @@ def _delivery(found: Examination) -> Iterator[Finding]:
         message, _, remedy = notice.partition(": ")
         yield Finding("warning", message, remedy)
     delivery = found.status.get("delivery", {})
-    for file in delivery.get("extra", [])[:NAMED_MAX]:
-        cause, _, remedy = file["why"].rpartition("; ")
-        yield Finding("problem" if file["name"] else "warning", f"{file['path']} should be gone: {cause}", remedy)
     if not delivery.get("wanted"):
         return
-    for file in delivery["files"][:NAMED_MAX]:
-        cause, _, remedy = file["why"].rpartition("; ")
-        is_among_replicas = found.fleet is not None and found.fleet.is_for_replicas(file["path"])
-        is_users_choice = file["code"] == Code.CONFLICT and not is_among_replicas
-        level: Level = "warning" if is_users_choice or file["code"] in (Code.IN_PROGRESS, Code.QUEUED) else "problem"
-        yield Finding(level, f"{file['path']} has been {file['state']} for {in_time(file['seconds'])}: {cause}", remedy)
-    if delivery["undelivered"] > NAMED_MAX:
-        yield Finding("warning", f"{delivery['undelivered']} files are missing or behind in all", "see `spore status`")
-    elif not delivery["undelivered"] and delivery.get("partial"):
+    if count := delivery["undelivered"]:
+        yield Finding("warning", f"missing or behind: {counted(count, 'wanted file')}", "see `spore status`")
+    elif delivery.get("partial"):
         checked = counted(delivery["wanted"], "wanted file")
         yield Finding("ok", f"the delivery check has covered {checked} so far, and none is overdue; it continues")
-    elif not delivery["undelivered"]:
+    else:
         yield Finding("ok", f"this node wants {counted(delivery['wanted'], 'file')}, and none is overdue")
 
 
@@ -333,8 +268,26 @@ CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
     "delivery": _delivery,
     "versions": _versions,
 }
+_CODES = {  # the check under which each code is shown; the others are under `data`
+    "agent": ("task_stopped", "notices_unreadable", "agent_outdated"),
+    "config": ("config_differs", "config_not_applied"),
+    "certificates": ("rejected", "certificate_expiring"),
+    "ports": ("node_down", "link_broken"),
+    "disks": ("disk_failing", "root_changed", "holder_full", "too_few_holders", "drained"),
+    "runs": ("run_not_durable", "run_not_saving", "run_went_backwards"),
+    "databases": ("database_lagging",),
+    "delivery": ("not_delivered", "extra_file"),
+}
 
 
 def diagnose(found: Examination) -> list[tuple[str, Finding]]:
-    """Return the findings of all checks, each with the name of its check."""
-    return [(name, finding) for name, check in CHECKS.items() for finding in check(found)]
+    """Return the agent's problems and then the findings of all checks, each with the name of its check."""
+    findings = []
+    for problem in found.problems:
+        name = next((name for name, codes in _CODES.items() if problem["code"] in codes), "data")
+        level: Level = "problem" if problem["severity"] == "error" else "warning"
+        findings.append((name, Finding(level, f"{problem['message']} [{problem['code']}]", remedy_of(problem))))
+    failed = {name for name, finding in findings if finding.level == "problem"}
+    for name, check in CHECKS.items():
+        findings += [(name, finding) for finding in check(found) if finding.level != "ok" or name not in failed]
+    return findings

@@ -23,6 +23,8 @@ from node.base.host.tcp import connect_https
 from node.base.ipc.address import LAPTOP_MARK
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.render.problems import problems_in
+from node.base.render.text import Fields
 from node.commands.workflows import systemctl
 from node.commands.workflows.doctor.saves import running_saves
 from node.config import HOSTS_FILE_NAME, ConfigError, Inspection, inspect_file
@@ -68,6 +70,7 @@ class Examination:
     tunnel: TunnelEnd | None = None  # through which this node has joined
     taken_port: int = 0  # the port of a stopped agent, if another program has it
     status: Row = field(default_factory=dict)
+    problems: list[Fields] = field(default_factory=list)
     peers: list[Row] = field(default_factory=list)
     limits: list[Row] = field(default_factory=list)
     runs: list[Row] = field(default_factory=list)
@@ -108,6 +111,7 @@ def _ask_agent(found: Examination) -> None:
     try:
         with Client(found.directory, ANSWER_SECONDS) as client:
             found.status, found.peers, found.limits = client.ask("status"), client.ask("peers"), client.ask("limit")
+            found.problems = problems_in(found.status)
             found.runs = running_saves(client)
     except TimeoutError:
         found.no_agent = Reason(Code.AGENT_BUSY, f"the agent does not answer within {ANSWER_SECONDS:g} s")

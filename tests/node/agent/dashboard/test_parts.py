@@ -204,7 +204,7 @@ def test_the_map_of_ten_thousand_nodes_is_small_and_names_unreachable_nodes(doma
     assert drawn["states"] == {"alive": 9_990, "down": 10, "silent": 1}
     named = {node["node"] for place in drawn["domains"] for node in place["nodes"]}
     assert "n-00999" in named
-    assert (len(drawn["away"]), drawn["away_count"]) == (fleet_map.ALARMS_MAX, 11)
+    assert len(drawn["away"]) == fleet_map.ALARMS_MAX
 
 
 def test_the_list_has_every_node_once_and_finds_by_text_and_domain() -> None:

@@ -1,0 +1,124 @@
+"""The cluster's list of problems. Every command, page, metric and alert that reports health shows this list.
+
+`local_problems` finds this node's own problems. `protocol.alerts.cluster` adds those that the replicated rows show.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from node.agent.local_problems import FINDERS, Examined, Readings
+from node.agent.run_alerts import problem_of
+from node.agent.space_advice import shortage_of
+from protocol.alerts import cluster, reports
+from protocol.alerts.values import Event, Problem, printable
+
+if TYPE_CHECKING:
+    from node.agent.run_monitor import RunMonitor
+    from node.base.ipc.json_types.nodes import ProblemRow
+
+FOUND_MAX = 5  # per finder; `status` and `risk` list all files
+REPORT_SECONDS = 30.0  # between reports that only name other examples, because each costs every node a record
+ADVICE_SECONDS, ADVICE_SHARE = 4.0, 200  # the advice for a full disk reads many rows, in at most 1/200 of the time
+PATHS_PER_SECOND = 100  # blocked files that are verified again
+GRACE_MS = {Event.FILE_NOT_CAPTURED: 4_000, Event.BACKUP_FAILING: 4_000}  # the next attempt often succeeds
+
+
+class Health(Readings):
+    """Runs on the event loop. `Alerts` calls `refresh` every few seconds, and publishes `report`."""
+
+    def __init__(self, agent: Examined, runs: RunMonitor) -> None:
+        super().__init__()
+        self._agent = agent
+        self._runs = runs
+        self._advice_due = 0.0
+        self._verification_due = 0.0
+        self._since_ms: dict[Event, int] = {}
+        self._reported: list[Problem] = []
+        self._report_due = 0.0
+
+    async def problems(self) -> list[ProblemRow]:
+        """Return the list, with the errors first."""
+        agent = self._agent
+        await self.refresh()
+        runs = await self._runs.recent_in_turns()
+        problems = cluster.Survey(agent.core.streams, self.inputs).listed()
+        problems += filter(None, (problem_of(run, agent.now_ms()) for run in runs))
+        return [_row(problem) for problem in sorted(problems, key=Problem.rank)]
+
+    def missing(self) -> set[str]:
+        """Return the absent nodes that matter: the persistent ones, and the rentals whose data is missed."""
+        return cluster.Survey(self._agent.core.streams, self.inputs).missing()
+
+    async def refresh(self) -> None:
+        """Find this node's own problems again."""
+        agent = self._agent
+        await self._read_files()
+        await self._read_space()
+        found = [problem for finder in FINDERS for problem in islice(finder(agent), FOUND_MAX)]
+        now_ms = agent.now_ms()
+        self._since_ms = {problem.code: self._since_ms.get(problem.code, now_ms) for problem in found}
+        lasting = [each for each in found if self._has_lasted(each.code, GRACE_MS.get(each.code, 0))]
+        self.inputs.own = sorted(map(_with_node, lasting), key=Problem.rank)
+
+    def _has_lasted(self, code: Event, duration_ms: int) -> bool:
+        return abs(self._agent.now_ms() - self._since_ms[code]) >= duration_ms
+
+    async def _read_files(self) -> None:
+        watcher = self._agent.ingestor.watcher
+        if watcher is not None and time.monotonic() >= self._verification_due:
+            blocked = len(watcher.unprotected.paths())
+            self._verification_due = time.monotonic() + blocked / PATHS_PER_SECOND
+            if blocked or watcher.unprotected.groups:
+                await watcher.unprotected.now()
+        self.unreadable = await self._agent.unreadable.current()
+
+    async def _read_space(self) -> None:
+        agent = self._agent
+        own = agent.core.members.own
+        began = time.monotonic()
+        if (own.accepting or own.excluded) and not agent.delivery_monitor.without_space():
+            self.shortage = None
+        elif began >= self._advice_due:
+            cpu_began = time.process_time()
+            self._advice_due = began + ADVICE_SECONDS
+            self.shortage = await shortage_of(agent, agent.delivery_monitor.without_space())
+            self._advice_due += ADVICE_SHARE * (time.process_time() - cpu_began)
+
+    def report(self) -> dict[str, str]:
+        """Return the meta fields that tell the other nodes of one problem per code. They rarely change."""
+        own = [problem for problem in self.inputs.own or () if problem.node]
+        first: dict[Event, Problem] = {}
+        for problem in own:
+            first.setdefault(problem.code, problem)
+        has_same_codes = [*map(Problem.rank, first.values())] == [*map(Problem.rank, self._reported)]
+        is_accurate = {*map(_identity, self._reported)} <= {*map(_identity, own)}
+        if not has_same_codes or (not is_accurate and time.monotonic() >= self._report_due):
+            self._reported = [*first.values()]
+            self._report_due = time.monotonic() + REPORT_SECONDS
+        overdue = [code for code in first if self._has_lasted(code, self.inputs.thresholds.wait_ms(code))]
+        return reports.encode(self._reported, overdue)
+
+
+def _identity(problem: Problem) -> tuple[Event, str, str]:
+    return problem.code, problem.subject, problem.remedy
+
+
+def _with_node(problem: Problem) -> Problem:
+    message = f"on {problem.node}, {problem.message}" if problem.node else problem.message
+    return replace(problem, message=printable(message), subject=printable(problem.subject))
+
+
+def _row(problem: Problem) -> ProblemRow:
+    return {
+        "code": str(problem.code),
+        "severity": problem.severity,
+        "node": problem.node,
+        "subject": problem.subject,
+        "message": problem.message,
+        "remedy": problem.remedy,
+        "remedy_node": problem.remedy_node or problem.node,
+    }

@@ -1,0 +1,199 @@
+"""Finds the problems that only this node can see. Every finder runs every few seconds, so it must not read the root."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from node.agent.absent_content import AbsentContent
+from node.agent.admission_status import rejection_reason
+from node.agent.database_lags import DatabaseLags
+from node.agent.delivery.causes import command_for
+from node.agent.delivery.monitor import DeliveryMonitor
+from node.agent.enrollment.enrollment import Enrollment
+from node.agent.unreadable_files import UnreadableFiles
+from node.capture.context.context import AgentContext
+from node.capture.watch.service import Watches
+from node.external.backup.scheduler import BackupScheduler
+from protocol import shell
+from protocol.alerts.cluster import first_issuer
+from protocol.alerts.values import Event, Inputs, Problem
+from protocol.copies import possible_copies
+from protocol.errors import Code, Reason
+from protocol.fleet import LIVE
+from protocol.placement.backup import FAILED
+
+SLOW_BYTES_PER_MS = 1_000  # an upload gets the time that it needs at this rate
+UPLOAD_MS_MAX = 900_000
+WAL_SECONDS = 10.0  # a burst of small files fills the log briefly
+
+
+class Readings:
+    """The facts that `Health` gathers for the finders."""
+
+    def __init__(self) -> None:
+        self.inputs = Inputs()
+        self.notices: Callable[[], Mapping[str, Any]] = dict  # the daemon's preemption status
+        self.unreadable: dict[str, Reason] = {}
+        self.shortage: Problem | None = None
+
+
+class Examined(AgentContext):
+    """The parts of an agent that the finders read."""
+
+    absent_content: AbsentContent
+    database_lags: DatabaseLags
+    delivery_monitor: DeliveryMonitor
+    enrollment: Enrollment
+    external: BackupScheduler
+    unreadable: UnreadableFiles
+    watches: Watches
+    health: Readings
+
+    def not_applied(self) -> list[str]:
+        raise NotImplementedError
+
+
+def _agent(agent: Examined) -> Iterator[Problem]:
+    node = agent.node
+    if why := rejection_reason(agent):
+        yield Problem(Event.REJECTED, node, f"the agent is rejected by the cluster: {why}", "spore restart")
+    for task in agent.not_running():
+        yield Problem(Event.TASK_STOPPED, node, f"{task} stopped unexpectedly", "spore restart", task)
+    for source, why in agent.health.notices().get("blind", {}).items():
+        message = f"preemption notices from {source} cannot be read: {why}"
+        yield Problem(Event.NOTICES_UNREADABLE, node, message, "spore logs", source, is_warning=True)
+
+
+def _config(agent: Examined) -> Iterator[Problem]:
+    facts = agent.enrollment.configuration.facts()
+    issuer = first_issuer(agent.core.members)
+    for alarm in facts["alarms"]:
+        if facts["differing"]:
+            yield Problem(Event.CONFIG_DIFFERS, "", alarm, "spore config apply", remedy_node=issuer)
+        else:
+            yield Problem(Event.CONFIG_NOT_APPLIED, agent.node, alarm, "spore config apply", "", issuer, True)
+    for message in agent.not_applied():
+        yield Problem(Event.CONFIG_NOT_APPLIED, agent.node, message, "spore restart", is_warning=True)
+    for peer, message in agent.core.root_peers.contradictions().items():
+        yield Problem(Event.CONFIG_NOT_APPLIED, agent.node, message, "spore config edit", peer, issuer, True)
+
+
+def _root(agent: Examined) -> Iterator[Problem]:
+    if alert := agent.absent_content.alert:
+        yield Problem(Event.ROOT_CHANGED, agent.node, alert, "spore risk --cluster", is_warning=alert.code != Code.LOST)
+
+
+def _disk(agent: Examined) -> Iterator[Problem]:
+    core = agent.core
+    trouble = agent.store_trouble()
+    if trouble or not core.acceptance.healthy:
+        message = f"the disk fails: {trouble or 'a write failed'}; repair it first"
+        yield Problem(Event.DISK_FAILING, agent.node, message, "spore restart")
+    elif core.drain.active:
+        message = "the agent is drained and accepts no replicas"
+        yield Problem(Event.DRAINED, agent.node, message, "spore drain --undo", is_warning=True)
+    elif shortage := agent.health.shortage:
+        yield shortage
+    if agent.committer.waits_seconds() > WAL_SECONDS:
+        yield Problem(Event.WAL_FULL, agent.node, "the WAL is full, and new files are waiting", "spore flush")
+
+
+def _delivery(agent: Examined) -> Iterator[Problem]:
+    node = agent.node
+    for gap in agent.delivery_monitor.stuck():
+        message = f"{gap.path} is {gap.state}: {gap.why}"
+        if gap.why.code is Code.DISK_FULL and (shortage := agent.health.shortage):
+            yield Problem(Event.NOT_DELIVERED, node, message, shortage.remedy, gap.path, shortage.remedy_node)
+            continue
+        is_users_choice = gap.why.code is Code.CONFLICT and not agent.fleet.is_for_replicas(gap.path)
+        remedy = command_for(gap.why, gap.name, agent.store.root / gap.path)
+        yield Problem(Event.NOT_DELIVERED, node, message, remedy, gap.path, is_warning=is_users_choice)
+
+
+def _extra_files(agent: Examined) -> Iterator[Problem]:
+    for file in agent.delivery_monitor.extra():
+        message = f"{file['path']} should be gone: {file['why']}"
+        move = shell.command("mv", "-v", agent.store.root / file["path"])  # it may have a user's changes
+        create = shell.command("mktemp", "-d", agent.directory.absolute() / "extra.XXXXXX")
+        remedy = f'{move} "$({create})"'
+        yield Problem(Event.EXTRA_FILE, agent.node, message, remedy, file["path"], is_warning=not file["name"])
+
+
+def _copies(agent: Examined) -> Iterator[Problem]:
+    """Find the data that has waited too long for its copies. A busy node always has some that is on its way."""
+    ctx = agent.core.ctx
+    if lag := agent.database_lags.alert_text():
+        message = f"commits are not durable after a minute, in {lag}"
+        yield Problem(Event.DATABASE_LAGGING, agent.node, message, "spore flush")
+    if ctx.only_copy:
+        return
+    needed = ctx.policy_copies(None, agent.node)
+    possible = possible_copies(ctx.fleet, agent.core.members.holders(), agent.node, "")
+    if possible < needed and not agent.external.storages:
+        message = f"each artifact needs copies on {needed} other nodes, but the cluster has {possible}"
+        yield Problem(Event.TOO_FEW_HOLDERS, agent.node, message, "spore invite", "", first_issuer(agent.core.members))
+    backlog = agent.core.backlog.own_open()
+    upload_ms = min(UPLOAD_MS_MAX, sum(pending.record.size for pending in backlog) // SLOW_BYTES_PER_MS)
+    due_ms = agent.now_ms() - agent.health.inputs.thresholds.not_durable_ms - upload_ms
+    late = (pending.record for pending in backlog if pending.since_ms < due_ms)
+    if any(possible >= needed or not agent.external.buckets.having(record) for record in late):
+        message = "data is at risk, because its copies are overdue; `spore risk` there says why"
+        yield Problem(Event.AT_RISK, agent.node, message, "spore flush")
+
+
+def _unreadable(agent: Examined) -> Iterator[Problem]:
+    for path, why in agent.health.unreadable.items():
+        yield Problem(
+            Event.FILE_UNREADABLE, agent.node, f"{path} {why}", shell.command("chmod", "-R", "a+rX", path), path
+        )
+
+
+def _not_captured(agent: Examined) -> Iterator[Problem]:
+    """Find the files that a kind or a watch covers, and that waiting will not protect."""
+    watcher = agent.ingestor.watcher
+    for group in (*(watcher.unprotected.groups if watcher else ()), *agent.watches.unprotected()):
+        if group.reason in ("link", "refused"):
+            message = f"{group.example} is not protected: {group.why}"
+            yield Problem(Event.FILE_NOT_CAPTURED, agent.node, message, "spore risk --unprotected", group.example)
+    for name, why in agent.ingestor.databases.troubles().items():
+        yield Problem(Event.FILE_NOT_CAPTURED, agent.node, f"{name} gets no snapshot: {why}", "spore flush", name)
+
+
+def _unprotected(agent: Examined) -> Iterator[Problem]:
+    watcher = agent.ingestor.watcher
+    for group in watcher.unprotected.groups if watcher else ():
+        if group.reason == "no kind":
+            message = f"files such as {group.example} are not protected, because no kind matches them"
+            yield Problem(Event.FILES_UNPROTECTED, agent.node, message, "spore risk --unprotected", group.example)
+
+
+def _backups(agent: Examined) -> Iterator[Problem]:
+    """Find the failures of this node's last backups, and the live buckets that no node reaches."""
+    for storage, backup in zip(agent.external.storages, agent.external.facts(), strict=True):
+        last = backup["last"]
+        if last is None or last["node"] != agent.node:
+            continue
+        is_live = backup["schedule"] == LIVE
+        has_failed = last["state"] == FAILED and last["for"] != backup["done_for"]
+        if has_failed and is_live:  # all nodes fail then, and one report is enough
+            has_failed = min(agent.external.eligible(storage), default=agent.node) == agent.node
+        has_failed_uploads = is_live and backup.get("why") and not last["why"]
+        if has_failed or has_failed_uploads:
+            message = f"the backup to {storage.name} fails: {last['why'] or backup.get('why')}; repair that first"
+            yield Problem(Event.BACKUP_FAILING, agent.node, message, "spore flush", storage.name)
+
+
+FINDERS = (
+    _agent,
+    _config,
+    _root,
+    _disk,
+    _delivery,
+    _extra_files,
+    _copies,
+    _unreadable,
+    _not_captured,
+    _unprotected,
+    _backups,
+)

@@ -1,0 +1,82 @@
+"""How a node tells the others of the problems that only it can see.
+
+They are in the metadata of `spore/renewed/NODE`, because released nodes accept no other record about a guest. The field
+`problems` is a JSON list with one row of six strings per code. The texts `lagging`, `undelivered` and `unreadable` are
+all that 0.6.0 reads and writes.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from protocol.alerts.records import EXPIRES, LAGGING, RECORDS_MAX, RENEWED, UNDELIVERED, UNREADABLE
+from protocol.alerts.values import Event, Problem, printable
+from protocol.context import Context
+from protocol.values import NodeId, Record, number_in, text_in
+
+PROBLEMS = "problems"
+ROWS_BYTES_MAX, TEXT_BYTES_MAX = 1_400, 130  # a record's metadata has 2,048, and also names two authorities
+DETAILS = "spore status"  # on the node itself, it shows whatever a report omits
+_CODES = frozenset(code for code in Event if not code.startswith(("run_", Event.TEST)))
+_TEXT_FIELDS = {Event.DATABASE_LAGGING: LAGGING, Event.NOT_DELIVERED: UNDELIVERED, Event.FILE_UNREADABLE: UNREADABLE}
+
+
+class Stated(NamedTuple):
+    node: NodeId
+    problems: list[Problem]
+    expires_seconds: int | None  # of a certificate that is about to expire
+
+
+def encode(problems: Sequence[Problem], overdue: Collection[Event]) -> dict[str, str]:
+    """Return the meta fields for problems with different codes. If they do not fit, the last ones lose their details.
+
+    An older sender alerts on a text at once, so only the `overdue` codes get one.
+    """
+    rows = [[p.code, p.severity, p.subject, p.message, p.remedy, p.remedy_node] for p in problems]
+    for row in reversed(rows):
+        if len(json.dumps(rows)) > ROWS_BYTES_MAX:
+            row[2:] = [""] * 4
+    fields = {PROBLEMS: json.dumps(rows)} if rows else {}
+    for problem in problems:
+        if problem.code in overdue and problem.code in _TEXT_FIELDS:
+            fields[_TEXT_FIELDS[problem.code]] = printable(problem.message, TEXT_BYTES_MAX)
+    return fields
+
+
+def all_stated(ctx: Context) -> list[Stated]:
+    """Return the reports that state anything. Only changed records are read."""
+    return ctx.catalog.parsed_below(RENEWED, RECORDS_MAX, _stated_in)
+
+
+def _stated_in(record: Record) -> Stated | None:
+    node = record.origin
+    problems = {}
+    for code, field in _TEXT_FIELDS.items():
+        if text := text_in(record.meta, field):
+            problems[code] = Problem(code, node, printable(f"on {node}, {text}"), DETAILS, is_overdue=True)
+    try:
+        for row in json.loads(text_in(record.meta, PROBLEMS) or "[]"):
+            if problem := _problem_in(node, [printable(str(cell), ROWS_BYTES_MAX) for cell in row]):
+                problems[problem.code] = problem
+    except (ValueError, TypeError, RecursionError):
+        pass  # a guest can write anything
+    expires_seconds = number_in(record.meta, EXPIRES)
+    return Stated(node, [*problems.values()], expires_seconds) if problems or expires_seconds is not None else None
+
+
+def _problem_in(node: NodeId, row: list[str]) -> Problem | None:
+    """Parse a row. Returns None for the code of a later release."""
+    code, severity, subject, message, remedy, remedy_node = row[:6]
+    if code not in _CODES:
+        return None
+    message = message or f"{node} reports {code}"
+    return Problem(Event(code), node, message, remedy or DETAILS, subject, remedy_node, severity == "warning")
+
+
+def without_commands(problem: Problem) -> Problem:
+    """Return a guest's problem as members show it. A stranger must not choose a command that a user will paste."""
+    cause = problem.message.partition("`")[0]
+    return replace(problem, message=f"the guest {problem.node} says: {cause}", remedy=DETAILS, remedy_node="")
