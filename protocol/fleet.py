@@ -128,6 +128,7 @@ class Routing:
     max_bytes: int | None = None  # limits the replicas held for others; None: only the percentages apply
     emergency_disk_percent: float = 90.0  # above this, a growing database or log is about to fill the disk
     trash_percent: float = 10.0  # of the disk, for the snapshots and versions that spore has retired
+    ignore_files: tuple[str, ...] = ()  # patterns of files without a kind that need no copy; no part of the hash
     min_copies: int = 2
     dial_seconds_max: float = 10.0  # three lost SYN packets (1 + 2 + 4 s) and a handshake over a slow link
     settle_seconds: float = 2.0  # twice the coarsest known mtime granularity (1 s)

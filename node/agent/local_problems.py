@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import glob
+import json
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -13,6 +15,7 @@ from node.agent.delivery.monitor import DeliveryMonitor
 from node.agent.enrollment.enrollment import Enrollment
 from node.agent.unreadable_files import UnreadableFiles
 from node.capture.context.context import AgentContext
+from node.capture.root.unprotected import EXTERNAL_LINK, NO_KIND, Group
 from node.capture.watch.service import Watches
 from node.external.backup.scheduler import BackupScheduler
 from protocol import shell
@@ -153,7 +156,11 @@ def _not_captured(agent: Examined) -> Iterator[Problem]:
     """Find the files that a kind or a watch covers, and that waiting will not protect."""
     watcher = agent.ingestor.watcher
     for group in (*(watcher.unprotected.groups if watcher else ()), *agent.watches.unprotected()):
-        if group.reason in ("link", "refused"):
+        if group.remedy:
+            yield Problem(
+                Event.FILE_NOT_CAPTURED, agent.node, f"{group.example} {group.why}", group.remedy, group.example
+            )
+        elif group.reason in ("link", "refused") and group.why != EXTERNAL_LINK:
             message = f"{group.example} is not protected: {group.why}"
             yield Problem(Event.FILE_NOT_CAPTURED, agent.node, message, "spore risk --unprotected", group.example)
     for name, why in agent.ingestor.databases.troubles().items():
@@ -163,9 +170,24 @@ def _not_captured(agent: Examined) -> Iterator[Problem]:
 def _unprotected(agent: Examined) -> Iterator[Problem]:
     watcher = agent.ingestor.watcher
     for group in watcher.unprotected.groups if watcher else ():
-        if group.reason == "no kind":
-            message = f"files such as {group.example} are not protected, because no kind matches them"
-            yield Problem(Event.FILES_UNPROTECTED, agent.node, message, "spore risk --unprotected", group.example)
+        path = group.example
+        if group.why in (NO_KIND, EXTERNAL_LINK):
+            message = f"{path} is not protected: {group.why}; see `spore risk` there, or accept the loss of such files"
+            issuer = first_issuer(agent.core.members)
+            yield Problem(Event.FILES_UNPROTECTED, agent.node, message, _ignore_command(agent, group), path, issuer)
+        elif group.reason == "no kind":  # a checkout that git cannot read
+            remedy = shell.command("git", "-C", (agent.store.root / path).parent, "status")
+            yield Problem(Event.FILES_UNPROTECTED, agent.node, f"{path} {group.why}", remedy, path)
+
+
+def _ignore_command(agent: Examined, group: Group) -> str:
+    """Return the command that adds a group to `ignore_files`. A top-level `*.db` would also match in directories."""
+    added = [glob.escape(group.example)]
+    if group.folder and group.files > 1 and group.paths:
+        added = [f"{glob.escape(group.folder)}/*"] if group.whole else [*group.paths]
+    patterns = [*agent.fleet.routing_for(agent.node).ignore_files, *added]
+    section = f"hosts.{agent.node}" if "ignore_files" in agent.fleet.host(agent.node).overrides else "sync_routing"
+    return shell.command("spore", "config", "set", f"{section}.ignore_files", json.dumps(patterns, ensure_ascii=False))
 
 
 def _backups(agent: Examined) -> Iterator[Problem]:

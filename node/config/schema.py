@@ -195,6 +195,11 @@ class SharedSettings(Section):
     allowed_external_storage: list[ExternalSettings] | None = _setting(
         "list", "backup destinations outside the cluster", max_length=64
     )
+    ignore_files: list[Glob] | None = _setting(
+        "list of patterns",
+        "files in the root that match no kind and need no copy, as in `safe --ignore`",
+        max_length=LIST_MAX,
+    )
     workspace: FilePath = _setting(
         "path", "the directory that mirrors may always read and write, and that `~` refers to"
     )

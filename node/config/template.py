@@ -18,6 +18,7 @@ EXAMPLES = {
     "snapshot_host": "gpu-1",
     "allowed_external_storage": "[{host: backup.example.com, path: /backups/fleet, versions: 2}]",
     "allowed_paths": "{datasets: {path: /mnt/shared/datasets, writable: true}}",
+    "ignore_files": '["logs/*", "*.tmp"]',
     "max_bytes": "500 GiB",
     "expire_after": "90d",
     "receive": "{game: false}",

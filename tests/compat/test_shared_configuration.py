@@ -43,6 +43,7 @@ def test_a_half_upgraded_fleet_keeps_its_tokens_and_the_file_from_ansible(tmp_pa
         fleet.until(lambda: spore("remove", "pod", "--dir", a).exit_code == 0, "pod is down", GENEROUS_SECONDS)
         logged(fleet, "old", "pod was permanently removed")
 
+        assert "upgrade old first" in spore("config", "set", "ignore_files", "[logs/*]", "--dir", a).stderr
         assert "running without it: old" in spore("config", "set", "max_relays", "3", "--wait", "1", "--dir", a).stdout
         (alarm,) = fleet.until(lambda: status("a")["alarms"], "a raises the alarm", GENEROUS_SECONDS)
         assert ("upgrade spore on old" in alarm, "config apply" in alarm) == (True, False)
@@ -58,5 +59,6 @@ def test_a_half_upgraded_fleet_keeps_its_tokens_and_the_file_from_ansible(tmp_pa
         fleet.until(lambda: status("old")["version"] == 2, "old has read the published version", GENEROUS_SECONDS)
         assert [load_fleet(file).routing.max_relays for file in files] == [4, 4]
         fleet.until(lambda: not status("a")["differing"], "the nodes agree", GENEROUS_SECONDS)
+        assert spore("config", "set", "ignore_files", "[logs/*]", "--dir", a).exit_code == 0
         assert spore("config", "set", "max_relays", "5", "--wait", "90", "--dir", a).exit_code == 0
         assert load_fleet(files[1]).routing.max_relays == 5

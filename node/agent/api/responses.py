@@ -338,6 +338,7 @@ class UnprotectedGroup(TypedDict):
     example: str  # one path
     add: str  # the line for the hosts file, if any
     watch: NotRequired[str]  # a shell command that protects the files; it first moves a directory out of the root
+    remedy: NotRequired[str]  # for a symlink that hides files of a kind: the shell command that replaces it
     ignore: list[str]  # the patterns with which `safe` accepts their loss
 
 

@@ -32,7 +32,7 @@ from protocol import shell
 from protocol.effects import Report
 from protocol.errors import Code, SporeError, reason_of
 from protocol.fleet import Fleet
-from protocol.gossip.capabilities import BATCHES
+from protocol.gossip.capabilities import BATCHES, FORGETTING
 from protocol.gossip.config_history import ConfigHistory, ConfigVersion, spare_slot, version_of
 from protocol.gossip.documents import CONFIGS
 
@@ -230,6 +230,10 @@ class Configuration(Follower):
         if older and _most_paths(now) <= OLDER_PATHS_MAX < _most_paths(fleet):
             remedy = f"remove some with `spore config edit`, or upgrade {_named(older)}"
             raise EditError(f"older releases accept only {OLDER_PATHS_MAX} `allowed_paths`; {remedy}")
+        if _ignores_files(fleet) and not _ignores_files(now):
+            lacks = self._context.core.capabilities.lacks
+            if older := [node for node in sorted(alive) if lacks(node, FORGETTING)]:  # both came in one release
+                raise EditError(f"older releases do not accept `ignore_files`; upgrade {_named(older)} first")
 
     async def _publish(self, text: str, note: str, joined: str) -> ConfigVersion:
         line = " ".join(note.split())[:NOTE_CHARACTERS_MAX]
@@ -302,6 +306,10 @@ class Configuration(Follower):
         alarms += map(self.describe_loss, self.history.lost_changes(self._context.node))
         number, version_id = (installed.number, installed.id) if installed else (0, "")
         return {"version": number, "id": version_id, "differing": differing, "alarms": alarms}
+
+
+def _ignores_files(fleet: Fleet) -> bool:
+    return any(routing.ignore_files for routing in (fleet.routing, *map(fleet.routing_for, fleet.hosts)))
 
 
 def _most_paths(fleet: Fleet) -> int:

@@ -27,6 +27,7 @@ from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
+from protocol.verdict import EVERYTHING
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -229,8 +230,14 @@ class FileCheck:
         watcher = self._agent.ingestor.watcher
         if watcher is None:
             return
+        until = time.monotonic() + seconds
         is_fresh = await watcher.unprotected.read_all(seconds, everywhere=everywhere)
         found = [*watcher.unprotected.groups]
+        if everywhere and EVERYTHING not in self._ignore:
+            try:
+                found += await in_thread(partial(watcher.unprotected.among_exempt, self._ignore, until))
+            except TimeoutError:
+                is_fresh = False
         if everywhere:
             unrecorded = await self._agent.manifest.queries.unrecorded_places()
             found += await self._forgotten_files(unrecorded)

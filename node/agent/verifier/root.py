@@ -37,7 +37,7 @@ from storage.portable.walk import ignore_error, walk
 if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
-BYPRODUCTS = (*SIDECARS, "/.DS_Store")  # programs create these when a user only reads replicas
+BYPRODUCTS = (*SIDECARS, "/.DS_Store", "/.gitkeep")  # these appear when a user reads replicas or clones the root
 SLOW_BYTES_PER_MS = 100_000  # of a read from a network file system
 COMPARED_MAX = 200_000  # about 80 MB; further files are read by every check
 RECORD_MS = 500  # from the end of a read until its record has a timestamp

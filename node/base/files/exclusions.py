@@ -33,6 +33,9 @@ SECRETS = (
     *("id_rsa", "id_dsa", "id_ecdsa", "id_ed25519", "*.pem", "*.p12", "credentials.json", "kaggle.json"),
 )
 ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")  # in the top directory of a virtual environment (PEP 405; conda)
+# All that a virtual environment has at its top (PEP 405). Its links lead to the system's Python.
+ENVIRONMENT = {"pyvenv.cfg", "bin", "etc", "include", "lib", "lib64", "share", ".gitignore", ".lock", "CACHEDIR.TAG"}
+CONDA_ENVIRONMENT = ("conda-meta", "condabin", "compiler_compat", "libexec", "man", "sbin", "ssl", "*-conda*-linux-gnu")
 NODE_MARKS = ("manifest.db", "identity/node.key")  # a data directory of spore has both
 
 # The ignore files in effect, innermost first. Each comes with the length of its directory's prefix in a path.
@@ -41,6 +44,9 @@ Exclusion = Literal["", "ignored", "secret"]
 
 _SECRETS = Patterns(SECRETS)
 _DEFAULTS = Patterns((*REGENERATED, *SECRETS))
+_INSTALLED = Patterns((*ENVIRONMENT, *CONDA_ENVIRONMENT))
+# Only git's repositories are checked for unpushed work, and users also save files beside an environment's own.
+_REGENERATED_IN_ROOT = Patterns((*REGENERATED, "*.py[co]", "*.egg-info/", "!.hg/", "!.svn/", "!.venv/"))
 
 
 @lru_cache(maxsize=1024)  # every scan rereads the files
@@ -85,6 +91,20 @@ def exclusion(scope: Scope, path: str, is_folder: bool, folder_fd: int) -> Exclu
         return "secret" if _SECRETS.ignores(path, is_folder) else "ignored"
     is_environment = is_folder and any(_contains(folder_fd, name, mark) for mark in ENVIRONMENT_MARKS)
     return "ignored" if is_environment else ""
+
+
+def is_regenerated(root: str, path: str, is_folder: bool) -> bool:
+    """Whether a tool recreates an entry below a node's root. The root's own `bin` and `lib` may be the user's."""
+    if _REGENERATED_IN_ROOT.ignores(path, is_folder):
+        return True
+    folder, _, name = path.rpartition("/")
+    return bool(folder and _INSTALLED.ignores(name, is_folder)) and is_environment(os.path.join(root, folder))
+
+
+def is_environment(folder: str) -> bool:
+    """Whether a directory is a virtual environment, and not a checkout in which one was created."""
+    has_mark = any(os.path.exists(f"{folder}/{mark}") for mark in ENVIRONMENT_MARKS)
+    return has_mark and not os.path.exists(f"{folder}/.git")
 
 
 def included_entries(

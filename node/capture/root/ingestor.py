@@ -212,6 +212,7 @@ class Ingestor:
             on_folder=self.folders.found,
             on_open=self.writing.set,
             overwrites=self.overwrites,
+            ignore_files=routing.ignore_files,
         )
         self.watcher.is_assembled = self.live.has_assembled
         self.watcher.is_replica = self._is_replica

@@ -116,6 +116,8 @@ def read_folder(
                     continue
                 found = tuple(_classified(root, folder, entry, patterns, matcher))
                 yield from found
+                if entry.is_symlink() and not any(isinstance(each, FileSeen) for each in found):
+                    known.links.add(os.path.join(folder, entry.name))
                 match found:
                     case ():
                         count.count_unmatched(known, entry)

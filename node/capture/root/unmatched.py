@@ -14,6 +14,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Literal
 
+from node.capture.root.exemptions import Exemptions
 from node.capture.root.patterns import SIDECAR_SUFFIXES, reserved, sidecar_base
 from protocol.verdict import ignores_directory
 from storage.mounts import may_be_remote
@@ -46,7 +47,9 @@ class Folder:
     globs: dict[str, None] = field(default_factory=dict)  # globs that match the unmatched files
     below: dict[str, None] = field(default_factory=dict)  # subdirectories that may contain matching files
     aside: list[str] = field(default_factory=list)  # subdirectories that cannot
-    taken: bool = False  # an entry matches a kind
+    links: set[str] = field(default_factory=set)  # the paths of the symlinks that the scan does not follow
+    is_exempt: bool = False  # its unmatched files need no copy
+    taken: bool = False  # an entry matches a kind or is exempt, so no advice may cover the whole directory
     again: set[str] = field(default_factory=set)  # names that every scan rechecks, even if the directory is unchanged
     counted: bool = False  # the counts are valid until the directory changes
     unchanged: bool = False  # the set of names is certainly the same as at the last listing
@@ -73,7 +76,9 @@ class Folder:
 class Count:
     """Caches directory counts from one pass over the root to the next. Each pass runs in one thread at a time."""
 
-    def __init__(self, root: str, is_known: IsKnown, link_found: Callable[[str], None]) -> None:
+    def __init__(self, root: str, is_known: IsKnown, link_found: Callable[[str], None], exemptions: Exemptions) -> None:
+        self._exemptions = exemptions
+        self._exempt_folders = 0  # in this pass; a virtual environment must not use up the directory limit
         self._root, self._is_known, self._link_found = root, is_known, link_found
         self._device: int | None = None  # the local device, whose ctimes are reliable; None on a network file system
         self._next: dict[str, Folder] = {}
@@ -99,17 +104,21 @@ class Count:
         status = os.stat(os.path.join(self._root, path))
         if not path:  # the root starts a new pass
             self._next = {}
+            self._exempt_folders = 0
+            self._exemptions.refresh()
             self._device = None if may_be_remote(Path(self._root)) else status.st_dev
         state, now_seconds = (status.st_dev, status.st_ino, status.st_ctime_ns), time.monotonic()
         folder = self.folders.get(path)
         if folder is None or folder.state != state or folder.due_seconds <= now_seconds or self._is_outdated(folder):
-            folder = Folder(path, state, time.time_ns(), now_seconds)
+            is_exempt = self._exemptions.enter(path)
+            folder = Folder(path, state, time.time_ns(), now_seconds, is_exempt=is_exempt)
             folder.sizes = {} if self._needs_paths(path, now_seconds) else None
         folder.unchanged = folder.counted and len(folder.again) <= AGAIN_MAX and status.st_dev == self._device
         if self.full:
             folder.counted = True
         else:
             self._next[path] = folder
+            self._exempt_folders += folder.is_exempt
         return folder
 
     def _needs_paths(self, path: str, now_seconds: float) -> bool:
@@ -121,7 +130,7 @@ class Count:
 
     def _is_outdated(self, folder: Folder) -> bool:
         """Return whether a directory's cached count is stale, as when its example file has since been recorded."""
-        if folder.begun_ns < self._stale_ns:
+        if folder.begun_ns < max(self._stale_ns, self._exemptions.changed_ns):
             return True
         if not (folder.counted and folder.example):
             return not folder.counted
@@ -132,26 +141,33 @@ class Count:
 
     @property
     def full(self) -> bool:
-        return len(self._next) >= (CHECKED_FOLDERS_MAX if time.monotonic() < self._checking_until else FOLDERS_MAX)
+        is_checking = time.monotonic() < self._checking_until
+        limit = CHECKED_FOLDERS_MAX if is_checking else FOLDERS_MAX + self._exempt_folders
+        return len(self._next) >= min(limit, CHECKED_FOLDERS_MAX)
 
     def end(self) -> bool:
         """Finish a pass, and return whether anything changed."""
         self.complete = not self.full
         before, self.folders, self._next = self.folders, self._next, {}
+        self._exempt_folders = 0
         return before != self.folders
 
     def count_unmatched(self, folder: Folder, entry: os.DirEntry[str]) -> None:
         """Count an entry that matches no kind."""
         path = f"{folder.path}/{entry.name}" if folder.path else entry.name
-        if folder.counted or reserved(path, self.replica_folders):
+        if folder.counted or folder.is_exempt or reserved(path, self.replica_folders):
             return
         if entry.is_dir(follow_symlinks=False):
-            folder.aside.append(path)
+            if not self._exemptions.covers(path, is_folder=True):
+                folder.aside.append(path)
         elif entry.is_symlink():
             folder.recheck(entry.name)  # its target may appear or disappear
-            self.pass_link(path)
+            if not self._exemptions.covers_link(path):
+                self.pass_link(path)
         elif path.endswith(SIDECAR_SUFFIXES) and self._is_sidecar(path):
             folder.recheck(entry.name)  # a WAL can change without changing the directory
+        elif self._exemptions.covers_file(path):
+            folder.taken = True
         else:
             self._add(folder, path, entry)
 

@@ -9,6 +9,7 @@ The regular scans keep the list, because walking the tree on request takes minut
 from __future__ import annotations
 
 import asyncio
+import glob
 import os
 import stat
 import time
@@ -19,7 +20,9 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Literal
 
+from node.capture.root.exemptions import Exemptions
 from node.capture.root.scan import Gone, Refused, State, StatsAt
+from node.capture.root.symlinks import KindFiles, replacement_command
 from node.capture.root.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from node.saves.growth import GrowingLogs
 from protocol.errors import NO_REASON, Code, Reason, code_of
@@ -29,6 +32,7 @@ from storage.blobstore.leases import OpenState
 BLOCKED_MAX = 5_000  # about 2 MB, and 0.1 s to verify them all
 RESERVE_MAX = 5_000  # more entries for real obstacles, because a burst fills the others with files that only wait
 REFRESH_SECONDS_MAX = 0.2  # how long a caller waits for fresh results
+LINKED_ENTRIES_MAX = 1_000  # are read behind a symlink after each scan, because it may lead to a large data set
 INGESTING_SECONDS = 5.0  # a file found more recently is probably being ingested, and is not listed
 
 Category = Literal["no kind", "open", "unreadable", "link", "waiting", "refused", "incomplete"]
@@ -38,6 +42,10 @@ IN_PROGRESS: tuple[Category, ...] = ("open", "waiting", "incomplete")  # these c
 OPEN, WAITING = Reason(Code.FILE_IN_USE, "is open for writing"), Reason(Code.QUEUED, "waits to be ingested")
 NO_KIND = Reason(Code.NO_MATCHING_KIND, "no kind matches it")
 EXTERNAL_LINK = Reason(Code.UNSUPPORTED_FILE, "is a link out of the watched root and is not followed; copy its target")
+HIDING_LINK = Reason(
+    Code.UNSUPPORTED_FILE,
+    "is a symlink, so the files of a kind behind it are not replicated; stop their writers, and replace the link",
+)
 
 
 @dataclass(slots=True)
@@ -65,6 +73,7 @@ class Group:
     whole: bool = False  # the group includes subdirectories
     paths: tuple[str, ...] = ()  # globs that would match these files
     watch: str = ""  # outside the root: the command that protects them
+    remedy: str = ""  # for a symlink that hides files of a kind: the command that replaces it
     ignore: str = ""  # a pattern that dismisses them together with other groups
     sizes: dict[str, int] = field(default_factory=dict)  # by path; it may lack some or all of the files
 
@@ -87,16 +96,22 @@ class Unprotected:
     """Tracks the files that are not replicated. The callbacks must be thread-safe."""
 
     def __init__(
-        self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool], stats_at: StatsAt, logs: GrowingLogs
+        self, kinds: KindFiles, is_known: IsKnown, stats_at: StatsAt, logs: GrowingLogs, ignore_files: Sequence[str]
     ) -> None:
         def knows(path: str, status: os.stat_result) -> bool:
             return _is_text(path) and is_known(path, status)
 
-        self._root, self._is_known, self._is_kept = root, knows, is_kept
+        self._root = root = kinds.root
+        self._is_known = knows
         self._stats_at, self._logs = stats_at, logs
         self._blocked: dict[str, Blocked] = {}
-        self.count = Count(root, knows, self._link_found)  # for the directories that scans read
-        self._aside = Count(root, knows, self._link_found)  # for the directories that scans skip
+        self._kinds = kinds
+        self._exemptions = Exemptions(root, ignore_files)
+        self.count = Count(root, knows, self._link_found, self._exemptions)  # for the directories that scans read
+        self._aside = Count(root, knows, self._link_found, self._exemptions)  # for the directories that scans skip
+        # The verifier checks these directories, as it checks `peers/`.
+        self.count.replica_folders = self._aside.replica_folders = kinds.matcher.replica_folders
+        self._hiding_links: set[str] = set()
         self._unmatched: list[Group] = []
         self._changed = False
         self._scans, self._closed = 0, False
@@ -105,17 +120,13 @@ class Unprotected:
         self._scanned = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, "spore-unprotected")
         self.running: set[Future[None]] = set()  # work in that thread, which may hold a directory open
-        self.groups: list[Group] = []  # from the last refresh, largest first
+        self.groups: list[Group] = []  # from the last refresh: symlinks that hide files, then by size
 
     @property
     def complete(self) -> bool:
         """Whether the groups include every unprotected file."""
         looked_at = self._scans > 0 and self.count.complete and self._aside.complete
         return looked_at and len(self._blocked) < BLOCKED_MAX and not self._overflowed
-
-    def skip(self, replica_folders: tuple[str, ...]) -> None:
-        """Do not count the files in these directories. The verifier checks them, as it checks `peers/`."""
-        self.count.replica_folders = self._aside.replica_folders = replica_folders
 
     def looked_at(self, path: str, state: State | Gone | Refused) -> None:
         match state:
@@ -176,14 +187,59 @@ class Unprotected:
         while waiting and not self._closed and not self._aside.full:
             path = waiting.pop()
             try:
-                if not (_is_text(path) and self._is_kept(path)):
+                if not (_is_text(path) and self._kinds.matcher.is_kept(path)):
                     waiting += self._read(path).aside
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except OSError as error:
                 self.blocked(path, Reason(code_of(error), f"folder cannot be listed ({error.strerror})"))
         self._changed |= self._aside.end()
+        self._hiding_links = {link for link in self._links() if self._hides_files(link)}
         self._refresh()
+
+    def _links(self) -> list[str]:
+        return [link for folder in self.count.folders.values() for link in folder.links]
+
+    def _hides_files(self, link: str) -> bool:
+        return self._kinds.are_behind(link, lambda entries: entries < LINKED_ENTRIES_MAX and not self._closed)
+
+    def among_exempt(self, ignore: Sequence[str], until: float) -> list[Group]:
+        """Return what a safety check must add to `groups`: unsaved work in git, and files far behind exempt symlinks.
+
+        Runs in a thread. Raises TimeoutError at the monotonic time `until`.
+        """
+
+        def in_time(entries: int = 0) -> bool:
+            if self._closed or time.monotonic() > until:
+                raise TimeoutError
+            return True
+
+        def matters(path: str) -> bool:
+            return in_time() and not (ignores_file(path, ignore) or self._kinds.includes(path))
+
+        links = [link for link in self._links() if link not in self._hiding_links and not ignores_file(link, ignore)]
+        hiding = [link for link in filter(self._exemptions.covers_link, links) if self._kinds.are_behind(link, in_time)]
+        return [*self._link_groups(hiding), *self._git_groups(self._exemptions.unsaved_work(matters))]
+
+    def _link_groups(self, links: Iterable[str]) -> Iterator[Group]:
+        for link in links:
+            full = os.path.join(self._root, link)
+            with suppress(OSError):
+                if os.path.islink(full):
+                    yield Group(os.path.dirname(link), "link", HIDING_LINK, link, 1, remedy=replacement_command(full))
+
+    def _git_groups(self, found: Iterable[tuple[str, Reason]]) -> Iterator[Group]:
+        for path, why in found:
+            if os.path.basename(path) == ".git":
+                yield Group(path, "no kind", why, f"{path}/", 1, ignore=f"{glob.escape(path)}/*")
+                continue
+            group = Group(os.path.dirname(path), "no kind", why, path, 1)
+            with suppress(OSError):
+                status = os.lstat(os.path.join(self._root, path))
+                if self._is_known(path, status):
+                    continue
+                group.size_bytes = status.st_size
+            yield group
 
     def _read(self, path: str) -> Folder:
         folder = self._aside.begin(path)
@@ -256,23 +312,30 @@ class Unprotected:
             self._changed = False
             folders = [*self.count.folders.values(), *self._aside.folders.values()]
             self._unmatched = [_group(unmatched) for unmatched in gathered(folders)]
-        found = [*self._unmatched, *self._blocked_groups()]
-        self.groups = sorted(found, key=lambda group: (-group.size_bytes, group.example))
+        found = [*self._unmatched, *self._blocked_groups(), *self._link_groups(self._hiding_links)]
+        found += self._git_groups(self._exemptions.unreadable())
+        self.groups = sorted(found, key=lambda group: (not group.remedy, -group.size_bytes, group.example))
 
     def _blocked_groups(self) -> Iterable[Group]:
         groups: dict[tuple[str, bool, Category], Group] = {}
         for path, blocked, (reason, size_bytes) in self._verified():
             if reason == "waiting" and time.time() - blocked.since < INGESTING_SECONDS:
                 continue
+            if reason == "link" and (path in self._hiding_links or self._is_exempt_link(path)):
+                continue
             whole = os.path.isdir(os.path.join(self._root, path))
             folder = path if whole else path.rpartition("/")[0]
-            first = Group(folder, reason, blocked.why, path, since=blocked.since, whole=whole)
+            why = EXTERNAL_LINK if reason == "link" and whole else blocked.why
+            first = Group(folder, reason, why, path, since=blocked.since, whole=whole)
             group = groups.setdefault((folder, whole, reason), first)
             group.files += blocked.files
             group.size_bytes += size_bytes
             group.sizes[path] = size_bytes
             group.since = min(group.since or blocked.since, blocked.since)
         return groups.values()
+
+    def _is_exempt_link(self, path: str) -> bool:
+        return self._exemptions.covers_link(path) and not self._kinds.includes(path)
 
     def _verified(self) -> Iterator[tuple[str, Blocked, tuple[Category, int]]]:
         """Yield each blocked path with its current state, and forget those that were ingested or deleted meanwhile."""

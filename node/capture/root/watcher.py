@@ -50,6 +50,7 @@ from node.capture.root.scan import (
     read_folder,
     subfolders,
 )
+from node.capture.root.symlinks import KindFiles
 from node.capture.root.unprotected import Unprotected
 from node.saves.growth import GrowingLogs, stays_empty
 from node.sqlite.snapshot import close_between_copies
@@ -117,11 +118,11 @@ class Watcher:
         on_folder: Callable[[FolderFound], None] = lambda found: None,
         on_open: Callable[[], None] = lambda: None,
         overwrites: Overwrites | None = None,
+        ignore_files: Sequence[str] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._root = os.path.realpath(root)
-        replica_folders = matcher.replica_folders if matcher else ()
-        self._patterns = KindPatterns(patterns, usual, replica_folders)
+        self._patterns = KindPatterns(patterns, usual, matcher.replica_folders if matcher else ())
         self._databases = KindPatterns(_globs_of(snapshot_kinds, patterns), _globs_of(snapshot_kinds, usual))
         self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
         self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
@@ -145,8 +146,8 @@ class Watcher:
         self.needs_scans: Callable[[], bool] = lambda: False  # the caller waits for a scan to report a file again
         self.observed_replicas: tuple[str, ...] = ()  # directories that are watched only for deletions; each ends in /
         self._handling = asyncio.Lock()  # held while a batch of events is handled
-        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
-        self.unprotected.skip(replica_folders)
+        kinds = KindFiles(self._root, self._patterns, self.matcher)
+        self.unprotected = Unprotected(kinds, is_known, stats_at, self.logs, ignore_files)
         self._watches = Watches(self._root, is_own_link)
         self._is_own_link = is_own_link
         self._overwrites = overwrites

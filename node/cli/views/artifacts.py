@@ -24,6 +24,9 @@ def print_unprotected(facts: dict[str, Any]) -> None:
     print_table(["where", "files", "size", "why"], cells, right=["files", "size"])
     if len(groups) > LISTED_MAX:
         print(f"and {len(groups) - LISTED_MAX:,} more: `spore risk --unprotected --json` lists all")
+    for group in shown:
+        if "remedy" in group:
+            print(f"to replace the symlink {plain(group['example'])} with its target:\n  {plain(group['remedy'])}")
     if commands := dict.fromkeys(group["watch"] for group in groups if group.get("watch")):
         print("to protect a whole directory without changing the hosts file, watch it outside the root:")
         for command in commands:
@@ -32,6 +35,7 @@ def print_unprotected(facts: dict[str, Any]) -> None:
         print("to protect files that match no kind, add the lines you need under `kinds:` in the hosts file:")
         for line in lines:
             print(f"  {plain(line)}")
+        print("list the files that need no copy in `ignore_files` under `sync_routing:`")
 
 
 def _where(group: dict[str, Any]) -> str:

@@ -9,18 +9,17 @@ from __future__ import annotations
 import os
 import re
 import stat
-import subprocess
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from node.base.files.git import run_git
 from node.base.files.ignore_text import lines_of
 from node.external.mirror.endpoint.folder import joined
 from node.external.mirror.endpoint.gitignore import Patterns
 
 EDITORS = (".*.sw[a-px]", ".#*")  # swap files of Vim and lock files of Emacs
-GIT_SECONDS_MAX = 60
 FILE_BYTES_MAX = 1 << 20  # per ignore file: 20,000 lines, each of which is tried on every name
 INHERITED = "an ignore rule from above the source excludes it; pass --exclude '!PATTERN' to copy it"
 _CLUTTER = Patterns((".*", "__pycache__", "*.py[co]", "*.egg-info", "*~"))  # no warning if these are ignored
@@ -210,13 +209,10 @@ def _tracked(top: str) -> frozenset[str]:
 
 def _git(top: str, *arguments: str) -> str:
     """Return git's output, or "" if git is missing or fails."""
-    command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting would run a program
-    env = {name: os.environ[name] for name in os.environ.keys() - {"GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"}}
     try:
-        done = subprocess.run(command, input=b"", capture_output=True, env=env, check=True, timeout=GIT_SECONDS_MAX)
-    except (OSError, subprocess.SubprocessError):
+        return run_git(top, *arguments)
+    except OSError:
         return ""
-    return os.fsdecode(done.stdout)
 
 
 def _lines(file: str) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
+from node.base.files.exclusions import ENVIRONMENT
 from node.external.mirror.endpoint.access import STATE, is_within
 from node.external.mirror.endpoint.commit import CONFLICTING, FOUND
 from node.external.mirror.endpoint.folder import is_git_index
@@ -20,8 +21,6 @@ from protocol.names import HELD_FOLDER
 from storage.snapshots.entries import ASIDE
 
 NO_OUTPUTS = ("/__pycache__", f"/{ASIDE}", f"/{HELD_FOLDER}")
-# All that a virtual environment has at its top (PEP 405). Its links lead to the system's Python.
-ENVIRONMENT = {"pyvenv.cfg", "bin", "etc", "include", "lib", "lib64", "share", ".gitignore", ".lock", "CACHEDIR.TAG"}
 
 WasSent = Callable[[str, os.stat_result], bool]
 Waiting = list[tuple[str, list[WasSent]]]

@@ -113,6 +113,7 @@ def test_risk_lists_unprotected_files_after_artifacts_at_risk(agent: Agent) -> N
             "models/x.bin and 2 more there       3  2.0 KiB  is open for writing, since 12-01 09:05:00",
             "to protect files that match no kind, add the lines you need under `kinds:` in the hosts file:",
             '  data: {paths: ["data/**"]}',
+            "list the files that need no copy in `ignore_files` under `sync_routing:`",
             "",
         ]
     )

@@ -67,6 +67,8 @@ class UnprotectedHandler:
             "add": line,
             "ignore": _patterns_of(group),
         }
+        if group.remedy:
+            row["remedy"] = group.remedy
         if group.watch:
             row["watch"] = group.watch
         elif group.reason == "no kind" and group.whole:  # other files of a mixed directory are protected where they are

@@ -18,6 +18,7 @@ from node.agent.api.handlers.unprotected import kind_lines
 from node.base.files.stability import FileIdentity
 from node.capture.root import scan, unmatched, unprotected
 from node.capture.root.checkpoints.matcher import CheckpointMatcher
+from node.capture.root.exemptions import Exemptions
 from node.capture.root.patterns import KindPatterns
 from node.capture.root.unmatched import Count
 from node.capture.root.unprotected import Group
@@ -136,7 +137,7 @@ def test_only_symlinks_that_leave_the_root_are_listed(root: Path, agent: Agent, 
         ("mounted", "link", 1, 0),
         ("training/linked", "link", 1, 0),
     ]
-    assert groups[0].why == "is a link to a file outside the watched root; copy the file instead"
+    assert groups[0].why == unprotected.HIDING_LINK
 
 
 @pytest.fixture
@@ -258,7 +259,7 @@ def test_a_folder_that_has_not_changed_is_not_read_again(root: Path, monkeypatch
     written(root, *(f"training/run/{number}.log" for number in range(50)), "data/a/b/x")
     monkeypatch.setattr(unmatched, "TICK_NS", TICK_SECONDS * 1e9)
     kinds = KindPatterns({"npz": ["training/**/*.npz"]})
-    count = Count(str(root), lambda _path, _status: False, lambda _path: None)
+    count = Count(str(root), lambda _path, _status: False, lambda _path: None, Exemptions(str(root)))
     listed: list[str] = []
     scandir = os.scandir
 

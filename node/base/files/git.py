@@ -1,0 +1,117 @@
+"""Asks git what a checkout tracks, and which of its files and commits exist nowhere else.
+
+A repository's configuration can name programs, and its owner need not be the agent's user. So only commands that read
+the index, refs and objects are run. `git status` would run the repository's filters, and trusts `assume-unchanged`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+GIT_SECONDS_MAX = 60
+TEXT_BYTES_MAX = 16 << 20  # larger files are not read into memory to convert their line ends
+LFS_POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{}\nsize {}\n"  # git-lfs, docs/spec.md
+
+# Shallow and single-branch clones have fetched commits that no remote branch reaches: gitrepository-layout(5).
+_FETCHED = {"shallow": r"^(\w+)$", "FETCH_HEAD": r"^(\w+)\t.*[^.\n]$", "logs/HEAD": r"^0+ (\w+) [^\t]*\tclone: "}
+_MADE_HERE = r"^\w+ (\w+) [^\t]*\t(?!clone|checkout|reset)"  # in `logs/HEAD`
+
+
+def run_git(top: str, *arguments: str, given: str = "") -> str:
+    """Return git's output. Raises OSError if git is missing or fails."""
+    command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting would run a program
+    env = {name: os.environ[name] for name in os.environ.keys() - {"GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"}}
+    env["GIT_ALLOW_PROTOCOL"] = ""  # so would a partial clone, to fetch missing objects: git(1), git-upload-pack(1)
+    try:
+        done = subprocess.run(
+            command, input=given.encode(), capture_output=True, env=env, check=False, timeout=GIT_SECONDS_MAX
+        )
+    except FileNotFoundError:
+        raise OSError("git is not installed") from None
+    except subprocess.TimeoutExpired:
+        raise OSError("git did not answer in time") from None
+    if done.returncode:
+        raise OSError(done.stderr.decode(errors="replace").partition("\n")[0] or "git has failed")
+    return os.fsdecode(done.stdout)
+
+
+class Repository:
+    """The repository of the working tree at `top`. All methods raise OSError."""
+
+    def __init__(self, top: str, directory: str = ".git") -> None:
+        self._top = top
+        self._directory = directory
+
+    def _run(self, *arguments: str, given: str = "") -> str:
+        """git reads a repository that is named explicitly whoever owns it, and does not fall back to an outer one."""
+        return run_git(self._top, f"--git-dir={self._directory}", "--work-tree=.", *arguments, given=given)
+
+    def path_of(self, name: str) -> Path:
+        """Return the path of one of git's files, which a linked worktree or a submodule keeps elsewhere."""
+        return Path(self._top, self._run("rev-parse", "--git-path", name).removesuffix("\n"))
+
+    def staged(self) -> dict[str, str]:
+        """Return the object id of each path in the index."""
+        return _ids(self._run("ls-files", "-z", "--stage"), column=1)
+
+    def committed(self) -> dict[str, str]:
+        """Return the object id of each path in HEAD, which does not exist before the first commit."""
+        head = self._run("rev-list", "-1", "--ignore-missing", "HEAD", "--").strip()
+        return _ids(self._run("ls-tree", "-zr", head), column=2) if head else {}
+
+    def unpushed(self) -> list[str]:
+        """Name the branches, tags, stashes and submodules with commits that no remote is known to have."""
+        fetched = "".join(f"^{commit}\n" for file, line in _FETCHED.items() for commit in self._find(file, line))
+
+        def only_here(*refs: str) -> set[str]:
+            listed = self._run("rev-list", "--ignore-missing", *refs, "--stdin", "--not", "--remotes", given=fetched)
+            return set(listed.split())
+
+        commits = only_here("--exclude=refs/tags/*", "--exclude=refs/prefetch/*", "--all")
+        commits |= only_here("--tags") & self._find("logs/HEAD", _MADE_HERE)  # git does not record a tag's origin
+        refs = self._run("for-each-ref", "--format=%(refname:short) %(objectname) %(*objectname)").splitlines()
+        names = [name for name, *targets in map(str.split, refs) if commits.intersection(targets)]
+        if commits and not names:
+            names.append("a detached HEAD")
+        for objects in self.path_of("modules").glob("**/objects/pack"):  # a submodule need not be checked out
+            module = objects.parents[1]
+            if Repository(self._top, str(module)).unpushed():
+                names.append(f"the submodule {module.name}")
+        if self.path_of("annex").exists():
+            names.append("git-annex")
+        return names
+
+    def _find(self, file: str, line: str) -> set[str]:
+        with suppress(FileNotFoundError):
+            return set(re.findall(line, self.path_of(file).read_text("latin-1"), re.MULTILINE))
+        return set()
+
+
+def _ids(listing: str, column: int) -> dict[str, str]:
+    rows = (row.split("\t", 1) for row in listing.split("\0") if row)
+    return {path: fields.split()[column] for fields, path in rows}
+
+
+def has_content(path: str, blob_id: str) -> bool:
+    """Whether a file or symlink is a checkout of this blob: verbatim, by Git LFS, or with CRLF. Raises OSError."""
+    algorithm = "sha1" if len(blob_id) == 40 else "sha256"
+
+    def is_blob(content: bytes) -> bool:
+        return hashlib.new(algorithm, b"blob %d\0%b" % (len(content), content)).hexdigest() == blob_id
+
+    if os.path.islink(path):
+        return is_blob(os.fsencode(os.readlink(path)))
+    with open(path, "rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        if is_blob(LFS_POINTER.format(hashlib.file_digest(file, "sha256").hexdigest(), size).encode()):
+            return True
+        file.seek(0)
+        if hashlib.file_digest(file, lambda: hashlib.new(algorithm, b"blob %d\0" % size)).hexdigest() == blob_id:
+            return True
+        file.seek(0)
+        return size <= TEXT_BYTES_MAX and is_blob(file.read().replace(b"\r\n", b"\n"))
