@@ -2,28 +2,77 @@
 groups:
   - name: spore
     rules:
+      # Every member lists the problems of all nodes. These rules only choose a name, a delay and a severity.
+      - alert: SporeProblem
+        expr: label_replace(max by (cluster, code, about) (spore_problem{severity="error", code!~"run_.*|task_stopped|at_risk|node_down|holder_full|file_unreadable|not_delivered|drained|certificate_expiring"}), "node", "$1", "about", "(.*)")
+        for: 2m
+        labels: {severity: page}
+        annotations: &problem
+          summary: "{{ $labels.node }} has the problem {{ $labels.code }}"
+          action: "run spore status on any node for the cause and the remedy"
+
+      - alert: SporeWarning
+        expr: label_replace(max by (cluster, code, about) (spore_problem{severity="warning", code!~"holder_full|not_delivered|drained|certificate_expiring"}), "node", "$1", "about", "(.*)")
+        for: 30m
+        labels: {severity: warn}
+        annotations: *problem
+
+      - alert: SporeWorkEnded
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="task_stopped"}), "node", "$1", "about", "(.*)")
+        for: 1m
+        labels: {severity: page}
+        annotations: *problem
+
+      - alert: SporeAtRiskForLong
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="at_risk"}), "node", "$1", "about", "(.*)")
+        for: 2m
+        labels: {severity: page}
+        annotations: *problem
+
+      - alert: SporeMembersMissing
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="node_down"}), "node", "$1", "about", "(.*)")
+        for: 5m
+        labels: {severity: warn}
+        annotations: *problem
+
+      - alert: SporeDiskAtCap
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="holder_full"}), "node", "$1", "about", "(.*)")
+        for: 30m
+        labels: {severity: warn}
+        annotations: *problem
+
+      - alert: SporeFileUnreadable
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="file_unreadable"}), "node", "$1", "about", "(.*)")
+        for: 1m
+        labels: {severity: page}
+        annotations: *problem
+
+      - alert: SporeNotDelivered
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="not_delivered"}), "node", "$1", "about", "(.*)")
+        for: 2m
+        labels: {severity: warn}
+        annotations: *problem
+
+      - alert: SporeDrainingForLong
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="drained"}), "node", "$1", "about", "(.*)")
+        for: 6h
+        labels: {severity: warn}
+        annotations: *problem
+
+      - alert: SporeCertificateExpiring
+        expr: label_replace(max by (cluster, code, about) (spore_problem{code="certificate_expiring"}), "node", "$1", "about", "(.*)")
+        for: 1h
+        labels: {severity: page}
+        annotations: *problem
+
+      # These rules need the scraper's view, or the history of a metric.
       - alert: SporeNodeDown
         expr: up{job=~"spore/.+", ephemeral="false"} == 0
         for: 5m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} is in the hosts file but does not respond"
-          action: "run systemctl status spore on the node; if it is lost for good, run remove.yml -e node={{ $labels.node }} -e lost=true"
-
-      - alert: SporeWorkEnded
-        expr: spore_not_running > 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.node }} is running, but one of its permanent background tasks has exited"
-          action: "spore status names the task; restart the agent and file a bug with its log"
-
-      - alert: SporeAtRiskForLong
-        expr: spore_at_risk_oldest_seconds > 900 unless spore_only_copy == 1
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.node }} has had an artifact at risk for {{ $value | humanizeDuration }}"
-          action: "run spore risk on the node to see the reason for each artifact"
+          action: "run systemctl status spore on the node; if it is lost for good, run remove.yml -e node=NODE -e lost=true"
 
       - alert: SporeAtRiskGrowing
         expr: spore_at_risk_bytes > 1e9 and delta(spore_at_risk_bytes[30m]) > 0 unless spore_only_copy == 1
@@ -48,55 +97,6 @@ groups:
           summary: "{{ $labels.node }} has received nothing from any peer for 15 minutes"
           action: "check the node's port and network, and run spore events on it"
 
-      - alert: SporeMembersMissing
-        expr: spore_members_known - spore_members_alive > 0
-        for: 30m
-        labels: {severity: warn}
-        annotations:
-          summary: "{{ $labels.node }} sees {{ $value }} nodes as down"
-          action: "spore peers lists them; remove nodes that are lost for good, so that repair begins"
-
-      - alert: SporeDiskAtCap
-        expr: spore_accepting == 0 and spore_draining == 0
-        for: 30m
-        labels: {severity: warn}
-        annotations:
-          summary: "{{ $labels.node }} accepts no replicas because its disk limit is reached"
-          action: "free space, or raise max_disk_usage_percent in its hosts file entry"
-
-      - alert: SporeFileUnreadable
-        expr: spore_unreadable_paths > 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "the agent on {{ $labels.node }} cannot read some files, so they have no copy"
-          action: "run spore status on the node for the paths and the remedy"
-
-      - alert: SporeNotDelivered
-        # A large download takes long without any fault.
-        expr: spore_undelivered_seconds{code!~"in_progress|queued"} > 120 or spore_undelivered_seconds > 3600
-        labels: {severity: warn}
-        annotations:
-          summary: "{{ $labels.name }} has been {{ $labels.state }} on {{ $labels.node }} for {{ $value | humanizeDuration }} ({{ $labels.code }})"
-          action: "run spore status on the node for the cause and the remedy"
-
-      - alert: SporeDrainingForLong
-        expr: spore_draining == 1
-        for: 6h
-        labels: {severity: warn}
-        annotations:
-          summary: "{{ $labels.node }} has been draining for hours and accepts no replicas"
-          action: "stop the node, or run spore drain --undo"
-
-      - alert: SporeCertificateExpiring
-        # Certificates are renewed after two thirds of their lifetime: with 30 days left of 90, with 2.3 days left of 7.
-        expr: spore_certificate_seconds{ephemeral="false"} < 20 * 86400 or spore_certificate_seconds{ephemeral="true"} < 1.5 * 86400
-        for: 1h
-        labels: {severity: page}
-        annotations:
-          summary: "the certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }} and was not renewed"
-          action: "run spore renew on the node to see the error, and check that an issuer is reachable"
-
       - alert: SporeRestarting
         expr: resets(spore_uptime_seconds[1h]) > 3
         labels: {severity: warn}
@@ -112,7 +112,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "the saves of the run {{ $labels.run }} are not becoming durable"
-          action: "spore runs {{ $labels.run }} shows the durable step and the reason"
+          action: "spore runs RUN shows the durable step and the reason"
 
       - alert: SporeRunFailed
         expr: min by (cluster, run) (spore_run_failed) == 1
@@ -120,7 +120,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "the run {{ $labels.run }} failed or lost its machine, and was not continued"
-          action: "see spore runs {{ $labels.run }}, and start the same line on any machine"
+          action: "see spore runs RUN, and start the same line on any machine"
 
       - alert: SporeRunStoppedSaving
         expr: max by (cluster, run) (spore_run_stopped_saving) == 1
@@ -128,7 +128,7 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: "the run {{ $labels.run }} is running, but its next save is overdue"
-          action: "check whether its command hangs; spore runs {{ $labels.run }} shows its machine"
+          action: "check whether its command hangs; spore runs RUN shows its machine"
 
       - alert: SporeRunWentBackwards
         expr: max by (cluster, run) (spore_run_went_backwards * spore_run_running) == 1
@@ -136,4 +136,4 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "the run {{ $labels.run }} is behind an earlier snapshot of itself"
-          action: "spore restore {{ $labels.run }} --list shows the protected snapshot, and --rollback goes back to it"
+          action: "spore restore RUN --list shows the protected snapshot, and --rollback goes back to it"

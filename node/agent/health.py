@@ -14,7 +14,7 @@ from node.agent.local_problems import FINDERS, Examined, Readings
 from node.agent.run_alerts import problem_of
 from node.agent.space_advice import shortage_of
 from protocol.alerts import cluster, reports
-from protocol.alerts.values import Event, Problem, printable
+from protocol.alerts.values import Event, Problem, printable, shortened
 
 if TYPE_CHECKING:
     from node.agent.run_monitor import RunMonitor
@@ -72,7 +72,7 @@ class Health(Readings):
         if watcher is not None and time.monotonic() >= self._verification_due:
             blocked = len(watcher.unprotected.paths())
             self._verification_due = time.monotonic() + blocked / PATHS_PER_SECOND
-            if blocked or watcher.unprotected.groups:
+            if blocked or any(group.reason != "no kind" for group in watcher.unprotected.groups):
                 await watcher.unprotected.now()
         self.unreadable = await self._agent.unreadable.current()
 
@@ -90,7 +90,7 @@ class Health(Readings):
 
     def report(self) -> dict[str, str]:
         """Return the meta fields that tell the other nodes of one problem per code. They rarely change."""
-        own = [problem for problem in self.inputs.own or () if problem.node]
+        own = [problem for problem in self.inputs.own or () if problem.node == self._agent.node]
         first: dict[Event, Problem] = {}
         for problem in own:
             first.setdefault(problem.code, problem)
@@ -109,7 +109,7 @@ def _identity(problem: Problem) -> tuple[Event, str, str]:
 
 def _with_node(problem: Problem) -> Problem:
     message = f"on {problem.node}, {problem.message}" if problem.node else problem.message
-    return replace(problem, message=printable(message), subject=printable(problem.subject))
+    return replace(problem, message=shortened(message), subject=printable(problem.subject))
 
 
 def _row(problem: Problem) -> ProblemRow:

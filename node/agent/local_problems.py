@@ -191,19 +191,20 @@ def _ignore_command(agent: Examined, group: Group) -> str:
 
 
 def _backups(agent: Examined) -> Iterator[Problem]:
-    """Find the failures of this node's last backups, and the live buckets that no node reaches."""
+    """Find the backups whose last attempt failed, also on an older node, and the live buckets that no node reaches."""
     for storage, backup in zip(agent.external.storages, agent.external.facts(), strict=True):
         last = backup["last"]
-        if last is None or last["node"] != agent.node:
+        if last is None:
             continue
+        node = last["node"]
         is_live = backup["schedule"] == LIVE
         has_failed = last["state"] == FAILED and last["for"] != backup["done_for"]
         if has_failed and is_live:  # all nodes fail then, and one report is enough
-            has_failed = min(agent.external.eligible(storage), default=agent.node) == agent.node
+            node = min(agent.external.eligible(storage), default=node)
         has_failed_uploads = is_live and backup.get("why") and not last["why"]
         if has_failed or has_failed_uploads:
             message = f"the backup to {storage.name} fails: {last['why'] or backup.get('why')}; repair that first"
-            yield Problem(Event.BACKUP_FAILING, agent.node, message, "spore flush", storage.name)
+            yield Problem(Event.BACKUP_FAILING, node, message, "spore flush", storage.name)
 
 
 FINDERS = (

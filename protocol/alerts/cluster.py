@@ -15,7 +15,7 @@ from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Standing
-from protocol.values import Member, NodeId, Record
+from protocol.values import Member, NodeId, Record, State
 
 NAMED_MAX = 3  # artifacts in one message
 NEAR_CAP_POINTS = 5.0  # of disk usage
@@ -216,7 +216,8 @@ class Survey:
             return Problem(Event.NO_LIVE_COPY, node, message, "spore restart", names[0])
         record = lost[names[0]]
         words = ["spore", "rm", names[0]]
-        if any(other.digest != record.digest for other in self._view.ctx.versions(record.name)):
+        versions = self._view.ctx.versions(record.name)
+        if any(other.state is State.LIVE and other.digest != record.digest for other in versions):
             words += ["--version", record.digest.hex()[:16]]  # the earlier versions stay
         is_one_artifact = not is_composite(record.name) and set(names[0]).isdisjoint("*?[")
         remedy = shell.command(*words) if is_one_artifact else RISKS

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from protocol.alerts import cluster, hosts, runs
 from protocol.alerts.records import NodeReport, Role, Sent
-from protocol.alerts.values import Alert, Event, Inputs, Key, Observation, Problem, new_alert, printable, short_hash
+from protocol.alerts.values import Alert, Event, Inputs, Key, Observation, Problem, new_alert, short_hash
 from protocol.clock import stamp_ms
 from protocol.run_states import INTERRUPTED, RUNNING
 from protocol.runs.health import RECENT_MS, RunHealth
@@ -72,8 +72,6 @@ class Monitor:
     def _alert_of(self, problem: Problem) -> Alert:
         wait_ms = 0 if problem.is_overdue else self._inputs.thresholds.wait_ms(problem.code)
         message = f"{problem.message}; run `{problem.remedy}` on {problem.remedy_node or problem.node or 'any node'}"
-        if printable(message) != message:  # a truncated command could do something else
-            message = problem.message
         return replace(new_alert(*problem.key, message, wait_ms=wait_ms), problem=problem)
 
     def _is_adopted(self, run: RunHealth) -> bool:

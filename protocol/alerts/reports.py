@@ -13,14 +13,14 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from protocol.alerts.records import EXPIRES, LAGGING, RECORDS_MAX, RENEWED, UNDELIVERED, UNREADABLE
-from protocol.alerts.values import Event, Problem, printable
+from protocol.alerts.values import Event, Problem, printable, shortened
 from protocol.context import Context
 from protocol.values import NodeId, Record, number_in, text_in
 
 PROBLEMS = "problems"
 ROWS_BYTES_MAX, TEXT_BYTES_MAX = 1_400, 130  # a record's metadata has 2,048, and also names two authorities
 DETAILS = "spore status"  # on the node itself, it shows whatever a report omits
-_CODES = frozenset(code for code in Event if not code.startswith(("run_", Event.TEST)))
+_CODES = frozenset(code for code in Event if not code.startswith(("run_", Event.TEST, Event.NO_LIVE_COPY)))
 _TEXT_FIELDS = {Event.DATABASE_LAGGING: LAGGING, Event.NOT_DELIVERED: UNDELIVERED, Event.FILE_UNREADABLE: UNREADABLE}
 
 
@@ -42,7 +42,7 @@ def encode(problems: Sequence[Problem], overdue: Collection[Event]) -> dict[str,
     fields = {PROBLEMS: json.dumps(rows)} if rows else {}
     for problem in problems:
         if problem.code in overdue and problem.code in _TEXT_FIELDS:
-            fields[_TEXT_FIELDS[problem.code]] = printable(problem.message, TEXT_BYTES_MAX)
+            fields[_TEXT_FIELDS[problem.code]] = shortened(problem.message, TEXT_BYTES_MAX)
     return fields
 
 

@@ -165,7 +165,7 @@ class Observation:
 
 def new_alert(event: Event, subject: str, message: str, occurrence: str = "", wait_ms: int = 0) -> Alert:
     """Build an alert from any text, including a guest's."""
-    return Alert(event, printable(subject, SUBJECT_BYTES_MAX), printable(message), short_hash(occurrence), wait_ms)
+    return Alert(event, printable(subject, SUBJECT_BYTES_MAX), shortened(message), short_hash(occurrence), wait_ms)
 
 
 def printable(text: str, bytes_max: int = MESSAGE_BYTES_MAX) -> str:
@@ -174,6 +174,13 @@ def printable(text: str, bytes_max: int = MESSAGE_BYTES_MAX) -> str:
     if not cleaned.isprintable():
         cleaned = "".join([character if character.isprintable() else "?" for character in cleaned])
     return cleaned.encode()[:bytes_max].decode(errors="ignore")
+
+
+def shortened(message: str, bytes_max: int = MESSAGE_BYTES_MAX) -> str:
+    """Like `printable`, but never ends inside a command, which could then do something else."""
+    line = printable(message, bytes_max)
+    is_inside_command = len(line) < len(message) and line.count("`") % 2
+    return line.rpartition("`")[0] if is_inside_command else line
 
 
 def short_hash(text: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from protocol.errors import Code, Reason, code_in
 from protocol.placement.explanation import NodeView, Plan
@@ -15,9 +16,14 @@ from protocol.placement.prices import cost, money
 from protocol.replication.repair import Danger
 from protocol.values import Member, NodeId, Record
 
-NEARLY_FULL_POINTS = 5.0  # a disk this close to its cap is reported
 HOLDERS_MAX = 16  # holders whose prices are compared per transfer; a broadcast has thousands
 ROWS_MAX = 200  # a longer list is no longer useful advice
+_ACTIONS = {  # by a problem's code and severity
+    ("holder_full", "error"): ("free", Code.PEER_NOT_ACCEPTING),
+    ("holder_full", "warning"): ("free", Code.DISK_FULL),
+    ("drained", "warning"): ("free", Code.PEER_NOT_ACCEPTING),
+    ("node_down", "error"): ("start", Code.PEER_UNREACHABLE),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +52,7 @@ class Advice:
 
 def recommend(
     candidates: Sequence[NodeView],
-    caps: dict[NodeId, float],
+    problems: Iterable[Mapping[str, Any]],
     own_hash: str,
     newest: Iterable[Newest],
     endangered: Sequence[tuple[Danger, Record]],
@@ -54,15 +60,14 @@ def recommend(
 ) -> list[Advice]:
     """Return advice, the most urgent first.
 
-    `caps` has each node's disk cap in percent, and `price` returns the price per gigabyte.
+    `problems` are the rows of the cluster's list, and `price` returns the price per gigabyte.
     """
     found = [
         *_hosts_files(candidates, own_hash),
         *_repairs(endangered),
         *(advice for each in newest for advice in _newest(each, price)),
         *_domains(candidates),
-        *_disks(candidates, caps),
-        *_away(candidates),
+        *_from_problems(problems),
     ]
     return found[:ROWS_MAX]
 
@@ -133,29 +138,13 @@ def _domains(candidates: Iterable[NodeView]) -> list[Advice]:
     return [Advice("spread", "", "", "", Reason(Code.NOT_ENOUGH_DOMAINS, why))]
 
 
-def _disks(candidates: Iterable[NodeView], caps: dict[NodeId, float]) -> list[Advice]:
+def _from_problems(problems: Iterable[Mapping[str, Any]]) -> list[Advice]:
     found = []
-    for each in candidates:
-        member, cap = each.member, caps.get(each.member.node, 100.0)
-        if not each.alive or member.excluded or not member.capacity_bytes:
-            continue
-        used = 100.0 * member.used_bytes / member.capacity_bytes
-        if not member.accepting:
-            why = f"its disk is {used:.0f}% used and accepts no replicas (cap {cap:g}%)"
-            found.append(Advice("free", "", "", member.node, Reason(Code.PEER_NOT_ACCEPTING, why)))
-        elif used > cap - NEARLY_FULL_POINTS:
-            why = f"its disk is {used:.0f}% used, close to its cap of {cap:g}%"
-            found.append(Advice("free", "", "", member.node, Reason(Code.DISK_FULL, why)))
+    for problem in problems:
+        if known := _ACTIONS.get((problem["code"], problem["severity"])):
+            action, code = known
+            found.append(Advice(action, "", "", problem["node"], Reason(code, problem["message"])))
     return found
-
-
-def _away(candidates: Iterable[NodeView]) -> list[Advice]:
-    why = "it went down unexpectedly; its replicas are being repaired, but its at-risk artifacts exist only on its disk"
-    return [
-        Advice("start", "", "", each.member.node, Reason(Code.PEER_UNREACHABLE, why))
-        for each in candidates
-        if not each.alive and not each.left and not each.member.ephemeral and each.member.at_risk_count
-    ]
 
 
 def members_summary(candidates: Sequence[NodeView]) -> dict[str, int]:

@@ -7,36 +7,27 @@ tests:
     input_series:
       - {series: 'up{job="spore/gone", node="gone", ephemeral="false"}', values: "1x10 0x600"}
       - {series: 'up{job="spore/spot-gone", node="spot-gone", ephemeral="true"}', values: "1x10 0x600"}
-      - {series: 'spore_not_running{node="works"}', values: "0x10 1x600"}
-      - {series: 'spore_at_risk_oldest_seconds{node="stuck"}', values: "0+60x610"}
+      - {series: 'spore_problem{node="well", about="works", code="task_stopped", severity="error"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="stuck", code="at_risk", severity="error"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="alone", code="node_down", severity="error"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="full", about="alone", code="node_down", severity="error"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="full", code="holder_full", severity="error"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="drained", code="drained", severity="warning"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="expiring", code="certificate_expiring", severity="warning"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="keeper", code="backup_failing", severity="error"}', values: "_x11 1x600"}
+      - {series: 'spore_problem{node="well", about="edited", code="config_not_applied", severity="warning"}', values: "_x11 1x600"}
       - {series: 'spore_at_risk_bytes{node="slow"}', values: "0+100000000x610"}
-      - {series: 'spore_only_copy{node="stuck"}', values: "0x610"}
-      - {series: 'spore_only_copy{node="home"}', values: "1x610"}
-      - {series: 'spore_at_risk_oldest_seconds{node="home"}', values: "0+60x610"}
       - {series: 'spore_members_alive{node="alone"}', values: "5x10 1x600"}
       - {series: 'spore_members_known{node="alone"}', values: "5x610"}
       - {series: 'spore_session_received_bytes{node="deaf"}', values: "0+900x100 90000x510"}
       - {series: 'spore_members_known{node="deaf"}', values: "5x610"}
       - {series: 'spore_uptime_seconds{node="deaf"}', values: "0+60x610"}
-      - {series: 'spore_members_alive{node="misses"}', values: "5x10 4x600"}
-      - {series: 'spore_members_known{node="misses"}', values: "5x610"}
-      - {series: 'spore_accepting{node="full"}', values: "1x10 0x600"}
-      - {series: 'spore_draining{node="full"}', values: "0x610"}
-      - {series: 'spore_accepting{node="drained"}', values: "1x10 0x600"}
-      - {series: 'spore_draining{node="drained"}', values: "0x10 1x600"}
-      - {series: 'spore_certificate_seconds{node="expiring", ephemeral="false"}', values: "1740000-60x610"}
-      - {series: 'spore_certificate_seconds{node="spot-fresh", ephemeral="true"}', values: "604800-60x610"}
       - {series: 'spore_uptime_seconds{node="restarts"}', values: "0 60 0 60 0 60 0 60 0 60 0 60 0 60x600"}
       - {series: 'up{job="spore/well", node="well", ephemeral="false"}', values: "1x610"}
-      - {series: 'spore_not_running{node="well"}', values: "0x610"}
-      - {series: 'spore_at_risk_oldest_seconds{node="well"}', values: "0 20 40 0x607"}
       - {series: 'spore_at_risk_bytes{node="well"}', values: "2000000000x5 0x605"}
       - {series: 'spore_members_alive{node="well"}', values: "5x100 4x5 5x505"}
       - {series: 'spore_members_known{node="well"}', values: "5x610"}
       - {series: 'spore_session_received_bytes{node="well"}', values: "0+900x610"}
-      - {series: 'spore_accepting{node="well"}', values: "1x610"}
-      - {series: 'spore_draining{node="well"}', values: "0x610"}
-      - {series: 'spore_certificate_seconds{node="well", ephemeral="false"}', values: "7776000-60x610"}
       - {series: 'spore_uptime_seconds{node="well"}', values: "0+60x610"}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
@@ -53,9 +44,10 @@ tests:
           - {labels: '{alertname="SporeDiskAtCap", node="full"}', value: 1}
           - {labels: '{alertname="SporeDrainingForLong", node="drained"}', value: 1}
           - {labels: '{alertname="SporeMembersMissing", node="alone"}', value: 1}
-          - {labels: '{alertname="SporeMembersMissing", node="misses"}', value: 1}
           - {labels: '{alertname="SporeNoGossip", node="deaf"}', value: 1}
           - {labels: '{alertname="SporeNodeDown", node="gone"}', value: 1}
+          - {labels: '{alertname="SporeProblem", node="keeper"}', value: 1}
+          - {labels: '{alertname="SporeWarning", node="edited"}', value: 1}
           - {labels: '{alertname="SporeWorkEnded", node="works"}', value: 1}
   - interval: 1m
     input_series:
@@ -78,15 +70,12 @@ tests:
           - {labels: '{alertname="SporeRunWentBackwards", run="restarted"}', value: 1}
   - interval: 1m
     input_series:
-      - {series: 'spore_undelivered_seconds{node="full", code="disk_full"}', values: "0+60x10"}
-      - {series: 'spore_undelivered_seconds{node="new", code="in_progress"}', values: "0+60x10"}
-      - {series: 'spore_undelivered_seconds{node="stalled", code="queued"}', values: "3600+60x10"}
-      - {series: 'spore_unreadable_paths{node="private"}', values: "1x10"}
-      - {series: 'spore_unreadable_paths{node="brief"}', values: "0x9 1"}
+      - {series: 'spore_problem{node="well", about="full", code="not_delivered", severity="error"}', values: "1x10"}
+      - {series: 'spore_problem{node="well", about="private", code="file_unreadable", severity="error"}', values: "1x10"}
+      - {series: 'spore_problem{node="well", about="brief", code="file_unreadable", severity="error"}', values: "_x10 1"}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="SporeNotDelivered", node="full"}', value: 1}
-          - {labels: '{alertname="SporeNotDelivered", node="stalled"}', value: 1}
           - {labels: '{alertname="SporeFileUnreadable", node="private"}', value: 1}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from node.agent.metrics import GAUGES, RUN_GAUGES, UNDELIVERED
+from node.agent.metrics import GAUGES, PROBLEM, RUN_GAUGES
 from node.config import parse_fleet
 from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT
@@ -71,7 +71,7 @@ def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -
     (group,) = yaml.safe_load(files(tmp_path)["spore-alerts.yml"])["groups"]
     for rule in group["rules"]:
         named = set(re.findall(r"spore_[a-z_]+", rule["expr"]))
-        assert named <= {*GAUGES, *RUN_GAUGES, UNDELIVERED[0]}, rule["alert"]
+        assert named <= {*GAUGES, *RUN_GAUGES, PROBLEM[0]}, rule["alert"]
         assert named or rule["expr"].startswith("up{")
         assert rule["labels"]["severity"] in ("page", "warn")
         assert rule["annotations"]["summary"]
@@ -81,8 +81,8 @@ def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -
 def test_there_is_an_alert_for_each_silent_failure_mode() -> None:
     rules = yaml.safe_load((ROOT / "deploy/monitoring/spore-alerts.yml").read_text())["groups"][0]["rules"]
     asked = " ".join(rule["expr"] for rule in rules)
-    for metric in ("at_risk_oldest", "not_running", "accepting", "session_received", "certificate", "members_alive"):
-        assert f"spore_{metric}" in asked
+    for sign in ('"at_risk"', "task_stopped", "holder_full", "session_received", "certificate", "members_alive"):
+        assert sign in asked
 
 
 def test_prometheus_alerts_on_a_failing_node_and_not_on_a_healthy_one() -> None:

@@ -70,6 +70,11 @@ def test_one_function_builds_every_printed_command():
     assert not found, "use protocol.shell.command in " + " ".join(sorted(found))
 
 
+def test_the_dashboard_and_the_prometheus_rules_put_no_name_into_a_command():
+    for path in (*ROOT.glob("node/agent/dashboard/files/*.js"), ROOT / "deploy/monitoring/spore-alerts.yml"):
+        assert not re.search(rf'spore ({SUBCOMMANDS}) [^`";,\n]*(\$\{{|\{{\{{)', path.read_text()), path
+
+
 @pytest.mark.parametrize(
     "source",
     [

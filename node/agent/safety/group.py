@@ -31,7 +31,7 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
     """List the other nodes that match the patterns and must agree before the group is destroyed.
 
-    A node is left out if it has never joined, was removed, or has left with nothing under-replicated.
+    A node is left out if it has never joined, was removed, or has left or vanished with nothing under-replicated.
     """
     members = agent.core.members
     nodes = []
@@ -39,7 +39,7 @@ def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
         row = members.row(node) if matches_any(tuple(patterns), node) else None
         if row is None or row.node in members.removed:
             continue
-        has_left_cleanly = not row.at_risk_count and members.has_left(row.node)
+        has_left_cleanly = not row.at_risk_count and (members.has_left(node) or members.has_vanished(node))
         if not has_left_cleanly:
             nodes.append(row.node)
     return nodes

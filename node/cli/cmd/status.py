@@ -153,10 +153,11 @@ def _print_conflicts(facts: dict[str, Any]) -> None:
     if apart.get("artifacts"):
         print(f"conflict {amount(apart)} kept as conflict copies: `spore ls '*~*'`; `spore rm NAME` deletes one")
     undelivered = {file["path"] for file in facts.get("delivery", {}).get("files", ())}
-    for path in behind.get("paths", ()):
+    for name in behind.get("names", ()):
+        path = name.partition("/")[2]
         if path in undelivered:
             continue
-        get = shell.command("spore", "get", f"KIND/{path}", "--here")
+        get = shell.command("spore", "get", name, "--here")
         print(f"behind   {plain(path)} is your own file; `{get}` gets the newest version")
     if behind.get("count", 0) > len(behind.get("paths", ())):
         print(f"         and {behind['count'] - len(behind['paths'])} more")

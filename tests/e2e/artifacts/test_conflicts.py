@@ -48,7 +48,7 @@ def test_two_runs_with_one_name_keep_their_own_files_and_both_can_be_fetched(fle
     assert f"{name}~a" in fleet.spore("c", "ls", "*policy.pth").stdout
     fleet.until(lambda: fleet.ask("a", "status")["set_apart"]["artifacts"], "a has heard it too", GENEROUS_SECONDS)
     fleet.until(lambda: fleet.ask("a", "status")["behind"]["paths"] == [path], "a says so", GENEROUS_SECONDS)
-    assert f"spore get KIND/{path} --here" in fleet.spore("a", "status").stdout
+    assert f"spore get {name} --here" in fleet.spore("a", "status").stdout
 
 
 def test_a_put_on_another_node_does_not_touch_unmanaged_files(fleet: LocalFleet) -> None:

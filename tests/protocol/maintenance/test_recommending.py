@@ -3,8 +3,6 @@
 from dataclasses import replace
 from typing import Any
 
-import pytest
-
 from protocol.fleet import Kind
 from protocol.maintenance.recommendations import Advice, Newest, members_summary, recommend
 from protocol.placement.explanation import NodeView, plan
@@ -33,26 +31,19 @@ def newest(group: list[NodeView]) -> Newest:
 
 
 def advised(group: list[NodeView], **endangered: Any) -> list[Advice]:
-    return recommend(group, {}, HASH, [newest(group)], endangered.get("endangered", ()))
+    return recommend(group, (), HASH, [newest(group)], endangered.get("endangered", ()))
 
 
 def test_nothing_is_recommended_where_all_is_well() -> None:
     assert advised(fleet()) == []
 
 
-@pytest.mark.parametrize(
-    ("facts", "action", "why"),
-    [
-        ({"policy_hash": "another"}, "agree", "a different hosts file"),
-        ({"used_bytes": 98}, "free", "close to its cap"),
-        ({"accepting": False, "used_bytes": 90}, "free", "accepts no replicas"),
-        ({"alive": False, "at_risk_count": 3}, "start", "only on its disk"),
-    ],
-)
-def test_a_node_that_needs_attention_is_named(facts: dict[str, Any], action: str, why: str) -> None:
-    (found,) = [advice for advice in advised(fleet(candidate("delta", holds=True, **facts))) if advice.target]
-    assert (found.action, found.target) == (action, "delta")
-    assert why in found.why
+def test_the_nodes_that_need_attention_are_named() -> None:
+    group = fleet(candidate("delta", holds=True, policy_hash="another"))
+    codes = {"beta": "holder_full", "gamma": "node_down", "alpha": "wal_full"}
+    problems = [{"code": code, "severity": "error", "node": node, "message": code} for node, code in codes.items()]
+    found = [(advice.action, advice.target) for advice in recommend(group, problems, HASH, [], ())]
+    assert found == [("agree", "delta"), ("free", "beta"), ("start", "gamma")]
 
 
 def test_a_missing_copy_of_the_newest_version_comes_from_a_holder() -> None:

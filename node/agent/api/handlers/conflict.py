@@ -50,33 +50,36 @@ class ConflictHandler:
         sizes = [described(self.agent, index)["size"] for index in newest if original_of(index)]
         count, size_bytes = count + len(sizes), size_bytes + sum(sizes)
         behind = await self._behind()
+        names = behind[:LISTED_MAX]
         return {
             "set_apart": {"artifacts": count, "bytes": size_bytes},
-            "behind": {"count": len(behind), "paths": behind[:LISTED_MAX]},
+            "behind": {"count": len(behind), "names": names, "paths": [name.partition("/")[2] for name in names]},
         }
 
     async def _behind(self) -> list[str]:
-        """List the paths where a user's file differs from the newest version, which is then stored under `peers/`."""
+        """List the names whose user's file differs from the newest version, which is then stored under `peers/`."""
         kinds = [kind.name for kind in self.agent.fleet.kinds if kind.namespace == "cluster"]
         notes = list(self.agent.live.replicas.files.notes.values())
         displaced = (note for note in notes if note.path == beside_path(note.stream) and kind_in(note.stream) in kinds)
-        behind = await asyncio.to_thread(self._occupied, [note.stream.partition("/")[2] for note in displaced])
+        behind = await asyncio.to_thread(self._occupied, [note.stream for note in displaced])
         for kind in kinds:
             folder = f"{PEERS_FOLDER}/{kind}/"
             if not any(place.path.startswith(folder) for place in await self.agent.manifest.queries.places(folder, 1)):
                 continue
             places = await self.agent.manifest.queries.places(folder, CHECKED_MAX)
             beside = [place for place in places if place.path.startswith(folder)]
-            behind += await asyncio.to_thread(self._taken, folder, beside)
+            behind += await asyncio.to_thread(self._taken, beside)
         return behind
 
-    def _taken(self, folder: str, places: list[Place]) -> list[str]:
-        """For files stored under `peers/`, return their normal paths that another file occupies. Runs in a thread."""
-        paths = [place.path.removeprefix(folder) for place in places if self._is_newest(place)]
-        return self._occupied(paths)
+    def _taken(self, places: list[Place]) -> list[str]:
+        """For files stored under `peers/`, return the names whose normal paths another file occupies. It blocks."""
+        names = [place.path.removeprefix(f"{PEERS_FOLDER}/") for place in places if self._is_newest(place)]
+        return self._occupied(names)
 
-    def _occupied(self, paths: list[str]) -> list[str]:
-        return [path for path in paths if not is_hidden(path) and os.path.lexists(self.agent.store.root / path)]
+    def _occupied(self, names: list[str]) -> list[str]:
+        root = self.agent.store.root
+        paths = {name: name.partition("/")[2] for name in names}
+        return [name for name, path in paths.items() if not is_hidden(path) and os.path.lexists(root / path)]
 
     def _is_newest(self, place: Place) -> bool:
         """Whether a file below `peers/` is the newest version of its name, and its normal path has other content."""

@@ -191,10 +191,10 @@ class PolicyHandler:
     async def recommend(self) -> list[RecommendationRow]:
         """Suggest copies, moves and configuration changes, each with its reason."""
         agent = self.agent
-        caps = {node: agent.fleet.routing_for(node).disk_cap_percent for node in self.nodes()}
+        problems = await agent.health.problems()
         worst = agent.core.repair.worst(RECOMMENDED_REPAIRS)
         newest, price = await self._newest(), partial(price_between, agent)
-        advice = recommend(self.candidates(), caps, agent.core.members.own.policy_hash, newest, worst, price)
+        advice = recommend(self.candidates(), problems, agent.core.members.own.policy_hash, newest, worst, price)
         advice += agent.external.buckets.advice([each.record for each in newest])
         few = few_issuers(agent.fleet)
         missing = [Advice("issuer", "", "", "", Reason(Code.ISSUER_UNAVAILABLE, ". ".join(few)))] if few else []

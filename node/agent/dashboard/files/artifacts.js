@@ -99,7 +99,7 @@ export function showConflicts() {
   if (!state.parts.conflicts) return show("conflicts", head("conflicts", "Conflicts"), calm("Loading…"));
   const { set_apart: apart, behind } = state.parts.conflicts;
   const count = apart.artifacts + behind.count;
-  const own = (path) => h("li", name(path), h("p.note", sentence(`This is your own file, and another node has a newer version. \`spore get KIND/${path} --here\` downloads it.`)));
+  const own = (path) => h("li", name(path), h("p.note", sentence(`This is your own file, and another node has a newer version. \`spore get NAME --here\` downloads it.`)));
   show(
     "conflicts",
     head("conflicts", "Conflicts", count > 0 && chip(number(count), "warn"), dated("conflicts")),

@@ -73,7 +73,7 @@ function runOutput(run) {
   return [
     lines.length > 0 && h("div.output", { role: "group", "aria-label": "The end of the output" }, lines.map((line) => h("div", line || " "))),
     why ? calm(`The output cannot be read: ${why}.`) : !lines.length && calm("No output is kept."),
-    lines.length > 0 && h("p.note", sentence(`\`spore logs ${run.name} --all\` prints more.`)),
+    lines.length > 0 && h("p.note", sentence(`\`spore logs RUN --all\` prints more.`)),
   ];
 }
 

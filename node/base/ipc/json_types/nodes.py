@@ -156,6 +156,7 @@ class OutdatedFiles(TypedDict):
 
     count: int
     paths: list[str]
+    names: list[str]  # of their artifacts
 
 
 BackupAttempt = TypedDict(
