@@ -3,6 +3,7 @@
 Sections are read independently, so that one error hides no other. The cross-checks then run on what could be read.
 """
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -24,6 +25,7 @@ from protocol.copies import possible_copies
 from protocol.fleet import (
     DEFAULT_KINDS,
     RESERVED_KIND,
+    ROLE_DEFAULT,
     Fleet,
     Host,
     Kind,
@@ -36,7 +38,10 @@ from protocol.fleet import (
 )
 
 CLUSTER_DEFAULT = "fleet"  # the default of `spore init` too
+TRAINING = "training"
+SELFPLAY = "selfplay"
 KINDS_MAX = 64  # every new file is matched against every kind's globs
+TYPO_CHARACTERS_MAX = 3  # that a typo adds or drops: `train` is one, and `gpu_selfplay` is another role
 
 
 def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
@@ -407,22 +412,29 @@ def _is_loopback(address: str) -> bool:
     return host in ("localhost", "::1") or (host.startswith("127.") and host.count(".") == 3)
 
 
+def role_suggestion(role: str, known: Iterable[str]) -> str:
+    """Suggest the role that a typo stands for, or return "" for a role of its own, such as that of rentals."""
+    candidates = {*known, ROLE_DEFAULT, SELFPLAY, TRAINING}
+    if role in candidates:
+        return ""
+    return did_you_mean(role, (each for each in candidates if abs(len(each) - len(role)) <= TYPO_CHARACTERS_MAX), "")
+
+
 def _check_roles(fleet: Fleet, findings: Findings) -> None:
-    """Check that every role that a kind names has a host that can store replicas."""
-    roles = sorted({host.role for host in fleet.hosts.values()})
+    """Check the roles that the kinds name. Rentals are not listed, so only the trainers' role needs a listed host."""
+    roles = {host.role for host in fleet.hosts.values()}
     for kind in fleet.kinds:
-        for index, role in enumerate(kind.publishers):
-            if role not in roles:
-                hint = did_you_mean(role, roles, "Files from other roles never become the newest version.")
-                where: Path = ("kinds", kind.name, "publishers", index)
-                findings.warning(where, f"no listed host has the role {role}", hint, role)
+        for key, named in (("publishers", kind.publishers), ("roles", kind.roles)):
+            for index, role in enumerate(named):
+                hint = "Give your trainers that role." if role == TRAINING else role_suggestion(role, roles)
+                if hint and role not in roles:
+                    findings.warning(
+                        ("kinds", kind.name, key, index), f"no listed host has the role {role}", hint, role
+                    )
         for index, role in enumerate(kind.roles):
             here: Path = ("kinds", kind.name, "roles", index)
             hosts = [host for host in fleet.hosts.values() if host.role == role]
-            if not hosts:
-                hint = did_you_mean(role, roles, "It will apply to hosts that get this role later.")
-                findings.warning(here, f"no listed host has the role {role}", hint, role)
-            elif all(host.excluded for host in hosts):
+            if hosts and all(host.excluded for host in hosts):
                 names = ", ".join(sorted(host.name for host in hosts)[:8])
                 hint = "Remove it from exclude_from_sync, or the role from the kind."
                 findings.error(here, f"every host of the role {role} is excluded from sync: {names}", hint, role)

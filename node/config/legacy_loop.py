@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
+from node.config.checks import SELFPLAY, TRAINING
 from node.config.errors import BadValueError
 from node.config.legacy import LegacyConfig, Tree, section_of
 from node.config.values import read_flag, read_path
@@ -16,8 +17,6 @@ from protocol.fleet import ROLE_DEFAULT, Fleet, Host
 
 T = TypeVar("T")
 
-TRAINING = "training"
-SELFPLAY = "selfplay"
 ROOT_DEFAULT = "~/ringrift/ai-service"  # the legacy default of `ringrift_path`
 RENTAL_WORDS = ("vast-", "runpod-", "spot-", "ephemeral-")  # the legacy system takes hosts with such names for rentals
 

@@ -11,9 +11,10 @@ from pathlib import Path
 
 from node.base.host.atomic_files import replace_file
 from node.config import inspect_file
-from node.config.errors import BadValueError, did_you_mean
+from node.config.checks import role_suggestion
+from node.config.errors import BadValueError
 from node.config.local_host import with_role
-from node.config.values import read_role
+from node.config.values import KIND_NAME, read_role
 from node.peers.pki.certificates import CertificateFacts
 from node.peers.pki.tokens import TokenError
 from protocol import shell
@@ -24,13 +25,15 @@ FILE = "role"
 
 
 def check_role(fleet: Fleet, role: str) -> None:
-    """Raise TokenError unless a host or a kind names the role. Any other role is a typo, or has no effect."""
+    """Raise TokenError for a role that the hosts file does not name, if it looks mistyped or would receive nothing."""
     known = {ROLE_DEFAULT, *(host.role for host in fleet.hosts.values())}
     for kind in fleet.kinds:
         known.update(kind.roles, kind.publishers)
-    if role not in known:
-        roles = sorted(known)
-        hint = did_you_mean(role, roles, f"Use one of {', '.join(roles)}, or first add it to a kind's `roles`.")
+    hint = role_suggestion(role, known)
+    is_usable = KIND_NAME.fullmatch(role) and not role_notice(fleet, with_role(fleet.host(""), role))
+    if not (hint or is_usable or role in known):
+        hint = f"Use one of {', '.join(sorted(known))}, or first add it to a kind's `roles`."
+    if hint:
         raise TokenError(f"no host or kind in the hosts file has the role {role[:40]!r}. {hint}")
 
 

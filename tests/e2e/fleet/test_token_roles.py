@@ -83,7 +83,7 @@ def test_a_listed_node_keeps_its_role_and_join_says_so(fleet: LocalFleet) -> Non
 
 @pytest.mark.parametrize(
     ("options", "hint"),
-    [(["self-play"], "selfplay"), ([""], "training"), (["self-play", "--guest"], "selfplay")],
+    [(["self-play"], "selfplay"), ([""], "training"), (["actor"], "training"), (["self-play", "--guest"], "selfplay")],
 )
 def test_an_unusable_role_is_refused(fleet: LocalFleet, options: list[str], hint: str) -> None:
     done = spore("token", "--role", *options, "--dir", fleet.folder / "a")

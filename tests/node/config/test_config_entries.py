@@ -256,6 +256,14 @@ def test_an_unused_role_gives_a_warning_with_the_closest_name() -> None:
     assert any("no listed host has the role trainning. Did you mean training?" in line for line in found)
 
 
+@pytest.mark.parametrize(
+    ("role", "count"), [("selfplay", 0), ("actor", 0), ("gpu_selfplay", 0), ("self-play", 2), ("training", 2)]
+)
+def test_the_role_of_rented_players_needs_no_listed_host(role: str, count: int) -> None:
+    hosts = "hosts: {a: {}, b: {address: 10.0.0.2}, c: {}}\n"
+    assert len(warnings(kinds(f"  npz: {{roles: [{role}], publishers: [{role}]}}\n", hosts))) == count
+
+
 def test_a_publisher_role_without_a_host_gives_a_warning() -> None:
     hosts = "hosts: {a: {role: training}, b: {address: 10.0.0.2}, c: {}}\n"
     assert warnings(kinds("  npz: {publishers: [training]}\n", hosts)) == []
