@@ -81,7 +81,7 @@ class _Options:
 @click.option(
     "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete the matches of NAME that are older than AGE."
 )
-@click.option("--version", metavar="V", help="Delete only this version, as listed by `spore versions`.")
+@click.option("--version", metavar="V", help="Delete only this version from `spore versions`, or `newest`.")
 @click.option("--history", is_flag=True, help="Delete only the older saves of the runs that match NAME.")
 @click.option("--finished", is_flag=True, help="Select the finished runs that match NAME.")
 @click.option("--older-than", metavar="AGE", type=SECONDS, help="With --finished, only those that ended AGE ago.")
@@ -297,7 +297,21 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
     _report(remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
 
 
+def _roll_back(client: Client, pattern: str, selected: list[Fields], options: _Options) -> None:
+    """Delete the newest version of each match, such as a model and its checksum, if all have an earlier one."""
+    for row in selected:
+        if all(kept["digest"] == row["digest"] for kept in client.ask("versions", name=row["name"])):
+            raise CommandError(plain(f"{row['name']} has no earlier version; nothing was deleted"), EXIT_USAGE)
+    if len(selected) > 1 and not (options.yes or options.dry_run):
+        raise CommandError(f"{pattern} selects {_summary(selected)}; add --yes, or --dry-run to list them", EXIT_USAGE)
+    for row in selected:
+        _remove_version(client, row["digest"], row["name"], options)
+
+
 def _remove_version(client: Client, version: str, name: str, options: _Options) -> None:
+    if version == "newest" and (selected := list(client.rows("matching", pattern=name))):
+        _roll_back(client, name, selected, options)
+        return
     if options.dry_run:
         _print_dry_run([select_version(client, name, version)], options)
         return
