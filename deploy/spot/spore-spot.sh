@@ -18,6 +18,7 @@
 #                    `--write GLOB` instead of the role
 #   SPORE_USER       for root: the account that trains, and so runs the agent (the owner of an existing node, else root)
 #   SPORE_DIR        the node's data directory, on a local disk (/var/lib/spore for root, else ~/.spore)
+#   SPORE_ROOT       for `start` and `run`: the directory in which your programs run (SPORE_DIR/files)
 #   SPORE_NODE       the node's name (from VAST_CONTAINERLABEL, RUNPOD_POD_ID, else the host's name)
 #   SPORE_PORT       the port the agent binds (7946)
 #   SPORE_ADVERTISE  host:port where others dial it (from Vast.ai's and RunPod's port mappings, and from the metadata
@@ -55,6 +56,7 @@ else
 fi
 case $SPORE_DIR in /*) ;; *) SPORE_DIR=$PWD/$SPORE_DIR ;; esac
 case $SPORE_PREFIX in /*) ;; *) SPORE_PREFIX=$PWD/$SPORE_PREFIX ;; esac
+case ${SPORE_ROOT:-/} in /*) ;; *) SPORE_ROOT=$PWD/$SPORE_ROOT ;; esac
 # A host that is listed in the hosts file uses the port from that file, unless SPORE_PORT is set.
 [ -z "${SPORE_PORT:-}" ] || : "${SPORE_LISTEN:=0.0.0.0:$SPORE_PORT}"
 : "${SPORE_PORT:=7946}" "${SPORE_INDEX:=}"
@@ -337,7 +339,7 @@ join_cluster() {
     ! has_joined || return 0
     name=$(node_name)
     try=1
-    until output=$(printf '%s' "$SPORE_TOKEN" | "$SPORE" join - "$SPORE_DIR" --node "$name" 2>&1); do
+    until output=$(printf '%s' "$SPORE_TOKEN" | "$SPORE" join - "$SPORE_DIR" --node "$name" ${SPORE_ROOT:+--root "$SPORE_ROOT"} 2>&1); do
         case $output in # a refused token may still work once the clock is set, or its issuer is back
         *'[token_invalid]'*) [ "$try" -lt "$FAILURES_MAX" ] || write_state "$FAILURE_FILE" "$name could not join: $output" ;;
         *'choose another'*) # clouds reuse host names, and a guest cannot take a name from an earlier token
@@ -385,6 +387,7 @@ prepare() {
     (become rm -f "$FAILURE_FILE")
     starting=1
     trap 'exit 143' TERM INT # PID 1 ignores signals without a handler; nothing has been ingested yet
+    make_root
     install_spore
     install_command 2>/dev/null || true # the agent does not need it
     has_joined || [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token\` on an issuer"
@@ -467,6 +470,19 @@ make_folder() {
     find "$SPORE_DIR" -maxdepth 0 -type d -user 0 -empty -exec chown -h "$account:" {} +
     (become test -w "$SPORE_DIR") ||
         fail "$account cannot write $SPORE_DIR; to change the agent's account, run \`chown -R $account:\` on it and on the node's root"
+}
+
+# The join sets the root. A node with another root still starts, because it may have unsent data.
+make_root() {
+    [ -n "${SPORE_ROOT:-}" ] || return 0
+    if has_joined; then
+        [ -n "$account" ] || [ "$(readlink -f "$SPORE_DIR/files")" = "$(readlink -f "$SPORE_ROOT")" ] ||
+            say "SPORE_ROOT has no effect, because this node has joined already; \`spore join TOKEN --root PATH\` changes its root"
+        return 0
+    fi
+    [ -d "$SPORE_ROOT" ] || (become mkdir -p "$SPORE_ROOT") 2>/dev/null ||
+        must "$SPORE_ROOT cannot be created; correct SPORE_ROOT" install -d ${account:+-o "$account"} "$SPORE_ROOT"
+    (become test -w "$SPORE_ROOT") || fail "$SPORE_ROOT cannot be written; set SPORE_USER to its owner"
 }
 
 run() {

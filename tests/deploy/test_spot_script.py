@@ -189,6 +189,13 @@ def test_an_agent_that_exits_or_is_killed_is_restarted(machine: Machine, how: st
     assert machine.read("calls").count(f"agent {machine.directory}") == 2
 
 
+def test_the_root_is_created_and_passed_to_the_join(machine: Machine, tmp_path: Path) -> None:
+    root = tmp_path / "our project"
+    machine.run(SPORE_ROOT=str(root))
+    assert root.is_dir()
+    assert machine.read("calls")[0].endswith(f"--root {root}")
+
+
 def test_a_misconfigured_agent_is_not_restarted(machine: Machine) -> None:
     (machine.notes / "ends").write_text("2")
     done = machine.call("run")

@@ -113,7 +113,8 @@ _join() (
         host=$(uname -n | cut -d. -f1 | tr A-Z a-z | tr -cs 'a-z0-9\n' - | cut -c1-40 | sed 's/^-//; s/-$//')
         name=${host:-node}-$(od -An -N3 -tx1 /dev/urandom | tr -d ' ')
     fi
-    printf %s "${SPORE_TOKEN:-}" | "$_spore" join - ${name:+--node "$name"} ${_limit:+--limit "$_limit"} "$@" >&2
+    printf %s "${SPORE_TOKEN:-}" | "$_spore" join - ${name:+--node "$name"} ${_limit:+--limit "$_limit"} \
+        ${SPORE_ROOT:+--root "$SPORE_ROOT"} "$@" >&2
 )
 
 trap 'exit 143' INT TERM # PID 1 ignores signals without a handler

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 @click.argument("word", metavar="TOKEN")
 @folder_argument
 @click.option("--node", metavar="NAME", help="This node's name (default: the hostname; with `--anew`, its old name).")
+@click.option("--root", metavar="PATH", help="The directory in which your programs run (default: DIR/files).")
 @click.option("--address", metavar="HOST:PORT", help="Where peers dial an unlisted node, or none (default: detected).")
 @click.option("--issuer", metavar="NAME=HOST:PORT", help="An issuer that the token does not name.")
 @click.option("--limit", metavar="RATE", help="The upload limit of an unlisted, persistent node, such as 50 (MB/s).")
@@ -36,6 +37,7 @@ def join(
     folder: Path | None,
     directory: Path,
     node: str | None,
+    root: str | None,
     address: str | None,
     issuer: str | None,
     limit: str | None,
@@ -51,11 +53,12 @@ def join(
     """
     from node.agent.enrollment.join import JoinError, join_cluster
     from node.agent.enrollment.token_role import role_messages
-    from node.commands.workflows.background import PEERS_SECONDS, agent_at, is_locked
+    from node.commands.workflows.background import PEERS_SECONDS, is_locked
     from node.commands.workflows.certificates import former_name
     from node.commands.workflows.join_options import read_issuer, read_whereabouts
     from node.commands.workflows.joining import Joining, takes_token
     from node.commands.workflows.rate_choice import limit_here, limit_setting
+    from node.commands.workflows.root_link import link_root, root_message
     from node.peers.pki.tokens import TokenError, parse_token
 
     place = folder or directory
@@ -66,23 +69,38 @@ def join(
     name = node or (former_name(place) if anew else "") or host_name()
     whereabouts, issuers = read_whereabouts(address, laptop, os.environ), read_issuer(issuer)
     whereabouts = replace(whereabouts, limit=limit_setting(limit))
+    root_path = Path(os.path.abspath(os.path.expanduser(root))) if root else None
     if not (anew or laptop) and takes_token(place, node, start):
         start |= is_locked(place)  # some tokens need a restart, and live runs wait for the agent
         place = Joining(word, node, print, whereabouts=whereabouts, issuers=issuers).apply(place)
+        if root_path:
+            link_root(place, root_path)
+            print(root_message(place, root_path))
         if start:
             start_agent(place, PEERS_SECONDS)
         return
+    if root_path:  # first, so that an interrupted join never leaves a node with the wrong root
+        link_root(place, root_path)
     try:
         joined = join_cluster(word, place, name, clock=time.time, anew=anew, whereabouts=whereabouts, issuers=issuers)
     except JoinError as error:
         raise CommandError(str(error), code=error.code) from error
     print(f"{joined.identity.node} joined cluster {joined.identity.cluster}")
     print(limit_here(place, name, whereabouts.limit))
+    if root_path:
+        print(root_message(place, root_path))
     if not laptop:
         for message in role_messages(place, joined.identity.facts):
             print(message)
     if not (laptop or joined.identity.facts.ephemeral):
         _print_address(joined, whereabouts.address)
+    _start(place, laptop, start)
+
+
+def _start(place: Path, laptop: bool, start: bool) -> None:
+    """Start a new node's agent, or say how to."""
+    from node.commands.workflows.background import PEERS_SECONDS, agent_at
+
     if not (laptop or start):
         remedy = shell.command("spore", "start", *dir_option(place))
         print(f"next: `{remedy}`")
