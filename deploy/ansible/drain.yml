@@ -1,7 +1,7 @@
 ---
 # Drains hosts one at a time, so that they are safe to stop. With -e stop=true it also stops them:
 #   ansible-playbook -i distributed_hosts.yaml drain.yml --limit NODE [-e stop=true]
-# site.yml (or `systemctl start spore`) brings them back.
+# site.yml brings them back.
 - name: Check the hosts
   hosts: spore
   gather_facts: false
@@ -47,3 +47,8 @@
     - name: Report the result
       ansible.builtin.debug:
         msg: "nothing depends on {{ inventory_hostname }} any more; it may be stopped"
+
+    - name: Warn
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: warnings

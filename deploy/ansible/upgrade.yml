@@ -66,3 +66,15 @@
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: prune
+
+    - name: Publish the settings that are in force
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: publish
+      vars:
+        spore_agent_keep_settings: true
+
+    - name: Warn
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: warnings

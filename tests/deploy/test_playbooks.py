@@ -212,6 +212,7 @@ def test_a_limited_run_adds_hosts_while_one_of_two_issuers_is_absent(machine: Ma
     machine.write("host_vars/alpha.yml", "{spore_agent_prefix: /srv/opt/alpha, spore_agent_dir: /srv/alpha}")
     machine.play("spore.fleet.site --limit third,rental", absent="second")
     assert machine.status("third")["healthy"]
+    machine.shell("cmp hosts.yaml alpha/distributed_hosts.yaml")  # an issuer outside the limit has published it
     machine.play("spore.fleet.rotate --limit alpha -e authority=true", code=2, refusal="second must take part")
     machine.play("spore.fleet.rollback --limit alpha", code=2, refusal="not every host has a previous release")
 

@@ -120,6 +120,13 @@ def test_an_excluded_host_needs_no_space_for_replicas(facts: dict[str, Any]) -> 
     assert says("host", facts | {"excluded": True, "disk_cap_percent": 0.0}) == ""
 
 
+def test_a_full_member_can_still_be_configured(facts: dict[str, Any], tmp_path: Path) -> None:
+    from node.peers.pki.identity import init_identity
+
+    init_identity(tmp_path / "node", "fleet", "a", now=time.time())
+    assert says("host", facts | {"disk_cap_percent": 0.0, "min_free_bytes": 1 << 60}) == ""
+
+
 def test_the_identity_of_another_node_is_detected(facts: dict[str, Any], tmp_path: Path) -> None:
     from node.peers.pki.identity import init_identity
 

@@ -83,6 +83,8 @@ def the_page_installs_the_hosts_that_answer(fleet: Fleet) -> None:
     for typed, result in fleet.follow(BEGINNING, without=("make ", "--check")):
         if typed.endswith("site.yml"):
             assert result.absent == {ABSENT}, result.output[-3_000:]
+            assert re.search(r"Put a canary.*\nok:", result.output), result.output[-3_000:]
+            assert re.findall(r"WARNING: (\w+) will not start", result.output) == ["epsilon"]
     _is_verified(fleet)
 
 
@@ -90,8 +92,9 @@ def _is_verified(fleet: Fleet) -> None:
     for host in fleet.hosts:
         fleet.until(f"{host.name} sees all", lambda name=host.name: fleet.sees_all_hosts(name))  # type: ignore[misc]
         assert fleet.status(host.name)["at_risk"]["artifacts"] == 0
-    holders = [host.name for host in fleet.hosts if any(fleet.files(host.name).glob("spore-canary-*"))]
-    assert len(holders) >= 3, f"the canary is only on {holders}"  # on its origin and two others
+        fleet.until("the hosts file is published", lambda name=host.name: fleet.status(name)["config"]["version"])  # type: ignore[misc]
+    roots = [fleet.files(host.name) for host in fleet.hosts]
+    fleet.until("no canary is left", lambda: not any(any(root.glob("spore-canary*")) for root in roots))
 
 
 def the_unit_is_what_systemd_calls_safe(fleet: Fleet) -> None:
@@ -142,7 +145,7 @@ def a_changed_hosts_file_is_taken_up_without_a_restart(fleet: Fleet) -> None:
     )
     fleet.hosts_file = f"sync_routing: {{allowed_external_storage: [{storage}]}}\n{fleet.hosts_file}"
     for _, result in fleet.follow("Settings"):
-        assert min(result.changed.values()) >= 1
+        assert max(result.changed.values()) >= 1
     assert {host.name: fleet.started(host.name) for host in fleet.hosts} == before
     for host in fleet.hosts:
         fleet.until(f"{host.name} has reloaded", lambda name=host.name: fleet.status(name)["external"])  # type: ignore[misc]

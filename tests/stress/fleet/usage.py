@@ -96,5 +96,6 @@ def rent(fleet: Fleet, name: str, node: str) -> None:
         shutil.copy(fleet.control.checkout / file, fleet.host(name).root / "root")
     token = fleet.as_user("alpha", "spore token --ephemeral --role selfplay").strip()
     variables = f"SPORE_TOKEN={token} SPORE_BUNDLE=spore-bundle.tar.gz SPORE_NODE={node} SPORE_USER={LOGIN}"
+    variables += " SPORE_ROOT=/srv/go"
     fleet.on(name, f"export {variables}; sh spore-spot.sh start && sh spore-spot.sh ready --wait 300", 400.0)
-    fleet.loop.set_up(name)
+    fleet.loop.set_up(name, "/srv/go")

@@ -78,10 +78,14 @@ def _clock(facts):
 
 
 def _space(facts):
+    if facts["excluded"]:
+        return []
     found = []
     free = shutil.disk_usage(_existing(facts["prefix"])).free
     if free < INSTALL_BYTES:
         found.append(f"{facts['prefix']} has {free >> 20} MB free, an installation needs {INSTALL_BYTES >> 20}")
+    if os.path.exists(os.path.join(facts["dir"], "identity", "node.pem")):
+        return found  # a full member needs the playbook for the settings that free it
     usage = shutil.disk_usage(_existing(facts["root"]))
     used = 100.0 * usage.used / (usage.used + usage.free)
     if usage.free < facts["min_free_bytes"]:
@@ -94,7 +98,7 @@ def _space(facts):
             f"the disk of {facts['root']} is {used:.0f}% full, above the cap of {facts['disk_cap_percent']:g}%: "
             "it could not accept replicas; free space, raise max_disk_usage_percent, or set excluded: true"
         )
-    return [] if facts["excluded"] else found
+    return found
 
 
 def _name(facts):

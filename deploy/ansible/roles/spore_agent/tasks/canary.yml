@@ -10,11 +10,10 @@
 
 - name: Check that a new artifact becomes durable
   run_once: true
-  when: spore_agent_canary_hosts | length > 0
   vars:
     spore_agent_canary_hosts: >-
       {{ (spore_agent_members.stdout | from_json).cluster_members | selectattr('state', 'in', ['alive', 'suspect'])
-         | map(attribute='node') | select('in', spore_holder_domains)
+         | selectattr('accepting') | map(attribute='node') | select('in', spore_holder_domains)
          | difference((spore_agent_absent + [inventory_hostname]) | map('extract', hostvars, 'spore_node')) }}
     spore_agent_canary_domains: "{{ spore_agent_canary_hosts | map('extract', spore_holder_domains) | unique }}"
   block:
@@ -33,6 +32,7 @@
           - --dir={{ spore_agent_dir }}
         stdin: "canary of {{ inventory_hostname }}, {{ now(utc=true).isoformat() }}"
       changed_when: false
+      when: spore_agent_canary_hosts | length > 0
 
   rescue:
     - name: Report why the canary failed
@@ -40,3 +40,12 @@
         msg: >-
           a canary put on {{ inventory_hostname }} did not become durable:
           {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}
+
+  always:
+    # The second pattern is for a per-node kind.
+    - name: Delete this canary and those of earlier runs
+      ansible.builtin.command:
+        argv: ["{{ spore_agent_prefix }}/current/bin/spore", rm, "{{ spore_agent_canary_kind }}/{{ item }}", --yes, "--dir={{ spore_agent_dir }}"]
+      loop: ["spore-canary*", "*/spore-canary-{{ spore_node }}"]
+      changed_when: false
+      failed_when: false # there may be none, and the next run deletes any that remain

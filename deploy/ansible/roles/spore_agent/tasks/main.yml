@@ -27,6 +27,12 @@
   ansible.builtin.import_tasks: issuer.yml
   tags: [configure, run]
 
+# Retention pauses while nodes have different settings, so all running nodes get the file at once, before it is copied.
+- name: Publish the hosts file
+  ansible.builtin.import_tasks: publish.yml
+  when: spore_agent_holders | length > 0
+  tags: [configure]
+
 # Each item includes the tasks for one host, so that one agent is stopped at a time.
 - name: Switch accounts
   ansible.builtin.include_tasks:
@@ -56,3 +62,15 @@
       tags: [configure]
   when: spore_agent_found.authority and inventory_hostname not in spore_issuers
   tags: [configure]
+
+- name: Publish the hosts file, if no issuer was running before
+  ansible.builtin.include_tasks:
+    file: publish.yml
+    apply:
+      tags: [configure]
+  when: spore_agent_publications == []
+  tags: [configure]
+
+- name: Warn
+  ansible.builtin.import_tasks: warnings.yml
+  tags: [configure, run]

@@ -31,6 +31,11 @@ spore_agent_holders: >-
   {{ (ansible_play_batch | map('extract', hostvars) | selectattr('spore_agent_found.authority') | map(attribute='inventory_hostname') | list)
      + (spore_agent_issuer_answers | selectattr('stat.exists') | map(attribute='item') | list) }}
 
+# The result of files/publish.py, in a list that is empty until an issuer has run it successfully.
+spore_agent_publications: >-
+  {{ spore_agent_publishing.results | default([]) | selectattr('rc', 'defined') | selectattr('rc', 'eq', 0)
+     | map(attribute='stdout') | map('from_json') | list }}
+
 # Input for files/preflight.py. `now` is evaluated on the control machine when the task runs.
 spore_agent_preflight_facts:
   node: "{{ spore_node }}"
