@@ -51,14 +51,10 @@ class Shells:
         return done.stdout
 
     def follow(self, heading: str, on: str = "") -> None:
-        """Run a section's commands, and check the output that it shows.
-
-        TOKEN is the previous command's output, and VERSION is the first cell of the table that it printed.
-        """
+        """Run a section's commands, and check the output that it shows. TOKEN is the previous command's output."""
         printed = ""
         for host, command, shown in COMMAND.findall(SECTIONS[heading]):
-            version = printed.splitlines()[1].split()[0] if "VERSION" in command else ""
-            printed = self.run(on or host, command.replace("VERSION", version).replace("TOKEN", printed.strip()))
+            printed = self.run(on or host, command.replace("TOKEN", printed.strip()))
             assert shown in printed
         self.unused.discard(heading)
 
@@ -113,6 +109,7 @@ def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
             shells.follow("Add rented players")
             check_games(shells)
             models = [check_promotion(shells, trainer) for trainer in ("trainer-1", "trainer-2", "trainer-1")]
+            assert "add --yes" in shells.run("trainer-1", "! spore rm 'model/models/*' --version newest 2>&1")
             shells.follow("Roll a model back")
             wait_for_model(shells, models[-2])
             shells.follow("See what is undelivered")
