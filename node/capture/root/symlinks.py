@@ -60,7 +60,8 @@ def replacement_command(link: str) -> str:
         steps = [("rm", link), ("mv", target, link), ("ln", "-s", link, target)]
     else:
         temp = f"{folder}/.{name}.copy"  # no kind matches it while it is incomplete
-        steps = [("cp", "-Rp", f"{target}/." if os.path.isdir(target) else target, temp)]
+        steps = [("test", "-L", link)]  # a second run must not overwrite newer data
+        steps += [("cp", "-Rp", f"{target}/." if os.path.isdir(target) else target, temp)]
         steps += [
             ("cp", "-p", target + end, link + end) for end in ("-wal", "-journal") if os.path.exists(target + end)
         ]

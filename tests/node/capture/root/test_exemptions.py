@@ -175,3 +175,10 @@ def test_ignore_files_is_not_in_the_config_hash() -> None:
     stated = parse_fleet("hosts: {a: {ignore_files: [x]}, b: {}}\nsync_routing: {ignore_files: [logs/*]}")
     assert [stated.routing_for(node).ignore_files for node in "ab"] == [("x",), ("logs/*",)]
     assert stated.hash == parse_fleet("hosts: {a: {}, b: {}}").hash
+
+
+def test_repeating_a_remedy_keeps_newer_data(root: Path) -> None:
+    run_in(root, "echo old > ../best.pth; ln -s ../../best.pth models")
+    remedy = symlinks.replacement_command(str(root / "models/best.pth"))
+    run_in(root, f"{remedy}; echo new > models/best.pth; {remedy} || true")
+    assert (root / "models/best.pth").read_text() == "new\n"
