@@ -35,6 +35,7 @@ from node.agent.local_problems import Examined
 from node.agent.metrics import Metrics
 from node.agent.only_copies import STATUS_PAGES_MAX, only_copies
 from node.agent.rate_limits import Limits
+from node.agent.recloning import note_checkout
 from node.agent.replica_folders import ReplicaFolders
 from node.agent.root_import import RootImport
 from node.agent.run_monitor import RunMonitor
@@ -43,6 +44,7 @@ from node.agent.runs import RunLeases
 from node.agent.safety.nodes import note_node
 from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
+from node.agent.survivors import Survivors
 from node.agent.transport_setup import TransportSetup
 from node.agent.unreadable_files import UnreadableFiles
 from node.base.host.cloud_detection import detect
@@ -56,6 +58,7 @@ from node.capture.directories.service import Directories
 from node.capture.live.files import LiveFiles
 from node.capture.root.ingestor import Ingestor
 from node.capture.root.vacancies import Vacancies
+from node.capture.streams.note_files import SPARE_NOTES
 from node.capture.streams.registry import Streams
 from node.capture.watch.service import Watches
 from node.config.local_host import on_this_machine, root_of, unexpanded_root
@@ -91,6 +94,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.shared_root import seems_shared
+from storage.blobstore.store import Health as StoreHealth
 from storage.blobstore.store import open_store
 from storage.manifest.file import REBUILT
 from storage.manifest.manifest import Manifest
@@ -138,7 +142,8 @@ class Agent(Examined):
         self.watches = Watches(self, self.streams, self.runs.live_node)
         obstacles = Obstacles(self, self.watches, self.limits, self.external)
         self.run_monitor = RunMonitor(self, self.runs, obstacles, self.is_snapshot_durable)
-        self.absent_content = AbsentContent(self)
+        self.survivors = Survivors(self, self.live.replicas, self.directories.replicas)
+        self.absent_content = AbsentContent(self, self.survivors)
         self.database_lags = DatabaseLags(self, self.live, self.watches, self.external)
         self.delivery_monitor = DeliveryMonitor(self, self.live.replicas, self.directories.replicas)
         self.unreadable = UnreadableFiles(self, self.watches)
@@ -192,6 +197,7 @@ class Agent(Examined):
         self.enrollment.start()
         self.absent_content.refresh()
         self.spawn(self.persist(self.absent_content.follow))
+        self.spawn(self.persist(self.survivors.follow))
         self.spawn(self.database_lags.follow(), permanent="periodic: database_lags")
         self.delivery_monitor.start()
         self.alerts.start()
@@ -259,9 +265,10 @@ class Agent(Examined):
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
         self.stage = Stage.MANIFEST
         self.store = await self.in_thread(open_store, root, self.node, files, shared)
+        self.store.spare_notes = self.directory / SPARE_NOTES
         membership = await self.in_thread(membership_in, self.directory)
         await self.catalog.open(membership)
-        self.store_monitor = StoreMonitor(root, lambda: self.store.health(files))
+        self.store_monitor = StoreMonitor(root, self._probe_store)
         size_max = max(routing.wal_bytes_max, 4 * (1 << 20))
         segment = min(64 << 20, size_max // 4)
         self.wal = await self.in_thread(
@@ -304,9 +311,11 @@ class Agent(Examined):
             on_recognised=self._recognised_from_thread,
         )
         self.stage = Stage.BLOBSTORE
+        await self._recover_root(is_founder=self._is_issuer and not membership.has_joined)
+
+    async def _recover_root(self, *, is_founder: bool) -> None:
         written = self.catalog.covered()
         missing = await revalidate_copied_root(self, self.root_hashing, bool(written))
-        is_founder = self._is_issuer and not membership.has_joined
         await RootImport(self, self.catalog, self.root_hashing, self._recovered).run(is_founder)
         await self._recover_publications()
         await self.absent_content.open(missing)
@@ -332,6 +341,12 @@ class Agent(Examined):
         self.blobstore.trees.places.on_private = leftovers.note_arrival
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of leftover partial transfers were deleted"))
+
+    def _probe_store(self) -> StoreHealth:
+        health = self.store.health(self.file_layer)
+        if not health.trouble:
+            note_checkout(self.directory, self.store.root)
+        return health
 
     async def _watch_store(self) -> None:
         """Stop accepting copies while the store is unhealthy, and halt if it was removed or replaced.

@@ -28,6 +28,7 @@ from node.agent.api.server import ApiServer, SocketBindError
 from node.agent.api.service import Service
 from node.agent.dashboard.launcher import DashboardLauncher
 from node.agent.preemption_response import PreemptionMonitor
+from node.agent.recloning import awaited_checkout
 from node.agent.safety import group
 from node.agent.safety.repair import confirm_late
 from node.agent.shutdown import FinalFlush
@@ -47,10 +48,13 @@ from node.config.local_host import root_of
 from node.peers.pki.identity import Identity, IdentityError, restore_modes
 from node.peers.pki.load_node import load_node
 from node.peers.sessions.listener import ListenError
+from protocol import shell
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet, Host
+from protocol.names import OWN_FOLDER
 from protocol.shutdown.sequence import describe_farewell, describe_unsafe
 from protocol.verdict import Verdict
+from storage.checkouts import hide_in_checkout
 from storage.errors import StoreError
 from storage.manifest.file import ManifestRejectedError
 from storage.manifest.manifest import ManifestFailedError
@@ -83,6 +87,7 @@ def run(directory: Path, starting: Starting | None = None) -> int:
                     "%s: other users could read the keys in %s; they are private now", "keys_exposed", directory
                 )
             identity, fleet = load_node(directory)
+            hide_in_checkout(directory)
             restarts = Restarts.inherited(os.environ)
             starting = starting or Starting(directory)
             supervised = supervisor.is_supervised(os.environ)
@@ -204,6 +209,8 @@ async def _serve(
             restarts.enforce_grace_period(process.started)
             restarts.pause(agent.fleet.flush_seconds(agent.node))
         try:
+            if not await _wait_for_checkout(agent, starting, restarts):
+                return EXIT_UNSAFE
             starting.phase = Phases(agent, notifier.extend_timeout)
             try:
                 await agent.start()
@@ -224,6 +231,21 @@ async def _serve(
             finally:
                 if process.restarting:
                     process.restart()
+
+
+async def _wait_for_checkout(agent: Agent, starting: Starting, restarts: Restarts) -> bool:
+    """Wait until a deleted checkout is back. Return False if a signal stops the agent first."""
+    root = await agent.in_thread(root_of, agent.fleet.host(agent.node), agent.directory)
+    began = time.monotonic()
+    if top := await agent.in_thread(awaited_checkout, agent.directory, root, 0.0):
+        remedy = shell.command("mkdir", "-p", root.absolute() / OWN_FOLDER)
+        message = f"the checkout {top} is gone; clone or mount it again, or continue without it: `{remedy}`"
+        agent.report(Report("warning", "root_changed", message))
+        starting.phase = lambda: ("waiting until its root is cloned or mounted again; see its log", None)
+    while top and not restarts.over_at:
+        await asyncio.sleep(DISK_SECONDS)
+        top = await agent.in_thread(awaited_checkout, agent.directory, root, time.monotonic() - began)
+    return top is None
 
 
 class _Process:

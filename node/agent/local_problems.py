@@ -84,7 +84,8 @@ def _config(agent: Examined) -> Iterator[Problem]:
 
 def _root(agent: Examined) -> Iterator[Problem]:
     if alert := agent.absent_content.alert:
-        yield Problem(Event.ROOT_CHANGED, agent.node, alert, "spore risk --cluster", is_warning=alert.code != Code.LOST)
+        remedy = agent.absent_content.remedy if agent.absent_content.remedy in alert else "spore risk --cluster"
+        yield Problem(Event.ROOT_CHANGED, agent.node, alert, remedy, is_warning=alert.code != Code.LOST)
 
 
 def _disk(agent: Examined) -> Iterator[Problem]:

@@ -65,7 +65,7 @@ async def watch_disk(context: AgentContext) -> None:
         if context.blobstore.delta_bases.saves:
             await context.in_thread(context.blobstore.delta_bases.saves.tidy)
         if state.trouble and not before:
-            why = f"{state.trouble}; this node accepts no replicas; copies on other nodes are not affected"
+            why = f"{state.trouble}; this node accepts no replicas"
             context.report(Report("error", "store_failed", why))
         elif before and not state.trouble:
             context.report(Report("info", "store_works", "this node's storage works again"))

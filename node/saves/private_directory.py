@@ -19,6 +19,7 @@ from pathlib import Path
 
 from node.base.host.atomic_files import replace_file
 from storage.blobstore.volume_links import WatchedVolume
+from storage.checkouts import hide_from_git
 from storage.snapshots.entries import ASIDE
 
 LABEL_CHARACTERS_MAX = 60  # a character takes up to four of a name's 255 bytes
@@ -71,7 +72,7 @@ def make_private_directory(folder: Path, data: Path, visible: Collection[Path] =
                 os.utime(place)  # `private_directory` finds the newest
             with suppress(OSError):  # the disk may be full
                 replace_file(place / SERVED, os.fsencode(os.path.relpath(root, place)), mode=0o644)
-                replace_file(place / ".gitignore", b"*\n", mode=0o644)
+            hide_from_git(place)
             return place
     return root / ASIDE
 

@@ -21,6 +21,7 @@ from node.saves.formats import DamagedError, opened
 from node.saves.names import may_be_save
 from node.saves.private_directory import private_directory
 from protocol.steps import step_of
+from storage.checkouts import hide_in_checkout, remove_hidden
 from storage.snapshots.entries import ASIDE, path_problem
 
 NAME = "unclosed.jsonl"  # in the private directory
@@ -42,6 +43,7 @@ def use_former_location(root: str) -> None:
     """Keep this attempt's record in the run's directory, because its agent reads no other."""
     with suppress(OSError):
         Path(root, ASIDE).mkdir(exist_ok=True)
+        hide_in_checkout(Path(root, ASIDE))
         Path(root, RECORD).touch()
 
 
@@ -164,7 +166,7 @@ def delete_record(root: str) -> None:
     record = _record_of(root)
     with suppress(OSError):
         record.unlink()
-        Path(root, ASIDE).rmdir()
+        remove_hidden(Path(root, ASIDE))
 
 
 def _signature(root: str, path: str) -> list[int]:

@@ -12,6 +12,7 @@ from protocol.clock import age_ms
 from protocol.gossip.members import Membership
 from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
 from protocol.names import RESERVED_KIND, called, is_composite
+from protocol.retention.survivors import is_covered
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Standing
@@ -48,10 +49,11 @@ def has_no_live_copy(view: StreamView, record: Record) -> bool:
         return False
     if view.backlog.has_bytes(record.digest) or view.backlog.is_backed_up(record):
         return False
-    if any(is_answering(members, holding.node) for holding in ctx.catalog.holdings(record.digest)):
+    holdings = ctx.catalog.holdings(record.digest)
+    if any(is_answering(members, held.node) and members.maintains(held.node, held.store) for held in holdings):
         return False
     if view.copies_made(record):
-        return True
+        return not is_covered(view, record)
     writer = members.own if record.origin == ctx.node else members.row(record.origin)
     kind = ctx.kind(record.name)
     may_be_batched = has_routine_rows(kind) and age_ms(record.hlc, ctx.now_ms) < RECENT_MS

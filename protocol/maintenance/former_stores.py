@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from protocol.context import Context
 from protocol.gossip.members import Membership
 from protocol.names import called
+from protocol.retention.survivors import is_covered
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
 from protocol.values import Batch, Digest, Holding, Rows
@@ -49,6 +50,8 @@ def names_without_copy(view: StreamView, absent: Iterable[Digest]) -> list[str]:
             continue
         for record in ctx.catalog.sharers(digest):
             is_obsolete = ctx.current(record.name) != record or view.trash.hides(record) or is_output(record.name)
-            if not (is_obsolete or view.retirements.covers(record) or view.backlog.is_backed_up(record)):
+            if is_obsolete or view.retirements.covers(record) or view.backlog.is_backed_up(record):
+                continue
+            if not is_covered(view, record):
                 names.add(called(record.name))
     return sorted(names)

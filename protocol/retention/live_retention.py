@@ -16,6 +16,7 @@ from protocol.values import Digest, Record, State, text_in
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 THINNED, TOO_LARGE = "by age", "by the limit on space"  # the rules that retire a snapshot
 SUCCESSORS_TRIED = 4  # the newest snapshots may still be on their way
+STEADY_MARK = ("steady", 1)  # on a database's snapshot: its writer has seen no sign of a reset since its last check
 
 
 @dataclass(frozen=True, slots=True)

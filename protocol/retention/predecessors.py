@@ -18,8 +18,8 @@ from protocol.composites import AFTER, artifact_name, is_index, position_of
 from protocol.events import Declare
 from protocol.names import called, is_composite, name_apart
 from protocol.replication import conflicts
-from protocol.replication.lineage import descends, is_outranked_by_predecessor, kept_label, session_of, states_of
-from protocol.retention.live_retention import LivePolicy, last_compared
+from protocol.replication.lineage import PAGES, descends, is_outranked_by_predecessor, kept_label, session_of, states_of
+from protocol.retention.live_retention import STEADY_MARK, LivePolicy, last_compared
 from protocol.retention.shrinking import data_bytes
 from protocol.streams import pruning
 from protocol.streams.marks import is_paged
@@ -139,7 +139,8 @@ def thin_departed(view: StreamView, stream: str) -> list[Declare]:
     """Retire the history of a live file whose ephemeral or removed writer is down, a day after its last snapshot.
 
     The last durable snapshot and all later ones stay. So do those that may have the only rows from before a reset, for
-    which the writer can no longer check: the last one with a sample, and each one that precedes a smaller one.
+    which the writer can no longer check: the last one with a sample, and each one whose successor is smaller or
+    awaited a check.
     """
     members = view.members
     snapshots = [state for state in states_of(view.ctx, stream) if is_index(state.name)]
@@ -153,7 +154,11 @@ def thin_departed(view: StreamView, stream: str) -> list[Declare]:
         return []
     history = [last, *(index for index in snapshots if conflicts.continues(view.ctx, last, index))]
     sampled = last_compared(history)
-    outgrown = [older for newer, older in pairwise(history) if data_bytes(older) <= data_bytes(newer)]
+    outgrown = []
+    for newer, older in pairwise(history):
+        is_checked = STEADY_MARK in newer.meta or any(index.order >= newer.order for index in sampled)
+        if (is_checked or (PAGES, "log") in newer.meta) and data_bytes(older) <= data_bytes(newer):
+            outgrown.append(older)
     return pruning.retire_snapshots(view, stream, [index for index in outgrown if index not in sampled])
 
 

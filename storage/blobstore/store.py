@@ -18,6 +18,7 @@ from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
 from storage.blobstore.safe_paths import ensure_folder, entry_status, remove_if_there
+from storage.checkouts import hide_from_git
 from storage.errors import StoreRejectedError, failure
 from storage.files import FileLayer, opened, write_synced
 from storage.portable.no_follow import FILE_FLAGS
@@ -44,6 +45,7 @@ class Store:
     mount_point: Path = Path("/")  # of the file system that held the root when the store was opened
     device: int = 0  # of that file system
     replica_folders: tuple[str, ...] = ()  # those of the fleet, and former ones that still have replicas
+    spare_notes: Path | None = None  # outside the store, for copies of the notes of assembled replicas
 
     @property
     def own(self) -> Path:
@@ -113,6 +115,7 @@ def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False)
         folders = [own, own / "staging", own / "staging" / node, own / "versions", own / "claims"]
         for folder in folders:
             _ensure_real_folder(files, folder)
+        hide_from_git(own)
         return Store(root, node, shared, _store_id(files, own, node), _mount_point(root), os.stat(own).st_dev)
     except OSError as error:
         raise StoreRejectedError(f"the store {own} cannot be opened: {failure(error, 'prepare it')}") from error

@@ -28,6 +28,7 @@ from storage.blobstore.file_io import TEMP_FILE_FLAGS
 from storage.blobstore.own_links import removing_link
 from storage.blobstore.safe_paths import StatSignature, signature_of
 from storage.blobstore.store import Store
+from storage.checkouts import hide_in_checkout, remove_hidden
 from storage.errors import FileGoneError, storage_errors
 from storage.files import FileLayer
 from storage.portable.no_follow import FILE_FLAGS, FOLDER_FLAGS
@@ -144,7 +145,7 @@ class VolumeLinks:
             if not any(path.parent == folder for path in self._new):
                 with suppress(FileNotFoundError), _opened_folder(folder.parent) as fd:
                     os.rmdir(folder.name, dir_fd=fd)
-                folder.parent.rmdir()
+                remove_hidden(folder.parent)
 
     def tidy(self, parents: Collection[Path], held: Callable[[], Iterable[str]]) -> None:
         """Touch this node's directories, and delete the files that no node needs. `held` lists the locations.
@@ -215,6 +216,8 @@ def _opened(folder: Path, make: bool = False) -> Iterator[int]:
                     os.mkdir(name, mode, dir_fd=fd)
                     os.fsync(fd)
             fd = stack.enter_context(_opened_folder(name, fd))
+            if name == HELD_FOLDER:
+                hide_in_checkout(folder.parent, fd)
         yield fd
 
 

@@ -50,7 +50,7 @@ LAYERS = {
     """,
     "storage": """
         portable
-        files mounts errors
+        files mounts errors checkouts
         archive
         wal manifest blobstore segments snapshots
         offline_disk
@@ -163,7 +163,7 @@ ALLOWED_IMPORTS: dict[str, str] = {
 # The modules that those imports may load in turn: values, formats and file access, but no heuristic.
 ALLOWED_INDIRECTLY: dict[str, str] = {
     "node/reader": """
-        protocol.config_hash protocol.fleet protocol.multimap
+        protocol.config_hash protocol.fleet protocol.multimap storage.checkouts
         protocol.collector.entries protocol.collector.margins protocol.collector.snapshots
         storage.files storage.portable storage.blobstore.file_io storage.blobstore.hashing storage.blobstore.locations
         storage.blobstore.own_removals storage.blobstore.safe_paths storage.blobstore.store storage.blobstore.under_way

@@ -135,6 +135,9 @@ class FileCheck:
 
     async def _find_unknown_content(self) -> None:
         store = self._agent.store
+        for path in self._agent.survivors.paths()[:UNKNOWN_MAX]:
+            self.pending[path] = Reason(Code.LOST, "it has outlived a deleted store, and may be the only copy")
+            self.commands[path] = self._agent.absent_content.remedy
         for content in (await unadopted(self._agent))[:UNKNOWN_MAX]:
             path = content["path"]
             self.pending[path] = AMONG_REPLICAS if path.startswith(store.replica_folders) else UNKNOWN_CONTENT

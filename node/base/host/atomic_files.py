@@ -8,6 +8,7 @@ import stat
 from io import FileIO
 from pathlib import Path
 
+from storage.checkouts import hide_in_checkout
 from storage.portable.attributes import set_mode
 from storage.portable.drive_cache import flush_drive
 
@@ -49,6 +50,7 @@ def _write_durably(path: Path, content: bytes, mode: int) -> None:
 def make_node_folder(path: Path) -> None:
     """Create a data directory and its parents. An existing directory keeps its permissions."""
     path.mkdir(mode=NODE_FOLDER_MODE, parents=True, exist_ok=True)
+    hide_in_checkout(path)
 
 
 def open_lock(path: Path) -> FileIO:

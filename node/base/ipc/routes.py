@@ -350,6 +350,14 @@ ROUTES: Mapping[str, Route] = {
         owners_only=True,
         reads=ANY_NAME,
     ),
+    # Stores the replicas that have outlived this node's store, if no live node has their data.
+    "adopt_survivors": Route(
+        "adoption",
+        {
+            "root": _TEXT,  # a real path; nothing happens unless it is this node's root
+        },
+        owners_only=True,
+    ),
     # On a node without peers, adds the snapshots that its buckets have of a stream, and copies its holds and lease in
     # both directions. Fails if a bucket cannot be listed.
     "adopt_stream": Route(

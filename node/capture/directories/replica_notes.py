@@ -13,7 +13,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from node.base.host.atomic_files import replace_file
+from node.capture.streams.note_files import NoteFiles
 from protocol.names import path_key
 from protocol.values import Place
 from storage.archive.tree import read_tree
@@ -48,6 +48,7 @@ class Notes:
     def __init__(self, blobstore: BlobStore) -> None:
         self._root = blobstore.store.root
         self._folder = blobstore.store.own / NOTES_FOLDER
+        self._files = NoteFiles(self._folder, blobstore.store.spare_notes)
         self._trees = blobstore.trees
         self.by_stream: dict[str, Note] = {}
 
@@ -88,8 +89,7 @@ class Notes:
 
     def save(self, note: Note, hashes: bytes) -> None:
         """Replace a stream's note durably."""
-        self._folder.mkdir(exist_ok=True)
-        replace_file(self._file(note.stream), json.dumps(asdict(note)).encode() + b"\n" + hashes, 0o600)
+        self._files.save(self._file(note.stream).name, json.dumps(asdict(note)).encode() + b"\n" + hashes, 0o600)
         self._remember(note)
 
     def forget(self, stream: str) -> None:
@@ -99,7 +99,7 @@ class Notes:
             return
         if self.at(note.path) is None:
             self._trees.places.derived.pop(note.path, None)
-        self._file(stream).unlink(missing_ok=True)
+        self._files.delete(self._file(stream).name)
 
     def _remember(self, note: Note) -> None:
         """Register a replica's path as derived, so that a scan does not ingest it as a user's directory."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -30,10 +30,12 @@ from storage.archive.tree import WRITABLE, Tree, make_parents, read_tree, sync_t
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import BLOCK_BYTES
+from storage.blobstore.folder_blob import FolderBlob
+from storage.blobstore.ingest import Accepted
 from storage.blobstore.private import NO_LINK
 from storage.blobstore.safe_paths import checked_parts, refuse_own, rename_new_folder, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
-from storage.errors import InvalidPathError, NoSpaceError, storage_errors
+from storage.errors import FileChangingError, InvalidPathError, NoSpaceError, storage_errors
 from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.headers import Entry as Member
 from storage.portable.no_follow import FILE_FLAGS
@@ -293,6 +295,23 @@ class ReplicaTrees:
         except OSError:
             self._trees.swap(temp_folder, target)
             raise
+
+    def copy_to_store(self, stream: str) -> Accepted:
+        """Store a replica as an archive, unless a user has changed it."""
+        with storage_errors(f"read the replica of {stream}"):
+            replica = self._verify_or_forget(stream)
+            if replica is None:
+                raise FileChangingError(f"a program has changed the replica of {stream}; try again")
+            return self._blobstore.accept_archive(self._blocks_of(replica))
+
+    def _blocks_of(self, replica: _Replica) -> Iterator[bytes]:
+        path = replica.note.path
+        layout = Layout(replace(replica.tree.listing, mode=replica.note.mode))
+        place = self._trees.places.derived[path]
+        blob = FolderBlob(place, self._checked_path(path), replica.tree, layout, lambda place, why: None)
+        buffer = memoryview(bytearray(CHUNK_BYTES))
+        for offset in range(0, layout.size, CHUNK_BYTES):
+            yield bytes(buffer[: blob.read_into(buffer, offset)])
 
     # --- removing ---
 

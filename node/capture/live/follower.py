@@ -501,7 +501,8 @@ class Follower:
             return ()
         self._resets.note_changes(tracker, self.head)
         await self._resets.note_rewrite(tracker, self._shared.quick, self.head)
-        return await self._resets.check_if_due(tracker, self._shared.quick, began)
+        sample = await self._resets.check_if_due(tracker, self._shared.quick, began)
+        return sample or self._resets.steadiness()
 
     async def _commit(self, snapshot: Snapshot, meta: Meta) -> Record:
         """Record a snapshot in the stream, and return its index. Raises MissingPartsError if a segment is lost.

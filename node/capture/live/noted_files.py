@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -26,6 +27,7 @@ from node.capture.root.cut_replicas import is_part_of
 from node.sqlite.checks import have_same_rows
 from node.sqlite.header import HEADER_BYTES
 from node.sqlite.snapshot import connect_at_rest
+from protocol.chunks import CHUNK_BYTES
 from protocol.errors import SporeError
 from protocol.fleet import Fleet
 from protocol.replication.lineage import SMALL_BYTES_MAX
@@ -33,9 +35,10 @@ from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import hash_file
+from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import checked_parts, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
-from storage.errors import StoreError, storage_errors
+from storage.errors import FileChangingError, StoreError, storage_errors
 from storage.files import FileLayer, opened
 from storage.mounts import may_be_remote
 from storage.portable.no_follow import FILE_FLAGS
@@ -68,7 +71,7 @@ class NotedFiles:
         self._fleet = fleet
         self._root = blobstore.store.root
         self._is_shared = False  # programs on other hosts may read the files
-        self._notes = Notes(blobstore.store.own / NOTES_FOLDER)
+        self._notes = Notes(blobstore.store.own / NOTES_FOLDER, blobstore.store.spare_notes)
         self._occupied = OccupiedPaths(self._root, fleet)
         self.on_deleted: Callable[[Note], None] = lambda note: None  # a user has deleted or renamed a replica
         # These are by name.
@@ -273,6 +276,32 @@ class NotedFiles:
         self._records.pop(stream, None)
         self._needs_wal.discard(stream)
         self._notes.delete(stream)
+
+    def copy_to_store(self, stream: str) -> Accepted:
+        """Store the content of a replica that no user has changed. Raises StoreError."""
+        copies = []
+
+        def work(note: Note | None) -> Path | NoUpdate:
+            path = self._verify(note)
+            if isinstance(path, Path):
+                mode = path.stat().st_mode & 0o777
+                copies.append(self._blobstore.accept_stream(self._blocks_of(self.notes[stream]), mode))
+            return path
+
+        self._with_note(stream, work)
+        if not copies:
+            raise FileChangingError(f"a program has locked or changed the replica of {stream}; try again")
+        return copies[0]
+
+    def _blocks_of(self, note: Note) -> Iterator[bytes]:
+        if note.content == SQLITE:
+            with self._open_database(note) as (database, _):
+                yield from map(database.read, range(database.file_pages))
+        else:
+            with opened(FileLayer(), self._resolve(note.path), FILE_FLAGS) as fd:
+                yield from iter(partial(os.read, fd, CHUNK_BYTES), b"")
+        if not (note.updating or self._is_untouched(note)):
+            raise InUseError
 
     # --- removing ---
 

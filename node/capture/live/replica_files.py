@@ -92,6 +92,8 @@ class ReplicaFiles(NotedFiles):
         def work(note: Note | None) -> Path | NoUpdate:
             if note is None:
                 return self._create(records, paths, is_wanted)
+            if note.order > newest.order:
+                return self._verify(note)
             is_current = note.order >= newest.order and not note.updating
             # Release 0.6.0 keeps a shared root's replicas below `peers/`, and a finished file gets no further update.
             may_rebuild = not is_current or (self._blobstore.store.shared and note.order == newest.order)
@@ -201,10 +203,17 @@ class ReplicaFiles(NotedFiles):
             is_free = self._is_free(path)
             if not is_free and self._occupied.is_new(path) and self._adopt_if_equal(records, path):
                 return self._root / path
-            if is_free or self._occupied.may_set_aside(path):
+            if is_free or (self._occupied.may_set_aside(path) and not self._may_be_later_state(path, newest)):
                 self._require_space(marks.file_bytes_of(newest), is_wanted)
                 return self._write_new_file(records, path)
         return NoUpdate.NO_FREE_PATH
+
+    def _may_be_later_state(self, path: str, record: Record) -> bool:
+        """Whether a file without a note is newer than a record, and may be a replica from an earlier store."""
+        with suppress(OSError):
+            store_ns = (self._blobstore.store.own / "store").stat().st_mtime_ns
+            return modified_ns(record) < os.lstat(self._root / path).st_mtime_ns < store_ns
+        return False
 
     def _adopt_if_equal(self, records: Sequence[Record], path: str) -> bool:
         """Make a database without a note our replica, if it has exactly a snapshot's data. Return whether it has.

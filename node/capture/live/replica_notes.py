@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from node.base.files.stability import log_identity
-from node.base.host.atomic_files import replace_file
+from node.capture.streams.note_files import NoteFiles
 from protocol.names import path_key
 
 NOTES_FOLDER = "live"  # below `.spore`
@@ -100,7 +100,8 @@ class Note:
 class Notes:
     """The notes of one root. The methods block and are thread-safe. Any thread may read the two tables."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, spares: Path | None = None) -> None:
+        self._files = NoteFiles(folder, spares)
         self._folder = folder
         self._lock = threading.Lock()
         self.by_stream: dict[str, Note] = {}
@@ -127,14 +128,13 @@ class Notes:
         """Make a note current, and store it atomically so that the file is still known as ours after a restart."""
         with self._lock:
             self._remember(note.stream, note)
-            self._folder.mkdir(exist_ok=True)
-            replace_file(self._file(note.stream), _encode(note), 0o644)
+            self._files.save(self._file(note.stream).name, _encode(note), 0o644)
 
     def delete(self, stream: str) -> None:
         """Delete a note. Any file at its path then belongs to a user."""
         with self._lock:
             self._remember(stream, None)
-            self._file(stream).unlink(missing_ok=True)
+            self._files.delete(self._file(stream).name)
 
     def _remember(self, stream: str, note: Note | None) -> None:
         """Replace a note in memory. Other threads read the tables, so an entry that stays is never absent."""

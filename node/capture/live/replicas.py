@@ -27,7 +27,7 @@ from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.events import CatchUp, ReplicaDeleted, Withdrawn
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, InvalidNameError, called, is_composite, kind_in, name_apart, plain_name
-from protocol.replication.lineage import is_database, is_small_database
+from protocol.replication.lineage import is_database, is_small_database, kept_label
 from protocol.replication.path_rule import aged_parents
 from protocol.retention import live_expiry
 from protocol.streams import pruning
@@ -106,7 +106,8 @@ class Replicas(Assembler):
         adjusted = []
         for item in items:
             note = self.files.notes.get(item.record.name) if item.path else None
-            if note is not None and note.order >= item.record.order:
+            may_be_lost = note is not None and note.stream in self.frozen and note.kept_label != kept_label(item.record)
+            if may_be_lost or (note is not None and note.order >= item.record.order):
                 adjusted.append(Publication(item.record, None))
                 continue
             if note is not None and note.content != SQLITE:
@@ -514,7 +515,7 @@ class Replicas(Assembler):
         policy = self._context.core.policy
         paths = self._candidate_paths(newest)
         is_kept = self._is_holder([newest]) and policy.receives_for_store() and not policy.was_cleaned_up(newest)
-        if not (paths and is_kept):
+        if not (paths and is_kept) or called(newest.name) in self.frozen:
             return lambda: NoUpdate.NOT_KEPT
         return partial(self.files.update, records, paths, is_wanted=policy.wants(newest))
 

@@ -101,6 +101,10 @@ class ResetGuard:
             self._candidates.before_rewrite = self._candidates.before_rewrite or head
             self.check_soon()
 
+    def steadiness(self) -> Meta:
+        """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""
+        return () if self._candidates.snapshots() else (live_retention.STEADY_MARK,)
+
     def note_commit(self, index: Record) -> None:
         """Make a new snapshot the one that the next check compares with, if it has a row sample."""
         if text_in(index.meta, NOTE):

@@ -160,7 +160,7 @@ class Vacancies:
         for vacancy in burst:
             del self._unreported[vacancy]
         if any(self._propagation.states_at(vacancy.path) for vacancy in burst):
-            why = "the root was emptied, so other nodes keep its files; to delete them there too, use `spore rm`"
+            why = "the root was emptied, which deletes nothing on other nodes; for that, use `spore rm`"
             self._ingestor.report(Report("warning", "delete_refused", why))
 
     def _end_of_burst(self, began: float) -> float:

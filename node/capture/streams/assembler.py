@@ -38,6 +38,7 @@ class Assembler(ABC):
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
+        self.frozen: Collection[str] = ()  # these replicas may be the only copies of their data
         self._stale: set[str] = set()
         self._running: set[str] = set()
         self._due_at: dict[str, float] = {}
@@ -150,7 +151,7 @@ class Assembler(ABC):
         loop = self._context.loop
         began, had_file, seconds = loop.time(), stream in self._built(), HELD_SECONDS
         try:
-            seconds = await self._refresh(stream)
+            seconds = 0.0 if stream in self.frozen else await self._refresh(stream)
             self._troubles.pop(stream, None)
         except SporeError as error:
             last, failures = self._troubles.get(stream, (NO_REASON, 0))

@@ -16,7 +16,7 @@ from protocol.errors import Code, Reason, SporeError, code_in
 from protocol.names import called, check_name
 from protocol.streams.durability import CONFIGURED, Demand, is_durable, lacking
 from protocol.streams.writer import EpochWriter, KeepPolicy
-from protocol.values import Digest, Record
+from protocol.values import Digest, Place, Record
 from storage.blobstore.ingest import Accepted
 
 WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
@@ -155,3 +155,10 @@ async def _ask(context: AgentContext, event: e.Put | e.Inherit | e.Declare | e.A
 
 def _numbered(event: e.Put | e.Inherit | e.Declare | e.Await, request: int) -> e.Event:
     return replace(event, request=request)
+
+
+async def discard_unused(context: AgentContext, place: Place) -> None:
+    """Release the agent's own copy of adopted content, and delete it unless it was recorded as an artifact."""
+    context.blobstore.unpin(place)
+    if context.core.ctx.place(place.path) is None:
+        await asyncio.to_thread(context.blobstore.unlink, (place,))

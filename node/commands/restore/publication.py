@@ -17,6 +17,7 @@ from node.commands.restore.plan import Plan
 from node.commands.restore.staging import set_attributes
 from node.saves.attempts import files_in
 from node.saves.checkpoints import checkpoints_in
+from storage.checkouts import hide_in_checkout
 from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.walk import make_deletable
 from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING, Entry
@@ -95,6 +96,7 @@ def private_folder(root: str, name: str) -> str:
     status = os.lstat(path)
     if not stat.S_ISDIR(status.st_mode) or status.st_uid not in (os.geteuid(), _owner_of_new_files(root)):
         raise PermissionError(errno.EACCES, "it is not a directory of yours; move it away", path)
+    hide_in_checkout(Path(path))
     return path
 
 
@@ -191,7 +193,7 @@ def move(source: str, target: str) -> None:
             raise
         holder = private_folder(os.path.dirname(target), RESTORING)
         _remove_folder(holder)
-        os.mkdir(holder, 0o700)
+        private_folder(os.path.dirname(target), RESTORING)
         is_folder = stat.S_ISDIR(os.lstat(source).st_mode)
         try:
             _copy(source, f"{holder}/copy")

@@ -37,6 +37,7 @@ from node.commands.restore.stored_content import stored_hashes
 from node.saves.checkpoints import checkpoints_in
 from protocol.errors import Code, code_of
 from protocol.runs.restored_files import RestoredState
+from storage.checkouts import GITIGNORE
 from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.spellings import SAME_NAME
 from storage.portable.walk import files_below, ignore_error
@@ -536,7 +537,7 @@ def _clear(work: Path, keeps_saves: bool) -> None:
     if not (keeps_saves and _has_files(f"{work}/{SAVES}")):
         shutil.rmtree(work)
         return
-    for path in set(work.iterdir()) - {work / SAVES}:
+    for path in set(work.iterdir()) - {work / SAVES, work / GITIGNORE}:
         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 

@@ -76,7 +76,8 @@ def scratch_for(context: TransportContext, request: FetchRequest) -> Iterator[Sc
 @contextlib.contextmanager
 def _owned(folder: Path) -> Iterator[Scratch]:
     try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        for each in (folder.parents[1], folder.parent, folder):  # but not a deleted store or root
+            each.mkdir(exist_ok=True, mode=0o700)
         lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise ScratchRejectedError(f"{folder} cannot be created: {error.strerror or error}") from error

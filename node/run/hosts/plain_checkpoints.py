@@ -30,6 +30,7 @@ from node.saves.attempts import files_in
 from node.saves.checkpoints import Found, checkpoints_in
 from node.saves.formats import DamagedError, parse_json, read_whole
 from protocol.steps import is_called_latest, is_same_step, newest_of, series_key, step_of
+from storage.checkouts import remove_hidden
 from storage.portable.attributes import set_mtime
 from storage.snapshots.entries import RESTORING, Entry
 from storage.snapshots.listing import Listing
@@ -164,7 +165,7 @@ def copy_newest(source: Source, folder: Path, globs: Sequence[str], is_first_hos
         _mark_copies(folder, globs, wanted)
     shutil.rmtree(staging)
     with suppress(OSError):
-        staging.parent.rmdir()
+        remove_hidden(staging.parent)
 
 
 def _unchanged_copies(folder: Path, globs: Sequence[str]) -> set[str]:

@@ -24,6 +24,7 @@ from node.commands.restore.staging import Staging
 from node.commands.restore.workflow import SAVES
 from node.commands.workflows.free_space import require_space
 from protocol.errors import Code
+from storage.checkouts import remove_hidden
 from storage.portable.errors import FileError
 from storage.portable.shares import PARTIAL, Blocks, Download, Needs, Row
 from storage.portable.walk import ignore_error, walk
@@ -178,7 +179,7 @@ def _remove_with_parent_if_empty(top: Path) -> None:
     """Remove `.spore-restore/saves` and then `.spore-restore`, unless another download still has files there."""
     with suppress(OSError):
         top.rmdir()
-        top.parent.rmdir()
+        remove_hidden(top.parent)
 
 
 def _publish(staging: Path, checkpoint: Path) -> None:

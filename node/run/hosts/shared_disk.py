@@ -12,6 +12,7 @@ from node.run.hosts.rendezvous import Rendezvous
 from node.run.restoring.tidying import HOST_MARKER
 from protocol.errors import Code
 from protocol.shares.records import Job
+from storage.checkouts import remove_hidden
 from storage.snapshots.entries import ASIDE
 
 
@@ -28,7 +29,7 @@ def host_marker(folder: Path, token: str) -> Iterator[None]:
     finally:
         with suppress(OSError):
             marker.unlink()
-            marker.parent.rmdir()
+            remove_hidden(marker.parent)
 
 
 def remove_stale_markers(folder: Path, tokens: Collection[str] = ()) -> None:

@@ -18,6 +18,7 @@ from node.commands.restore.workflow import discard_staged
 from node.saves.attempts import files_in
 from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.private_directory import make_private_directory, private_directory, served_by
+from storage.checkouts import GITIGNORE, remove_hidden
 from storage.snapshots.entries import ASIDE
 
 HOST_MARKER = "host-"  # in `.spore-aside`, while the hosts of a job meet; see `node.run.hosts.shared_disk`
@@ -39,7 +40,7 @@ def move_out(folder: Path, private: Path, say: Callable[[str], None]) -> Path:
         say(f"warning: the command can see {inside}, which cannot be moved to {private}: {error.strerror or error}")
         return inside
     with suppress(OSError), writable(str(folder)):
-        inside.rmdir()
+        remove_hidden(inside)
     return private
 
 
@@ -74,7 +75,7 @@ def tidy_top_level(folder: Path, data: Path, visible: Collection[Path], say: Cal
                 make_private_directory(served, data, visible)
             elif entry.is_dir():
                 has_files = True
-            elif not entry.name.startswith(HOST_MARKER):  # a record, which the restore has already applied
+            elif not entry.name.startswith((HOST_MARKER, GITIGNORE)):  # a record, which the restore has already applied
                 _move_into(entry, private)
     place = move_out(folder, private, say)
     if has_files:

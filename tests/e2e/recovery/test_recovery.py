@@ -288,7 +288,7 @@ def test_a_database_with_a_damaged_segment_returns_while_its_pages_survive(tmp_p
 def damage(root, random):
     """Flip, cut, zero or delete a few files. The two copies of the catalog are hit more often than by chance."""
     files = sorted(path for path in (root / ".spore").rglob("*") if path.is_file() and path.stat().st_size)
-    files = [path for path in files if "/links/" not in str(path)]
+    files = [path for path in files if "/links/" not in str(path) and path.name != ".gitignore"]
     chosen = random.sample(files, random.randint(1, 1 + len(files) // 6))
     chosen += [path for path in files if CATALOG in str(path) and path not in chosen and random.random() < 0.3]
     for path in chosen:

@@ -24,11 +24,12 @@ from protocol.replication.lineage import (
     lineage_of,
     states_of,
 )
-from protocol.retention.live_retention import HOUR_MS, LivePolicy
+from protocol.retention.live_retention import HOUR_MS, STEADY_MARK, LivePolicy
 from protocol.retention.predecessors import retire_history, thin_departed
+from protocol.retention.survivors import Standing, is_covered, judge, version_for
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter
-from protocol.values import MODIFIED, SNAPSHOT_MARK, USED, Holding, Record
+from protocol.values import MODIFIED, SNAPSHOT_MARK, STREAMED_MARK, USED, Holding, Record, State
 from tests.support.core.cores import Bench, fleet, member, only, place, record, store_of
 
 FLEET = fleet(
@@ -342,7 +343,7 @@ def test_holders_thin_a_departed_writers_history_and_keep_its_last_games(
     states = []
     for number, size in enumerate((10, 20, 30, 5, 6, 7, 8), 1):
         state = write(beta, "snapshot", number)
-        states.append(replace(state, meta=(*state.meta, (USED, size), *[(NOTE, "rows")] * (number <= 2))))
+        states.append(replace(state, meta=(*state.meta, (USED, size), (NOTE, "rows") if number <= 2 else STEADY_MARK)))
     _, sampled, before_reset, _, _, durable, half_sent = states
     alpha = trainer(*states, half_sent=(half_sent,))
     alpha.told("gamma", member("beta", ephemeral=ephemeral))
@@ -354,3 +355,47 @@ def test_holders_thin_a_departed_writers_history_and_keep_its_last_games(
     left = [half_sent, durable, before_reset, sampled] if is_thinned else states[::-1]
     assert alpha.core.streams.snapshots(NAME) == left
     assert not thin_departed(alpha.core.streams, NAME)
+
+
+def test_thinning_keeps_the_snapshot_before_an_unchecked_reset_that_did_not_shrink_the_database() -> None:
+    beta = machine("old")
+    states = []
+    for number, marks in enumerate(([(NOTE, "rows")], [STEADY_MARK], [STEADY_MARK], []), 1):
+        state = write(beta, "snapshot", number)
+        states.append(replace(state, meta=(*state.meta, (USED, number), *marks)))
+    sampled, _, before_reset, last = states
+    alpha = trainer(*states)
+    alpha.told("gamma", member("beta", ephemeral=True))
+    alpha.tick(25 * HOUR_MS)
+    alpha.compares("gamma", "delta")
+    for event in thin_departed(alpha.core.streams, NAME):
+        alpha.done(event)
+    alpha.tick()
+    assert alpha.core.streams.snapshots(NAME) == [last, before_reset, sampled]
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_a_replica_that_outlived_all_stores_stays_until_its_own_state_is_stored(has_successor: bool) -> None:
+    beta = machine("old")
+    older, lost = write(beta, "snapshot", 1), write(beta, "snapshot", 2)
+    successors = [write(machine("new", 5), "snapshot", 3)] * has_successor
+    alpha = trainer(older, lost, *successors, half_sent=(lost,))
+    alpha.has(Holding("gamma", store_of("deleted"), lost.digest, lost.hlc)).compares("gamma", "delta")
+    view = alpha.core.streams
+    assert judge(view, NAME, lost.hlc, is_wanted=True) is (Standing.IN_THE_WAY if successors else Standing.ONLY_COPY)
+    assert not is_covered(view, lost)
+    version = version_for(view, replace(lost, name=NAME, digest=bytes([9]) * 32))
+    assert version.name == (name_apart(NAME, kept_label(lost)) if successors else NAME)
+    alpha.has(*copies(version)).told("gamma", version)
+    assert judge(view, NAME, lost.hlc, is_wanted=True) is Standing.REPLACEABLE
+    assert is_covered(view, lost)
+
+
+def test_an_adopted_survivor_does_not_outrank_a_later_state_to_get_above_a_tombstone() -> None:
+    beta = machine("old")
+    older, newer, whole = write(beta, "snapshot", 1), write(beta, "snapshot", 2), write(beta, "database", 3)
+    tombstone = replace(whole, state=State.DELETED, meta=(STREAMED_MARK,))
+    view = Bench(of=FLEET).has(older, newer, tombstone).boot().core.streams
+    low, high = (version_for(view, replace(each, name=NAME, digest=bytes([9]) * 32)) for each in (older, newer))
+    assert (low.conflict_of, high.name) == (NAME, NAME)
+    assert low.hlc < newer.hlc < tombstone.hlc < high.hlc

@@ -26,7 +26,7 @@ def test_a_new_store_has_its_folders_and_a_uuid_that_stays(tmp_path: Path) -> No
 
     assert first == again
     assert first.uuid == UUID((tmp_path / "files/.spore/store").read_text().strip()).bytes
-    assert sorted(os.listdir(first.own)) == ["claims", "staging", "store", "versions"]
+    assert sorted(os.listdir(first.own)) == [".gitignore", "claims", "staging", "store", "versions"]
     assert os.listdir(first.own / "staging") == ["node-a"]
 
 

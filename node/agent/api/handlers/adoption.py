@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -28,13 +29,14 @@ from protocol.wire.rows import pack_record, unpack_record
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.artifacts import AdoptedStream, RecordStanding, UnsafeHold
+    from node.base.ipc.json_types.commands import AdoptionRow
 
 RECORDS_AT_ONCE = 500  # per commit: about 30 ms of work for the event loop
 
 
 @dataclass(frozen=True)
 class AdoptionHandler:
-    """Handles the requests `adopt_records` and `adopt_stream`."""
+    """Handles the requests `adopt_records`, `adopt_survivors` and `adopt_stream`."""
 
     agent: Agent
 
@@ -69,6 +71,10 @@ class AdoptionHandler:
     async def _record(self, records: list[Record]) -> None:
         for first in range(0, len(records), RECORDS_AT_ONCE):
             await ask_core(self.agent, partial(e.AdoptRecords, records=tuple(records[first : first + RECORDS_AT_ONCE])))
+
+    async def adopt_survivors(self, root: str) -> list[AdoptionRow]:
+        own_root = await asyncio.to_thread(self.agent.store.root.resolve)
+        return await self.agent.absent_content.adopt_root() if root == str(own_root) else []
 
     async def adopt_stream(self, name: str) -> AdoptedStream:
         """Record the snapshots that this node's buckets have of a stream. No content is downloaded.

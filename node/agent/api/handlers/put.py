@@ -34,7 +34,7 @@ from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
 from node.capture.root.cut_files import cut_meta
 from node.capture.root.incoming_puts import PUT_BYTES_MIN, IncomingPut
-from node.capture.streams.writer import release, wal_space
+from node.capture.streams.writer import discard_unused, release, wal_space
 from protocol import effects as f
 from protocol import events as e
 from protocol.chunks import digest_of
@@ -44,7 +44,7 @@ from protocol.errors import Code, reason_of
 from protocol.fleet import FILE_KIND, Kind
 from protocol.names import called, folder_name, name_of
 from protocol.replication.exposure import is_too_much
-from protocol.values import COPIES_ASKED, MODIFIED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record, number_in
+from protocol.values import COPIES_ASKED, MODIFIED, NO_DIGEST, SNAPSHOT_MARK, Digest, Record, number_in
 from protocol.wire.fields import META_BYTES_MAX, WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.spooling import Followed, Stream
@@ -241,14 +241,8 @@ class PutHandler:
             raise ApiError(f"this record cannot be adopted: {error}", EXIT_USAGE) from error
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
-                await self._discard_unused(accepted.source.place)
+                await discard_unused(self.agent, accepted.source.place)
         return _response(record, answer.copies or int(not self.agent.core.ctx.excluded))
-
-    async def _discard_unused(self, place: Place) -> None:
-        """Release the agent's own copy of uploaded content, and delete it unless it was recorded as an artifact."""
-        self.agent.blobstore.unpin(place)
-        if self.agent.core.ctx.place(place.path) is None:
-            await asyncio.to_thread(self.agent.blobstore.unlink, (place,))
 
     async def missing(self, records: list[Any], left_ms: int) -> list[RecordStanding]:
         try:

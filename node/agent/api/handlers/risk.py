@@ -20,6 +20,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.names import PART_KIND, called, folder_name, is_composite, is_held
 from protocol.replication.pending import PendingReplication
+from protocol.retention.survivors import is_covered
 from protocol.runs.health import Protection
 from protocol.shares.saves import Save
 from protocol.streams.output import is_output
@@ -188,11 +189,13 @@ class RiskHandler:
         if is_output(record.name) and not core.members.is_alive(record.origin) and record.origin != self.agent.node:
             return None  # the last second of a dead machine's output is expected to be missing
         holdings = core.ctx.catalog.holdings(record.digest)
-        there = {h.store for h in holdings if core.members.is_alive(h.node)}
+        there = {h.store for h in holdings if core.members.is_alive(h.node) and core.members.counts(h.node, h.store)}
         if core.backlog.has_bytes(record.digest):
             there.add(core.ctx.store)
         needed = core.policy.copies_needed(record)
         if there and (len(there) > needed or core.backlog.durable_by(record, holdings, needed)):
+            return None
+        if not there and is_covered(core.streams, record):
             return None
         at_origin = not there and self._may_be_on_its_way(record)
         away = {h.node for h in holdings if not core.members.is_alive(h.node)}

@@ -1,4 +1,4 @@
-"""Stores the content of this node's own root that no record describes, under new names."""
+"""Stores the content of this node's own root that has outlived its store, or that no record describes."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from protocol.errors import NO_REASON, Code, reason_of
 def adopt_unknown_content(delivery: Delivery, source: Path) -> None:
     """Put what `spore safe` reports as unknown, if `source` is the agent's root. Raises CommandError."""
     client = delivery.client
+    unknown = []
     try:
         unknown = client.ask("unknown_content", root=str(source.resolve()))
+        delivery.rows += client.ask("adopt_survivors", root=str(source.resolve()))
     except AgentResponseError as error:
         if error.code is not Code.UNSUPPORTED_REQUEST:
             raise
-        return
     sources = [Source(source / row["path"], *row["name"].split("/", 1)) for row in unknown]
     pipeline = Pipeline(client.directory, Terms(), sources, lambda tally: None)
     pipeline.run()

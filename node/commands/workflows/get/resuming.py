@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 
+from storage.checkouts import GITIGNORE, hide_in_checkout
 from storage.portable.attributes import set_mode
 from storage.portable.destination import Block, append_blocks, write_file
 from storage.portable.errors import DamagedError
@@ -80,6 +81,7 @@ def _lock(folder: Path, stack: ExitStack) -> bool:
             with suppress(OSError):
                 folder.rmdir()  # a mount may map the owner of the directory that was just created
             return False
+        hide_in_checkout(folder)
         lock = stack.enter_context(open(folder / LOCK, "ab"))  # noqa: SIM115
     except OSError:
         return False
@@ -125,7 +127,7 @@ class KeptFiles:
         return self.folder / f".{self.digest}-{offset}.part"
 
     def _delete_others(self) -> None:
-        wanted = {LOCK, *(self._path(start).name for start, _ in self.ranges)}
+        wanted = {LOCK, GITIGNORE, *(self._path(start).name for start, _ in self.ranges)}
         for found in list(os.scandir(self.folder)):
             if found.is_dir(follow_symlinks=False):
                 shutil.rmtree(found.path)

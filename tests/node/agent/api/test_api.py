@@ -261,6 +261,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             "resolve",
             "adopt_records",
             "adopt_stream",
+            "adopt_survivors",
             "put",
             "get",
             "ls",

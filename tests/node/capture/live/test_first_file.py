@@ -43,7 +43,7 @@ class Holder:
         hosts = {name: Host(name, address=f"{name}:7946") for name in ("alpha", "beta")}
         self.bench = Bench(of=Fleet("test", hosts=hosts)).boot().connect("beta")
         self.store: Any = MemoryStore(self.staging)
-        self.store.store = SimpleNamespace(root=folder, own=folder, shared=False)
+        self.store.store = SimpleNamespace(root=folder, own=folder, shared=False, spare_notes=None)
         self.store.space = SimpleNamespace(can_spare=lambda size: self.has_space)
         self.store.space.make_room_for_file = self.store.space.can_spare
         self.store.place_at = lambda path: None

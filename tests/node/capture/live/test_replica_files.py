@@ -57,6 +57,7 @@ class Holder:
         self.copy = Replicator(DatabaseSource(str(writer.path)), root.parent)
         self.blobstore = self.copy.store
         self.blobstore.store = SimpleNamespace(root=root, own=root / ".spore", shared=False, present=lambda files: True)
+        self.blobstore.store.spare_notes = None
         self.blobstore.space = SimpleNamespace(can_spare=lambda size: True, make_room_for_file=lambda size: True)
         self.blobstore.place_at = lambda path: None
         self.restart()
@@ -428,7 +429,7 @@ def test_a_log_grows_in_place_until_it_is_rotated(tmp_path, monkeypatch, rotated
     source = tmp_path / "train.log"
     source.touch()
     copy = Replicator(LogSource(tmp_path, source.name), tmp_path)
-    copy.store.store = SimpleNamespace(root=root, own=root / ".spore", shared=False)
+    copy.store.store = SimpleNamespace(root=root, own=root / ".spore", shared=False, spare_notes=None)
     copy.store.space = SimpleNamespace(can_spare=lambda size: True)
 
     def restart_and_update(number, content):
