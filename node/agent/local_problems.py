@@ -119,7 +119,7 @@ def _extra_files(agent: Examined) -> Iterator[Problem]:
     for file in agent.delivery_monitor.extra():
         message = f"{file['path']} should be gone: {file['why']}"
         move = shell.command("mv", "-v", agent.store.root / file["path"])  # it may have a user's changes
-        create = shell.command("mktemp", "-d", agent.directory.absolute() / "extra.XXXXXX")
+        create = shell.command("mktemp", "-d", "-p", agent.directory.absolute())
         remedy = f'{move} "$({create})"'
         yield Problem(Event.EXTRA_FILE, agent.node, message, remedy, file["path"], is_warning=not file["name"])
 
