@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import json
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -53,8 +54,9 @@ class Examined(AgentContext):
     watches: Watches
     health: Readings
 
+    @abstractmethod
     def not_applied(self) -> list[str]:
-        raise NotImplementedError
+        """List the settings that are not in effect."""
 
 
 def _agent(agent: Examined) -> Iterator[Problem]:
@@ -119,7 +121,7 @@ def _extra_files(agent: Examined) -> Iterator[Problem]:
     for file in agent.delivery_monitor.extra():
         message = f"{file['path']} should be gone: {file['why']}"
         move = shell.command("mv", "-v", agent.store.root / file["path"])  # it may have a user's changes
-        create = shell.command("mktemp", "-d", "-p", agent.directory.absolute())
+        create = shell.command("mktemp", "-d", agent.directory.absolute() / "extra.XXXXXX")
         remedy = f'{move} "$({create})"'
         yield Problem(Event.EXTRA_FILE, agent.node, message, remedy, file["path"], is_warning=not file["name"])
 
