@@ -45,8 +45,8 @@ Exclusion = Literal["", "ignored", "secret"]
 _SECRETS = Patterns(SECRETS)
 _DEFAULTS = Patterns((*REGENERATED, *SECRETS))
 _INSTALLED = Patterns((*ENVIRONMENT, *CONDA_ENVIRONMENT))
-# Only git's repositories are checked for unpushed work, and users also save files beside an environment's own.
-_REGENERATED_IN_ROOT = Patterns((*REGENERATED, "*.py[co]", "*.egg-info/", "!.hg/", "!.svn/", "!.venv/"))
+# Only git's repositories are checked for unpushed work, and users also save files in `.venv` and `.cache`.
+_REGENERATED_IN_ROOT = Patterns((*REGENERATED, "*.py[co]", "*.egg-info/", "!.hg/", "!.svn/", "!.venv/", "!.cache/"))
 
 
 @lru_cache(maxsize=1024)  # every scan rereads the files

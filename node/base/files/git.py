@@ -12,21 +12,31 @@ import re
 import subprocess
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 GIT_SECONDS_MAX = 60
 TEXT_BYTES_MAX = 16 << 20  # larger files are not read into memory to convert their line ends
 LFS_POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{}\nsize {}\n"  # git-lfs, docs/spec.md
 
 # Shallow and single-branch clones have fetched commits that no remote branch reaches: gitrepository-layout(5).
-_FETCHED = {"shallow": r"^(\w+)$", "FETCH_HEAD": r"^(\w+)\t.*[^.\n]$", "logs/HEAD": r"^0+ (\w+) [^\t]*\tclone: "}
+_FETCHED = {  # a commit and its source
+    "shallow": r"^(\w+)()$",
+    "FETCH_HEAD": r"^(\w+)\t.*?\t(?:.*?' of )?(.*)$",
+    "logs/HEAD": r"^0+ (\w+) [^\t]*\tclone: from (.*)$",
+}
 _MADE_HERE = r"^\w+ (\w+) [^\t]*\t(?!clone|checkout|reset)"  # in `logs/HEAD`
+
+# A partial clone runs configured programs to fetch missing objects: git-upload-pack(1). git before May 2024 lacks the
+# first variable. It runs `git remote-NAME` for an allowed protocol, even an empty one, but no alias can contain "_".
+_NO_FETCH = {"GIT_NO_LAZY_FETCH": "1", "GIT_ALLOW_PROTOCOL": "_"}
+_NO_PROGRAMS = ("-c", "core.fsmonitor=", "-c", "help.autocorrect=0")
 
 
 def run_git(top: str, *arguments: str, given: str = "") -> str:
     """Return git's output. Raises OSError if git is missing or fails."""
-    command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting would run a program
+    command = ["git", "-C", top, *_NO_PROGRAMS, *arguments]
     env = {name: os.environ[name] for name in os.environ.keys() - {"GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"}}
-    env["GIT_ALLOW_PROTOCOL"] = ""  # so would a partial clone, to fetch missing objects: git(1), git-upload-pack(1)
+    env |= _NO_FETCH
     try:
         done = subprocess.run(
             command, input=given.encode(), capture_output=True, env=env, check=False, timeout=GIT_SECONDS_MAX
@@ -64,12 +74,15 @@ class Repository:
         head = self._run("rev-list", "-1", "--ignore-missing", "HEAD", "--").strip()
         return _ids(self._run("ls-tree", "-zr", head), column=2) if head else {}
 
-    def unpushed(self) -> list[str]:
-        """Name the branches, tags, stashes and submodules with commits that no remote is known to have."""
-        fetched = "".join(f"^{commit}\n" for file, line in _FETCHED.items() for commit in self._find(file, line))
+    def unpushed(self, root: str) -> list[str]:
+        """Name the branches, tags, stashes and submodules with commits that are known only inside `root`."""
+        sources = (found for file, line in _FETCHED.items() for found in self._find(file, line))
+        fetched = "".join(f"^{commit}\n" for commit, url in sources if not self._is_inside(url, root))
+        urls = re.findall(r"^(.*)\t(.*) \((?:fetch|push)\)", self._run("remote", "-v"), re.MULTILINE)
+        remotes = [*(f"--exclude={name}/*" for name, url in urls if self._is_inside(url, root)), "--remotes"]
 
         def only_here(*refs: str) -> set[str]:
-            listed = self._run("rev-list", "--ignore-missing", *refs, "--stdin", "--not", "--remotes", given=fetched)
+            listed = self._run("rev-list", "--ignore-missing", *refs, "--stdin", "--not", *remotes, given=fetched)
             return set(listed.split())
 
         commits = only_here("--exclude=refs/tags/*", "--exclude=refs/prefetch/*", "--all")
@@ -80,15 +93,20 @@ class Repository:
             names.append("a detached HEAD")
         for objects in self.path_of("modules").glob("**/objects/pack"):  # a submodule need not be checked out
             module = objects.parents[1]
-            if Repository(self._top, str(module)).unpushed():
+            if Repository(self._top, str(module)).unpushed(root):
                 names.append(f"the submodule {module.name}")
         if self.path_of("annex").exists():
             names.append("git-annex")
         return names
 
-    def _find(self, file: str, line: str) -> set[str]:
+    def _is_inside(self, url: str, root: str) -> bool:
+        """Two repositories in one root must not count as each other's copies."""
+        path = Path(os.path.realpath(Path(self._top, url.removeprefix("file://"))))
+        return bool(url) and os.path.exists(path) and (path.is_relative_to(root) or path.is_relative_to(self._top))
+
+    def _find(self, file: str, line: str) -> set[Any]:
         with suppress(FileNotFoundError):
-            return set(re.findall(line, self.path_of(file).read_text("latin-1"), re.MULTILINE))
+            return set(re.findall(line, os.fsdecode(self.path_of(file).read_bytes()), re.MULTILINE))
         return set()
 
 

@@ -63,15 +63,23 @@ class Checkout:
         """Yield the tracked files that differ from HEAD, and `.git` if it has unpushed commits."""
         try:
             committed = self._in_root(self._repository.committed())
-            if refs := self._repository.unpushed():
+            if refs := self._repository.unpushed(self._root):
                 why = f"has unpushed work in {', '.join(refs[:REFS_NAMED_MAX])}; push it to a branch"
                 yield self.path, Reason(Code.NO_MATCHING_KIND, why)
         except OSError as error:
             committed = {}
             yield self.path, _unreadable(error)
         for path, blob in self.tracked.items():
-            if matters(path) and (committed.get(path) != blob or self._is_edited(path, blob)):
+            if matters(path) and (committed.get(path) != blob or self._is_edited(path, blob) or self._has_log(path)):
                 yield path, UNCOMMITTED
+
+    def _has_log(self, path: str) -> bool:
+        """Whether a database has data in an untracked sidecar, which the scans count as part of it."""
+        for sidecar in (f"{path}-wal", f"{path}-journal"):
+            with suppress(OSError):
+                if sidecar not in self.tracked and os.path.getsize(os.path.join(self._root, sidecar)):
+                    return True
+        return False
 
     def _is_edited(self, path: str, blob: str) -> bool:
         """A deleted file has nothing to lose, and a submodule is a checkout of its own."""

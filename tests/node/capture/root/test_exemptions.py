@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from node.base.files import git
 from node.capture.root import symlinks, unmatched, unprotected
 from node.capture.root.unprotected import Group
 from node.config import parse_fleet
@@ -23,6 +24,7 @@ SUBMODULE = f'git submodule -q add "$PWD/../remote.git" sub; {PUSH}'
 VENV = "mkdir -p .venv/bin .venv/lib/a; touch .venv/pyvenv.cfg .venv/lib/a/b.py; ln -s /bin/sh .venv/bin/python"
 POINTER = r"printf 'version https://git-lfs.github.com/spec/v1\noid sha256:%s\nsize 4\n'"
 LFS = f"{POINTER} $(echo big | sha256sum | cut -c-64) > book; git add book; {PUSH}"
+DATABASE = rf"printf 'SQLite format 3\0' > book.db; git add book.db; {PUSH}"
 TAG = f"git checkout -q --detach; {COMMIT}; git tag -am v1 v1; git checkout -q main"
 
 # A script to run in a clean checkout, the unprotected files, and those that only a safety check names.
@@ -33,6 +35,7 @@ STATES = {
     "linked venv": (f"{VENV}; mv .venv ../env; ln -s ../env .venv", "", ""),
     "conda": ("mkdir -p env/conda-meta env/ssl; touch env/conda-meta/history env/ssl/cert.pem", "", ""),
     "data in a venv": (f"{VENV}; touch .venv/out.csv", ".venv/out.csv", ""),
+    "data in .cache": ("mkdir .cache; touch .cache/out.csv", ".cache/out.csv", ""),
     "bin outside a venv": ("mkdir src/bin; touch src/bin/x", "src/bin/x", ""),
     "untracked or ignored": ("touch src/new.py out.csv", "out.csv src/new.py", ""),
     "mercurial": ("mkdir .hg; touch .hg/x", ".hg/x", ""),
@@ -54,6 +57,10 @@ STATES = {
     "worktree": (f"git worktree add -q sub; cd sub; {EDIT}", "", "sub/play.py"),
     "submodule": (f"{SUBMODULE}; cd sub; {EDIT}", "", "sub/play.py"),
     "removed submodule": (f"{SUBMODULE}; (cd sub; {COMMIT}); git submodule -q deinit -f sub", "", ".git/"),
+    "remote in the root": (f"{COMMIT}; git clone -q . sub; git remote add -f sub sub", "", ".git/ sub/.git/"),
+    "pulled in the root": (f"git clone -q . sub; {COMMIT}; git -C sub pull -q; git pull -q sub", "", ".git/ sub/.git/"),
+    "rows in a WAL": (f"{DATABASE}; echo rows > book.db-wal", "", "book.db"),
+    "empty WAL": (f"{DATABASE}; touch book.db-wal; echo index > book.db-shm", "", ""),
     "lfs": (f"{LFS}; echo big > book", "", ""),
     "edited lfs": (f"{LFS}; echo BIG > book", "", "book"),
     "crlf": (r"printf 'play\r\n' > play.py", "", ""),
@@ -120,6 +127,19 @@ def test_another_users_checkout_is_read_without_running_its_programs(
     run_in(root, "mkdir -p .git/info; echo '* filter=f' > .git/info/attributes")
     monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
     assert names(surveyed(root, EDIT)) == ["", "play.py"]
+    assert not (root.parent / "ran").exists()
+
+
+@pytest.mark.parametrize("url", ["../remote.git", "::remote"])
+def test_a_partial_clone_fetches_nothing(root: Path, monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+    monkeypatch.delitem(git._NO_FETCH, "GIT_NO_LAZY_FETCH")  # as in older versions of git
+    check_out(root)
+    script = f"""
+        rm .git/objects/$(git rev-parse HEAD: | sed 's,..,&/,')
+        git config remote.origin.promisor true; git config remote.origin.url {url}
+        git config remote.origin.uploadpack 'touch ../ran #'; git config alias.remote- '!touch ../ran #'
+    """
+    assert ".git/" in names(surveyed(root, script))[1].split()
     assert not (root.parent / "ran").exists()
 
 
