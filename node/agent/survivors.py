@@ -77,7 +77,7 @@ class Survivors:
             await asyncio.sleep(0)
             standing = Standing.REPLACEABLE
             note = self._note_of(name)
-            if note and await self._context.in_thread((self._context.store.root / note.path).exists):
+            if note is not None and await asyncio.to_thread((self._context.store.root / note.path).exists):
                 state = Record(name, note.hlc, note.origin, NO_DIGEST, NO_DIGEST, 0)
                 standing = judge(core.streams, name, note.hlc, is_wanted=core.policy.wants(state))
                 if standing in standings:
