@@ -13,6 +13,7 @@ import json
 import os
 import pwd
 import re
+import shlex
 import stat
 import sys
 
@@ -181,7 +182,7 @@ def check_transfer(account):
     if not account.may_transfer(os.path.realpath(root)):
         sys.exit(
             f"the root {root} may contain personal files of {account.owner.pw_name}: "
-            f"to give them all to {account.user}, run `chown {account.user} {root}` first"
+            f"to give them all to {account.user}, run `{shlex.join(['chown', account.user, root])}` first"
         )
     store = os.path.join(root, ".spore")
     if os.path.exists(store) and os.lstat(store).st_uid == account.owner.pw_uid:
