@@ -143,8 +143,11 @@ class Fleet:
 
     def sees_all_hosts(self, name: str) -> bool:
         """Return whether an agent sees all hosts alive, and no other members than the disconnected spares."""
-        absent = [host for host in self.spare if not host.is_connected]
-        return bool(self.status(name)["members"] == {"alive": len(self.hosts), "suspect": 0, "down": len(absent)})
+        expected = {host.name: "alive" for host in self.hosts if host.name != name}
+        expected |= {host.name: "down" for host in self.spare if not host.is_connected}
+        members = yaml.safe_load(self.on(name, "spore status --cluster --json"))["cluster_members"]
+        known = [row for row in members if row["node"] in expected or row["expected"]]
+        return {row["node"]: row["state"] for row in known if row["node"] != name} == expected
 
     def files(self, name: str) -> Path:
         """Return the path of a host's root directory, as seen from outside the host."""
