@@ -101,7 +101,7 @@ def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
     example = ROOT / "distributed_hosts.yaml"
     kinds = yaml.safe_load(example.read_text())["kinds"]
     env = {"SPORE_METADATA_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
-    with running(HOSTS, {"kinds": kinds}, env=env) as fleet:
+    with running(HOSTS, {"kinds": kinds}, env=env, ignore_files=["candidate.pth", example.name]) as fleet:
         shells = Shells(fleet, tmp_path)
         shutil.copy(example, shells.roots["trainer-1"])
         shells.follow("Describe the fleet", on="trainer-1")
