@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import json
+import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -29,6 +30,7 @@ from protocol.placement.backup import FAILED
 
 SLOW_BYTES_PER_MS = 1_000  # an upload gets the time that it needs at this rate
 UPLOAD_MS_MAX = 900_000
+PEERS_MAX = 5  # in one message
 WAL_SECONDS = 10.0  # a burst of small files fills the log briefly
 
 
@@ -210,8 +212,19 @@ def _backups(agent: Examined) -> Iterator[Problem]:
             yield Problem(Event.BACKUP_FAILING, node, message, "spore flush", storage.name)
 
 
+def _links(agent: Examined) -> Iterator[Problem]:
+    """With tcp_mtu_probing=2, TCP starts with small segments and finds the largest size that passes (tcp(7))."""
+    if peers := sorted(agent.sessions.black_holes.peers):
+        named = ", ".join(peers[:PEERS_MAX]) + " and more" * (len(peers) > PEERS_MAX)
+        message = f"the link to {named} drops large packets; both of its ends need this setting, also in /etc/sysctl.d"
+        sudo = ["sudo"] if os.geteuid() else []
+        remedy = shell.command(*sudo, "sysctl", "-w", "net.ipv4.tcp_mtu_probing=2")
+        yield Problem(Event.LINK_BROKEN, agent.node, message, remedy, named)
+
+
 FINDERS = (
     _agent,
+    _links,
     _config,
     _root,
     _disk,
