@@ -30,7 +30,7 @@ from protocol.placement.backup import FAILED
 
 SLOW_BYTES_PER_MS = 1_000  # an upload gets the time that it needs at this rate
 UPLOAD_MS_MAX = 900_000
-PEERS_MAX = 5  # in one message
+SAFE_MTU = "1280"  # the least that IPv6 allows, so tunnels carry it (RFC 8200, section 5)
 WAL_SECONDS = 10.0  # a burst of small files fills the log briefly
 
 
@@ -213,13 +213,12 @@ def _backups(agent: Examined) -> Iterator[Problem]:
 
 
 def _links(agent: Examined) -> Iterator[Problem]:
-    """With tcp_mtu_probing=2, TCP starts with small segments and finds the largest size that passes (tcp(7))."""
-    if peers := sorted(agent.sessions.black_holes.peers):
-        named = ", ".join(peers[:PEERS_MAX]) + " and more" * (len(peers) > PEERS_MAX)
-        message = f"the link to {named} drops large packets; both of its ends need this setting, also in /etc/sysctl.d"
-        sudo = ["sudo"] if os.geteuid() else []
-        remedy = shell.command(*sudo, "sysctl", "-w", "net.ipv4.tcp_mtu_probing=2")
-        yield Problem(Event.LINK_BROKEN, agent.node, message, remedy, named)
+    """Find the black holes. One end's MTU limits both directions, because TCP announces it (RFC 9293, 3.7.1)."""
+    sudo = ["sudo"] if os.geteuid() else []
+    for peer, interface in sorted(agent.sessions.black_holes.interfaces.items()):
+        message = f"the link to {peer} drops large packets; lower the MTU at one end, also in its network configuration"
+        remedy = shell.command(*sudo, "ip", "link", "set", "dev", interface, "mtu", SAFE_MTU)
+        yield Problem(Event.LINK_BROKEN, agent.node, message, remedy, peer)
 
 
 FINDERS = (

@@ -25,6 +25,7 @@ QUOTA_SHARE, QUOTA_RECOVERY_SHARE = 0.9, 0.85
 EXPIRY_SHARE = 6  # a certificate is renewed with a third of its life left, so with a sixth, renewals have long failed
 AUTHORITY_MS = 180 * 86_400_000  # twice the life of a node's certificate
 AUTHORITY = "the certificate authority"  # no node has this name
+RESTART = "spore restart --now"  # the agent may hang
 RISKS = "spore risk --cluster"
 _UNSENT = frozenset({Event.AT_RISK, Event.DATABASE_LAGGING, Event.WAL_FULL})
 
@@ -167,7 +168,7 @@ class Survey:
         if not (is_answering(members, node) or is_slow):
             remove = shell.command("spore", "remove", node)
             message = f"{node} is down or cannot be reached; if it is lost for good, run `{remove}`"
-            self._add(Problem(Event.NODE_DOWN, node, message, "spore restart"))
+            self._add(Problem(Event.NODE_DOWN, node, message, RESTART))
         row = members.own if node == self._view.ctx.node else members.row(node)
         if row is None or row.excluded:
             return
@@ -215,7 +216,7 @@ class Survey:
         why = "no longer has the data" if is_answering(self._members, node) else "had the data, and is down"
         message = f"there is no live copy of {listed}: {node} {why}"
         if (Event.NODE_DOWN, node) in self.problems and not self._is_rented(node):
-            return Problem(Event.NO_LIVE_COPY, node, message, "spore restart", names[0])
+            return Problem(Event.NO_LIVE_COPY, node, message, RESTART, names[0])
         record = lost[names[0]]
         words = ["spore", "rm", names[0]]
         versions = self._view.ctx.versions(record.name)

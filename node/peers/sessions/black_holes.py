@@ -12,6 +12,7 @@ import socket
 import ssl
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from http.client import HTTPException, HTTPSConnection
 
@@ -29,7 +30,7 @@ PROBES_MAX = 8  # at a time, each in a thread
 
 class BlackHoles:
     def __init__(self) -> None:
-        self.peers: dict[NodeId, tcp.Address] = {}  # those behind a black hole
+        self.interfaces: dict[NodeId, str] = {}  # the local interface towards each peer behind a black hole
         self._probed_at: dict[NodeId, float] = {}
 
     async def check(
@@ -43,32 +44,46 @@ class BlackHoles:
         now = time.monotonic()
         self._probed_at = {peer: self._probed_at.get(peer, -math.inf) for peer in addresses}
         pauses = dict.fromkeys(connected, QUIET_SECONDS * len(connected))
-        pauses.update(dict.fromkeys([*troubled, *self.peers], TROUBLED_SECONDS))
+        pauses.update(dict.fromkeys([*troubled, *self.interfaces], TROUBLED_SECONDS))
         due = sorted((at, peer) for peer, at in self._probed_at.items() if now - at > pauses.get(peer, math.inf))
         probes = {}
         for _, peer in due[:PROBES_MAX]:
             self._probed_at[peer] = now
-            probes[peer] = tcp.start_attempt(partial(drops_large_packets, tls), addresses[peer], STEP_SECONDS)
-        found = {peer: address for peer, address in self.peers.items() if peer in addresses and peer not in probes}
+            probes[peer] = tcp.start_attempt(partial(_probe, tls), addresses[peer], STEP_SECONDS)
+        found = {peer: name for peer, name in self.interfaces.items() if peer in addresses and peer not in probes}
         for peer, probe in probes.items():
-            if await asyncio.wrap_future(probe):
-                found[peer] = addresses[peer]
-        self.peers = found
-        tcp.small_segments.intersection_update(found.values())
-        tcp.small_segments.update(found.values())
+            if interface := await asyncio.wrap_future(probe):
+                found[peer] = interface
+        self.interfaces = found
+        affected = {addresses[peer] for peer in found}
+        tcp.small_segments.intersection_update(affected)
+        tcp.small_segments.update(affected)
 
 
-def drops_large_packets(tls: ssl.SSLContext, address: tcp.Address, seconds: float) -> bool:
-    """Whether a request stalls in full segments and is prompt in small ones, twice, which rules out a paused peer."""
+def _probe(tls: ssl.SSLContext, address: tcp.Address, seconds: float) -> str:
+    """Return the local interface if the link drops large packets, or else "".
+
+    A request must stall in full segments and be prompt in small ones. A second round rules out a peer's pause.
+    """
     try:
         for _ in range(2):
-            if not _stalls(tls, socket.create_connection(address, seconds)):
-                return False
-            if _stalls(tls, tcp.connect_with_small_segments(address, seconds / 2)):
-                return False
+            sock = socket.create_connection(address, seconds)
+            own_address = sock.getsockname()[0]
+            if not _stalls(tls, sock) or _stalls(tls, tcp.connect_with_small_segments(address, seconds / 2)):
+                return ""
+        return _interface_with(own_address)
     except (OSError, HTTPException, ValueError):
-        return False
-    return True
+        return ""
+
+
+def _interface_with(own_address: str) -> str:
+    import psutil
+
+    with suppress(OSError):  # a sandbox may forbid netlink sockets
+        for name, entries in psutil.net_if_addrs().items():
+            if any(entry.address == own_address for entry in entries):
+                return str(name)
+    return "INTERFACE"
 
 
 def _stalls(tls: ssl.SSLContext, sock: socket.socket) -> bool:

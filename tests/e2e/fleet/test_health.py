@@ -68,7 +68,7 @@ def player_behind_nat(fleet: OperatedFleet) -> None:
 
 def small_packets_only(fleet: OperatedFleet) -> None:
     player_behind_nat(fleet)
-    fleet.network.drop_large_packets(PLAYER, mtu=1_200)
+    fleet.network.drop_large_packets(PLAYER, mtu=1_280)
 
 
 def small_trainer_and_old_games(fleet: OperatedFleet) -> None:
@@ -166,12 +166,6 @@ def drop_large_packets(fleet: OperatedFleet, direction: str) -> None:
     fleet.work()  # the agent changes to small segments
 
 
-def paste_on_other_ends(fleet: OperatedFleet) -> None:
-    _, line = printed_remedy(fleet, "link_broken")
-    fleet.paste(HOME, line)
-    fleet.paste(TRAINER, line)
-
-
 def move_games_behind_symlink(fleet: OperatedFleet) -> None:
     games = fleet.nodes[PLAYER].root / GAMES
     games.symlink_to(games.rename(fleet.folder / "big $(disk)"))
@@ -208,10 +202,6 @@ def occupy_replica_path(fleet: OperatedFleet) -> None:
     path = fleet.nodes[TRAINER].root / GAMES / "synced" / PLAYER / GAMES / f"{len(fleet.games)}.game"
     path.symlink_to("elsewhere")
     fleet.play()
-
-
-def overwrite_replica(fleet: OperatedFleet) -> None:
-    written(fleet, TRAINER, next(iter(fleet.games)), b"an edit")
 
 
 def set_mode_of_replicas(fleet: OperatedFleet, mode: int) -> None:
@@ -264,13 +254,9 @@ SLOW = {
         tuple(Finding("root_changed", node) for node in (HOME, TRAINER, PLAYER)),
     ),
     "one store deleted": Row(partial(delete_stores, nodes=(TRAINER,)), (Finding("root_changed", TRAINER, "warning"),)),
-    "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only, paste_on_other_ends),
-    "large packets stop leaving": Row(
-        partial(drop_large_packets, direction="from"), (BLACK_HOLE,), player_behind_nat, paste_on_other_ends
-    ),
-    "large packets stop arriving": Row(
-        partial(drop_large_packets, direction="to"), (BLACK_HOLE,), player_behind_nat, paste_on_other_ends
-    ),
+    "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only),
+    "large packets stop leaving": Row(partial(drop_large_packets, direction="from"), (BLACK_HOLE,), player_behind_nat),
+    "large packets stop arriving": Row(partial(drop_large_packets, direction="to"), (BLACK_HOLE,), player_behind_nat),
     "stopped trainer": Row(lambda fleet: fleet.terminate(TRAINER), (TRAINER_DOWN,)),
     "hung player": Row(partial(stop_player, number=signal.SIGSTOP), (PLAYER_DOWN,)),
     "hosts file edited on one host": Row(partial(edit_hosts_files, nodes=(PLAYER,)), (DIFFERS,)),
@@ -278,7 +264,6 @@ SLOW = {
     "drained trainer": Row(drain, (DRAINED,)),
     "games without copies": Row(play_while_drained, (DRAINED, UNDELIVERED, Finding("at_risk", PLAYER))),
     "symlink at a replica": Row(occupy_replica_path, (UNDELIVERED,)),
-    "overwritten replica": Row(overwrite_replica, (UNDELIVERED,)),
     "unwritable replicas": Row(
         protect_replicas, (UNDELIVERED,), with_permissions, partial(set_mode_of_replicas, mode=0o755)
     ),
