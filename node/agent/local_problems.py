@@ -215,9 +215,11 @@ def _backups(agent: Examined) -> Iterator[Problem]:
 def _links(agent: Examined) -> Iterator[Problem]:
     """Find the black holes. One end's MTU limits both directions, because TCP announces it (RFC 9293, 3.7.1)."""
     sudo = ["sudo"] if os.geteuid() else []
-    for peer, interface in sorted(agent.sessions.black_holes.interfaces.items()):
+    for peer, source in sorted(agent.sessions.black_holes.sources.items()):
         message = f"the link to {peer} drops large packets; lower the MTU at one end, also in its network configuration"
-        remedy = shell.command(*sudo, "ip", "link", "set", "dev", interface, "mtu", SAFE_MTU)
+        lookup = shell.command("ip", "-o", "address", "show", "to", source)  # the agent's unit forbids netlink sockets
+        change = shell.command(*sudo, "ip", "link", "set", "mtu", SAFE_MTU, "dev")
+        remedy = f"{change} $({lookup} | cut -d' ' -f2)"
         yield Problem(Event.LINK_BROKEN, agent.node, message, remedy, peer)
 
 

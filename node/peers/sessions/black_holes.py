@@ -12,7 +12,6 @@ import socket
 import ssl
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from functools import partial
 from http.client import HTTPException, HTTPSConnection
 
@@ -30,7 +29,7 @@ PROBES_MAX = 8  # at a time, each in a thread
 
 class BlackHoles:
     def __init__(self) -> None:
-        self.interfaces: dict[NodeId, str] = {}  # the local interface towards each peer behind a black hole
+        self.sources: dict[NodeId, str] = {}  # the local IP address towards each peer behind a black hole
         self._probed_at: dict[NodeId, float] = {}
 
     async def check(
@@ -44,24 +43,24 @@ class BlackHoles:
         now = time.monotonic()
         self._probed_at = {peer: self._probed_at.get(peer, -math.inf) for peer in addresses}
         pauses = dict.fromkeys(connected, QUIET_SECONDS * len(connected))
-        pauses.update(dict.fromkeys([*troubled, *self.interfaces], TROUBLED_SECONDS))
+        pauses.update(dict.fromkeys([*troubled, *self.sources], TROUBLED_SECONDS))
         due = sorted((at, peer) for peer, at in self._probed_at.items() if now - at > pauses.get(peer, math.inf))
         probes = {}
         for _, peer in due[:PROBES_MAX]:
             self._probed_at[peer] = now
             probes[peer] = tcp.start_attempt(partial(_probe, tls), addresses[peer], STEP_SECONDS)
-        found = {peer: name for peer, name in self.interfaces.items() if peer in addresses and peer not in probes}
+        found = {peer: source for peer, source in self.sources.items() if peer in addresses and peer not in probes}
         for peer, probe in probes.items():
-            if interface := await asyncio.wrap_future(probe):
-                found[peer] = interface
-        self.interfaces = found
+            if source := await asyncio.wrap_future(probe):
+                found[peer] = source
+        self.sources = found
         affected = {addresses[peer] for peer in found}
         tcp.small_segments.intersection_update(affected)
         tcp.small_segments.update(affected)
 
 
 def _probe(tls: ssl.SSLContext, address: tcp.Address, seconds: float) -> str:
-    """Return the local interface if the link drops large packets, or else "".
+    """Return the local IP address if the link drops large packets, or else "".
 
     A request must stall in full segments and be prompt in small ones. A second round rules out a peer's pause.
     """
@@ -71,19 +70,9 @@ def _probe(tls: ssl.SSLContext, address: tcp.Address, seconds: float) -> str:
             own_address = sock.getsockname()[0]
             if not _stalls(tls, sock) or _stalls(tls, tcp.connect_with_small_segments(address, seconds / 2)):
                 return ""
-        return _interface_with(own_address)
+        return str(own_address)
     except (OSError, HTTPException, ValueError):
         return ""
-
-
-def _interface_with(own_address: str) -> str:
-    import psutil
-
-    with suppress(OSError):  # a sandbox may forbid netlink sockets
-        for name, entries in psutil.net_if_addrs().items():
-            if any(entry.address == own_address for entry in entries):
-                return str(name)
-    return "INTERFACE"
 
 
 def _stalls(tls: ssl.SSLContext, sock: socket.socket) -> bool:
