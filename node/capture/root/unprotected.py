@@ -18,6 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
+from pathlib import PurePath
 from typing import Literal
 
 from node.capture.root.exemptions import Exemptions
@@ -312,7 +313,11 @@ class Unprotected:
             self._changed = False
             folders = [*self.count.folders.values(), *self._aside.folders.values()]
             self._unmatched = [_group(unmatched) for unmatched in gathered(folders)]
-        found = [*self._unmatched, *self._blocked_groups(), *self._link_groups(self._hiding_links)]
+        found = [*self._unmatched, *self._blocked_groups()]
+        # A directory may have become a symlink since the last scan.
+        refused = [PurePath(group.example) for group in found if group.reason == "refused"]
+        parents = {str(parent) for path in refused for parent in path.parents[:-1]}
+        found += self._link_groups(self._hiding_links | parents)
         found += self._git_groups(self._exemptions.unreadable())
         self.groups = sorted(found, key=lambda group: (not group.remedy, -group.size_bytes, group.example))
 
