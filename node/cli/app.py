@@ -136,7 +136,8 @@ def _print_overview(ctx: click.Context) -> None:
 
     formatter = ctx.make_formatter()
     for line in health_lines(Path(os.environ.get(FOLDER_VARIABLE) or default_folder())):
-        formatter.write(click.wrap_text(line.strip(), formatter.width, " " * (line[0] == " ") * 2, "    ") + "\n")
+        width = sys.maxsize if line.lstrip().startswith("->") else formatter.width  # a newline would split the command
+        formatter.write(click.wrap_text(line.strip(), width, " " * (line[0] == " ") * 2, "    ") + "\n")
     formatter.write_paragraph()
     ctx.command.format_usage(ctx, formatter)
     with formatter.indentation():
