@@ -15,10 +15,10 @@ import pytest
 
 from tests.support.clusters import released
 from tests.support.clusters.agents import GENEROUS_SECONDS, signalled, started, written
-from tests.support.clusters.health_views import Finding, all_views_show, printed_remedy
+from tests.support.clusters.health_views import Finding, all_views_show, printed_remedies
 from tests.support.clusters.netns import machines, spread
 from tests.support.clusters.operated_fleet import HOME, PLAYER, TRAINER, OperatedFleet, operated_fleet
-from tests.support.clusters.rental_fleet import GAMES
+from tests.support.clusters.rental_fleet import GAMES, replica_path
 from tests.support.disks.folders import write_folder
 from tests.support.programs import self_play
 from tests.support.servers.sshd import sshd_in
@@ -35,7 +35,7 @@ def nothing(fleet: OperatedFleet) -> None:
 @dataclass(frozen=True)
 class Row:
     event: Step = nothing  # it happens to a fleet that works
-    findings: tuple[Finding, ...] = ()  # the operator pastes the remedy of the first one
+    findings: tuple[Finding, ...] = ()  # the operator pastes the remedies that have the code of the first one
     set_up: Step = nothing  # before the agents start
     by_hand: Step = nothing  # the step that the problem's message asks for, besides the command
 
@@ -173,6 +173,17 @@ def move_games_behind_symlink(fleet: OperatedFleet) -> None:
 
 
 def delete_stores(fleet: OperatedFleet, nodes: tuple[str, ...]) -> None:
+    """The store has the snapshots of a live database, whose writer is gone. Plain games need no store."""
+    fleet.rent("rental")
+    path = f"{GAMES}/selfplay.db"
+    database = fleet.nodes["rental"].root / path
+    self_play.create(database, 1)
+    replicas = [fleet.nodes[node].root / replica_path("rental", path) for node in (HOME, TRAINER)]
+    with self_play.Workers(database, 1, 0.2) as workers:
+        fleet.until(lambda: len(workers.games()) > 10 and all(map(os.path.exists, replicas)), "games", GENEROUS_SECONDS)
+    marks = self_play.marks_in(database)
+    fleet.until(lambda: all(self_play.marks_in(each) == marks for each in replicas), "all games", GENEROUS_SECONDS)
+    fleet.terminate("rental")
     for node in nodes:
         fleet.kill(node)
         shutil.rmtree(fleet.nodes[node].root / ".spore")
@@ -239,22 +250,22 @@ BLACK_HOLE = Finding("link_broken", PLAYER)
 DIFFERS = Finding("config_differs", "")
 
 IN_CI = {
+    "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only),
     "cleaned checkouts": Row(git_clean, set_up=checkouts),
     "full trainer": Row(fill_trainer, (Finding("holder_full", TRAINER), UNDELIVERED), small_trainer_and_old_games),
     "killed player": Row(partial(stop_player, number=signal.SIGKILL), (PLAYER_DOWN,)),
     "failing backup": Row(
         nothing, (Finding("backup_failing", TRAINER),), blocked_backup, lambda fleet: (fleet.folder / "volume").unlink()
     ),
-    "games behind a symlink": Row(move_games_behind_symlink, (Finding("file_not_captured", PLAYER),)),
-    "outdated rental": Row(outdate_rental, (DIFFERS,)),
 }
 SLOW = {
+    "outdated rental": Row(outdate_rental, (DIFFERS,)),
+    "games behind a symlink": Row(move_games_behind_symlink, (Finding("file_not_captured", PLAYER),)),
     "all stores deleted": Row(
         partial(delete_stores, nodes=(HOME, TRAINER, PLAYER)),
-        tuple(Finding("root_changed", node) for node in (HOME, TRAINER, PLAYER)),
+        (Finding("root_changed", HOME), Finding("root_changed", TRAINER)),
     ),
     "one store deleted": Row(partial(delete_stores, nodes=(TRAINER,)), (Finding("root_changed", TRAINER, "warning"),)),
-    "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only),
     "large packets stop leaving": Row(partial(drop_large_packets, direction="from"), (BLACK_HOLE,), player_behind_nat),
     "large packets stop arriving": Row(partial(drop_large_packets, direction="to"), (BLACK_HOLE,), player_behind_nat),
     "stopped trainer": Row(lambda fleet: fleet.terminate(TRAINER), (TRAINER_DOWN,)),
@@ -295,10 +306,11 @@ def test_all_views_agree_and_the_printed_remedy_works(row: Row) -> None:
         if row.findings:
             answering = [node for node in fleet.hosts if Finding("node_down", node) not in row.findings]
             all_views_show(fleet, row.findings, answering)
-            node, line = printed_remedy(fleet, row.findings[0].code)
-            print(f"pasting `{line}` on {node}")
+            remedies = printed_remedies(fleet, row.findings[0].code)
             row.by_hand(fleet)
-            fleet.paste(node, line)
+            for node, line in remedies.items():
+                print(f"pasting `{line}` on {node}")
+                fleet.paste(node, line)
 
         all_views_show(fleet, (), fleet.hosts)
         fleet.work()

@@ -141,7 +141,11 @@ def all_views_show(fleet: OperatedFleet, findings: Collection[Finding], nodes: C
     expect(dashboard, HOME, set(findings))
 
 
-def printed_remedy(fleet: OperatedFleet, code: str) -> tuple[str, str]:
-    """Return the node and the command that `spore status` prints for a problem."""
-    printed = PRINTED.findall(run(fleet, HOME, "status").stdout)
-    return next((node.replace("any node", HOME), line) for listed, line, node in printed if listed == code)
+def printed_remedies(fleet: OperatedFleet, code: str) -> dict[str, str]:
+    """Return the command that `spore status` prints for each node, for the problems with one code."""
+
+    def read() -> dict[str, str]:
+        printed = PRINTED.findall(run(fleet, HOME, "status").stdout)
+        return {node.replace("any node", HOME): line for listed, line, node in printed if listed == code}
+
+    return dict(fleet.until(read, f"a remedy for {code}", GENEROUS_SECONDS))
