@@ -343,7 +343,9 @@ def _name_other_directories(data: Path, name: str, options: list[str]) -> None:
         rows = client.watches(f"watch/{short_name(name)}")
     for row in rows:
         if row["name"].startswith(prefix) and row["snapshots"]:
-            line = shell.command("spore", "restore", row["name"], row["name"].removeprefix(prefix), *options)
+            folder = row["name"].removeprefix(prefix)
+            target = f"./{folder}" if folder.startswith("-") else folder
+            line = shell.command("spore", "restore", row["name"], target, *options)
             click.echo(plain(f"spore: the run also has {row['path']}; restore it with: {line}"), err=True)
 
 

@@ -115,9 +115,8 @@ def add_issuer(directory: Path, node: str) -> None:
             host = load_fleet(directory / HOSTS_FILE_NAME).host(node)
             if not host.issuer or not host.dial_address:
                 message = f"{node} needs `issuer: true` and an address in {directory / HOSTS_FILE_NAME}; run "
-                configure = shell.command(
-                    "spore", "config", "set", f"hosts.{node}.{'address HOST:PORT' if host.issuer else 'issuer true'}"
-                )
+                key, value = ("address", "HOST:PORT") if host.issuer else ("issuer", "true")
+                configure = shell.command("spore", "config", "set", f"hosts.{node}.{key}", value)
                 message += f"`{configure}`"
                 raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG)
             send_key(Identity.load(directory, now=time.time()), node, host.dial_address, clock=time.time)
