@@ -194,7 +194,7 @@ def _print_all_commands(ctx: click.Context, _: click.Parameter, value: bool) -> 
     help="List all commands and exit.",
 )
 def spore() -> None:
-    """Continue training runs on any machine, and replicate their checkpoints, models and data.
+    """Share games and models across a fleet, and continue training runs on any machine.
 
     A failing command ends its message with an error code, such as [disk_full]: see docs/reference/error-codes.md.
     """

@@ -24,8 +24,9 @@ from protocol.errors import Code
 def undelete(pattern: str, only_list: bool, version: str, replace: bool, directory: Path, as_json: bool) -> None:
     """List the trash, or restore artifacts from it.
 
-    Deleted, expired and superseded data is kept for 24 hours where there is free space. NAME is a name, a prefix or a
-    glob (quote it). If the name has a newer version, the restored one is stored beside it as NAME~restored-DIGEST.
+    While there is space, the trash keeps superseded and expired versions for seven days. It keeps data that you
+    deleted, and expired live databases and large logs, for 24 hours. NAME is a name, a prefix or a glob (quote it). If
+    the name has a newer version, the restored one is stored beside it as NAME~restored-DIGEST.
     """
     if pattern and not only_list:
         try:
