@@ -9,18 +9,21 @@ that are missing. Where Python lacks a system call, as the bundle's does, spore 
 LOST_STATUSES = """\
 ## Lost exit statuses
 
-Before Linux 6.15, spore sees a kill below a launcher only until the launcher reaps the writer. After that, the writer
-looks like a helper such as `cp`, which closes its file and exits. If the format has no end mark, these rules apply:
+Before Linux 6.15, spore cannot always learn how a process below a launcher such as `torchrun` has ended. A trainer that
+was killed during a save then looks like a helper such as `cp`, which closes its file and exits. If the file's format
+does not show whether it is complete, spore compares its size with that of the previous save:
 
-| the command | the save is interrupted |
-|---|---|
-| crashes within ten seconds (exit code 1, 101 or above 128) | if its size is new |
-| still runs after ten seconds, or crashes later | if it is clearly shorter than the save before |
-| exits with another code, as a pipeline into `tee` does | never |
+- If the command crashes within ten seconds (exit code 1, 101 or above 128), spore treats the save as interrupted unless
+  the sizes are equal.
+- If the command keeps running or crashes later, spore treats the save as interrupted only if it is clearly smaller.
+- If the command exits with any other code, spore accepts the save. A pipeline into `tee` hides a kill in this way, so
+  use `set -o pipefail`.
 
-The second such save in a row counts, unless it has shrunk or is the last write before a crash. A cut-off save that
-counts is restored as the command left it, and `spore restore --list` shows the snapshots before it. `set -o pipefail`
-makes a pipeline report the kill. The last snapshot keeps an interrupted save as `NAME~incomplete`.
+If the writer of the previous save also exited as it closed its file, spore assumes that a helper writes the saves. It
+then accepts the new save, unless that save is clearly smaller or is the last write before a crash.
+
+The last snapshot keeps an interrupted save as `NAME~incomplete`. If spore has accepted a cut-off save, choose an
+earlier snapshot from `spore restore --list`.
 
 A save that is renamed into place is never in doubt."""
 
