@@ -53,6 +53,7 @@ def test_a_guest_gets_the_file_and_keeps_its_root(fleet: LocalFleet, tmp_path: P
     root = tmp_path / "our project"
     options = (fleet.folder / "spot", "--node", "spot", "--root")
     assert spore("join", "mistyped", *options, tmp_path / "mistyped").exit_code != 0
+    assert spore("join", token, *options, fleet.folder).exit_code == EXIT_USAGE  # it contains the data directory
     assert f"its root is {root}" in spore("join", token, *options, root).stdout
     fleet.nodes["spot"] = Node("spot", fleet.folder / "spot", free_ports(1)[0])
     fleet.start("spot")

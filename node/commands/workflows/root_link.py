@@ -22,6 +22,10 @@ def link_root(directory: Path, root: Path) -> None:
     former = os.path.realpath(link)
     if former == os.path.realpath(root):
         return
+    inside = os.path.relpath(os.path.realpath(directory), os.path.realpath(root))
+    if inside.partition("/")[0] not in ("..", OWN_FOLDER):  # a kind could match the node's keys and manifest
+        message = f"the root {root} contains the data directory {directory}; choose another path for one of them"
+        raise CommandError(message, EXIT_USAGE, code=Code.CONFLICT)
     try:
         has_store = has_identity(directory) and (link / OWN_FOLDER).exists()
         if has_store or (not link.is_symlink() and any(link.glob("*"))):
