@@ -130,6 +130,8 @@ def _is_unsent(alert: Alert, sent: Mapping[Key, Sent]) -> bool:
     last = sent.get(alert.key)
     if last is None or alert.occurrence not in last.occurrences:
         return True
+    if last.was_warning and alert.severity == "error":
+        return True
     return alert.event not in HAPPENINGS and not last.is_open
 
 

@@ -45,6 +45,7 @@ class Sent:
     occurrences: tuple[str, ...]
     node: NodeId
     stamp: Hlc
+    was_warning: bool = False  # it is sent again if it becomes an error
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +74,9 @@ def _sent_of(record: Record) -> tuple[Key, Sent] | None:
     occurrences = tuple(text_in(record.meta, "occurrences").split())
     subject, message = printable(text_in(record.meta, "subject")), printable(text_in(record.meta, "message"))
     alert = Alert(event, subject, message, occurrences[-1] if occurrences else "")
-    return alert.key, Sent(alert, number_in(record.meta, "open") == 1, occurrences, record.origin, record.hlc)
+    is_open = number_in(record.meta, "open") == 1
+    was_warning = number_in(record.meta, "warning") == 1
+    return alert.key, Sent(alert, is_open, occurrences, record.origin, record.hlc, was_warning)
 
 
 def all_sent(ctx: Context) -> dict[Key, Sent]:
@@ -85,7 +88,7 @@ def after(notice: Notice, before: Sent | None, node: NodeId) -> Sent:
     alert = notice.alert
     earlier = [each for each in (before.occurrences if before else ()) if each != alert.occurrence]
     is_open = not notice.is_recovery and alert.event not in WITHOUT_RECOVERY
-    return Sent(alert, is_open, (*earlier, alert.occurrence)[-OCCURRENCES_MAX:], node, 0)
+    return Sent(alert, is_open, (*earlier, alert.occurrence)[-OCCURRENCES_MAX:], node, 0, alert.severity == "warning")
 
 
 def delivered(sent: Sent) -> Declare:
@@ -93,6 +96,7 @@ def delivered(sent: Sent) -> Declare:
     alert = sent.alert
     meta: dict[str, str | int] = {"event": str(alert.event), "subject": alert.subject, "message": alert.message}
     meta["open"] = int(sent.is_open)
+    meta["warning"] = int(sent.was_warning)
     meta["occurrences"] = " ".join(sent.occurrences)
     return Declare(0, f"{SENT}/{alert.event}/{short_hash(alert.subject)}", tuple(meta.items()))
 

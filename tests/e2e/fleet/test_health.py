@@ -239,7 +239,7 @@ def play_while_drained(fleet: OperatedFleet) -> None:
 
 
 def drain(fleet: OperatedFleet) -> None:
-    fleet.spore(TRAINER, "drain")
+    fleet.spore(TRAINER, "drain", "--copies", "1")
 
 
 PLAYER_DOWN = Finding("node_down", PLAYER)
@@ -263,7 +263,7 @@ SLOW = {
     "games behind a symlink": Row(move_games_behind_symlink, (Finding("file_not_captured", PLAYER),)),
     "all stores deleted": Row(
         partial(delete_stores, nodes=(HOME, TRAINER, PLAYER)),
-        (Finding("root_changed", HOME), Finding("root_changed", TRAINER)),
+        (Finding("root_changed", HOME), Finding("root_changed", TRAINER), Finding("no_live_copy", "rental")),
     ),
     "one store deleted": Row(partial(delete_stores, nodes=(TRAINER,)), (Finding("root_changed", TRAINER, "warning"),)),
     "large packets stop leaving": Row(partial(drop_large_packets, direction="from"), (BLACK_HOLE,), player_behind_nat),
@@ -298,12 +298,13 @@ def test_all_views_agree_and_the_printed_remedy_works(row: Row) -> None:
     with operated_fleet() as fleet:
         row.set_up(fleet)
         fleet.write_hosts_file(*fleet.hosts)
-        fleet.send_alerts(promptly=bool(row.findings))
+        fleet.send_alerts(promptly=False)
         started(fleet)
         fleet.work()
 
         row.event(fleet)
         if row.findings:
+            fleet.send_alerts(promptly=True)
             answering = [node for node in fleet.hosts if Finding("node_down", node) not in row.findings]
             all_views_show(fleet, row.findings, answering)
             remedies = printed_remedies(fleet, row.findings[0].code)

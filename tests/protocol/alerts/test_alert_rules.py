@@ -7,7 +7,7 @@ from protocol.alerts.lag import DatabaseLag, LagReport
 from protocol.alerts.monitor import Monitor
 from protocol.alerts.records import LAGGING, RENEWED, UNDELIVERED, Role, own_report
 from protocol.alerts.sender import Sender
-from protocol.alerts.values import Event, Inputs, Notice, Thresholds
+from protocol.alerts.values import Event, Inputs, Notice, Problem, Thresholds
 from protocol.errors import NO_REASON
 from protocol.events import Declare
 from protocol.fleet import Fleet, Host, Routing
@@ -183,3 +183,12 @@ def test_a_lone_home_sends_the_alerts_of_its_guests() -> None:
     node = Lone(runs=[health(INTERRUPTED, node="gpu1")])
     visit(node.bench, "gpu1")
     assert node.sends() == [(Event.RUN_MACHINE_LOST, False)]
+
+
+def test_a_warning_that_becomes_an_error_is_sent_again_once() -> None:
+    lone = Lone()
+    sent = []
+    for is_warning in (True, False, True, False):
+        lone.inputs.own = [Problem(Event.HOLDER_FULL, "alpha", "full", "spore du", is_warning=is_warning)]
+        sent.append(len(lone.sends()))
+    assert sent == [1, 1, 0, 0]
