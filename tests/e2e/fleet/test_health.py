@@ -209,10 +209,9 @@ def change_listening_address(fleet: OperatedFleet) -> None:
         fleet.spore(node, "reload")
 
 
-def occupy_replica_path(fleet: OperatedFleet) -> None:
-    path = fleet.nodes[TRAINER].root / GAMES / "synced" / PLAYER / GAMES / f"{len(fleet.games)}.game"
-    path.symlink_to("elsewhere")
-    fleet.play()
+def occupy_model_path(fleet: OperatedFleet) -> None:
+    (fleet.nodes[PLAYER].root / "models/next.pth").symlink_to("elsewhere")
+    written(fleet, HOME, "models/next.pth", b"weights")
 
 
 def set_mode_of_replicas(fleet: OperatedFleet, mode: int) -> None:
@@ -274,7 +273,7 @@ SLOW = {
     "setting needs a restart": Row(change_listening_address, (Finding("config_not_applied", PLAYER, "warning"),)),
     "drained trainer": Row(drain, (DRAINED,)),
     "games without copies": Row(play_while_drained, (DRAINED, UNDELIVERED, Finding("at_risk", PLAYER))),
-    "symlink at a replica": Row(occupy_replica_path, (UNDELIVERED,)),
+    "symlink at a model": Row(occupy_model_path, (Finding("not_delivered", PLAYER, "warning"),)),
     "unwritable replicas": Row(
         protect_replicas, (UNDELIVERED,), with_permissions, partial(set_mode_of_replicas, mode=0o755)
     ),
