@@ -3,12 +3,13 @@ groups:
   - name: spore
     rules:
       # Every member lists the problems of all nodes. These rules only choose a name, a delay and a severity.
+      # The second line of an expression is for agents up to 0.6.0, which lack spore_well.
       - alert: SporeProblem
         expr: label_replace(max by (cluster, code, about) (spore_problem{severity="error", code!~"run_.*|task_stopped|at_risk|node_down|holder_full|file_unreadable|not_delivered|drained|certificate_expiring"}), "node", "$1", "about", "(.*)")
         for: 2m
         labels: {severity: page}
         annotations: &problem
-          summary: "{{ $labels.node }} has the problem {{ $labels.code }}"
+          summary: "{{ $labels.node }} has a problem {{ $labels.code }}"
           action: "run spore status on any node for the cause and the remedy"
 
       - alert: SporeWarning
@@ -18,49 +19,65 @@ groups:
         annotations: *problem
 
       - alert: SporeWorkEnded
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="task_stopped"}), "node", "$1", "about", "(.*)")
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="task_stopped"}), "node", "$1", "about", "(.*)")
+          or (spore_not_running > 0) unless on (cluster, node) spore_well
         for: 1m
         labels: {severity: page}
         annotations: *problem
 
       - alert: SporeAtRiskForLong
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="at_risk"}), "node", "$1", "about", "(.*)")
-        for: 2m
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="at_risk"}), "node", "$1", "about", "(.*)")
+          or (spore_at_risk_oldest_seconds > 60 unless spore_only_copy == 1) unless on (cluster, node) spore_well
+        for: 14m
         labels: {severity: page}
         annotations: *problem
 
       - alert: SporeMembersMissing
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="node_down"}), "node", "$1", "about", "(.*)")
-        for: 5m
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="node_down"}), "node", "$1", "about", "(.*)")
+          or (spore_members_known - spore_members_alive > 0) unless on (cluster, node) spore_well
+        for: 30m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeDiskAtCap
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="holder_full"}), "node", "$1", "about", "(.*)")
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="holder_full"}), "node", "$1", "about", "(.*)")
+          or (spore_accepting == 0 and spore_draining == 0) unless on (cluster, node) spore_well
         for: 30m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeFileUnreadable
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="file_unreadable"}), "node", "$1", "about", "(.*)")
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="file_unreadable"}), "node", "$1", "about", "(.*)")
+          or (spore_unreadable_paths > 0) unless on (cluster, node) spore_well
         for: 1m
         labels: {severity: page}
         annotations: *problem
 
       - alert: SporeNotDelivered
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="not_delivered"}), "node", "$1", "about", "(.*)")
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="not_delivered"}), "node", "$1", "about", "(.*)")
+          or (spore_undelivered_seconds{code!~"in_progress|queued"} or spore_undelivered_seconds > 3600) unless on (cluster, node) spore_well
         for: 2m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeDrainingForLong
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="drained"}), "node", "$1", "about", "(.*)")
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="drained"}), "node", "$1", "about", "(.*)")
+          or (spore_draining == 1) unless on (cluster, node) spore_well
         for: 6h
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeCertificateExpiring
-        expr: label_replace(max by (cluster, code, about) (spore_problem{code="certificate_expiring"}), "node", "$1", "about", "(.*)")
+        expr: >-
+          label_replace(max by (cluster, code, about) (spore_problem{code="certificate_expiring"}), "node", "$1", "about", "(.*)")
+          or (spore_certificate_seconds{ephemeral="false"} < 20 * 86400 or spore_certificate_seconds{ephemeral="true"} < 1.5 * 86400) unless on (cluster, node) spore_well
         for: 1h
         labels: {severity: page}
         annotations: *problem

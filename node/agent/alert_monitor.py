@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 SETTINGS_SECONDS = 5.0  # between readings of the settings and of the certificate's dates
 POLL_SHARE, POLL_SECONDS_MAX = 50, 5.0  # observing thousands of runs takes at most 1/50 of the time
 SCAN_SECONDS, SCAN_SHARE = 5.0, 100  # likewise for the search for data without a copy, while no node comes or goes
-HOST_SCAN_SHARE = 1_000  # on the many hosts that send no alerts
+HOST_SCAN_SHARE = 1_000  # on an issuer that sends no alerts
 SUSPECTS_MAX = 500  # each is checked in every poll
 FLUSH_SECONDS = 20.0  # three attempts
 
@@ -171,11 +171,11 @@ class Alerts:
             self._context.spawn(self._context.persist(self._scan))
 
     def _should_scan(self) -> bool:
-        """Whether to search for data without a live copy. A sender always does, and a host while a node is down."""
-        core = self._context.core
-        is_host = core.ctx.scope is None and not core.members.is_ephemeral(core.ctx.node)
-        has_settled = time.monotonic() - self._context.started > SETTINGS_SECONDS  # all peers are down at first
-        return self._sender.is_active() or (is_host and has_settled and core.members.down() > 0)
+        """Whether to search for data without a live copy. The other nodes get the result in this node's report."""
+        context = self._context
+        is_issuer = context.core.ctx.host.issuer and not context.core.backlog.is_alone
+        has_settled = time.monotonic() - context.started > SETTINGS_SECONDS  # all peers are down at first
+        return self._sender.is_active() or (is_issuer and has_settled)
 
     async def _publish_conditions(self) -> None:
         """Tell the other nodes of this node's problems. A healthy node writes no record."""
@@ -251,7 +251,7 @@ class Alerts:
                 if is_complete:
                     share = SCAN_SHARE if self._sender.is_active() else HOST_SCAN_SHARE
                     due = time.monotonic() + max(SCAN_SECONDS, share * (time.monotonic() - began))
-            await asyncio.sleep(POLL_MS / 1000)
+            await asyncio.sleep(POLL_MS / 1000 if self._sender.is_active() else SCAN_SECONDS)
         self._inputs.suspects = None
         self._is_scanning = False
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from itertools import islice
+from heapq import nsmallest
 from typing import TYPE_CHECKING
 
 from node.agent.local_problems import FINDERS, Examined, Readings
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import ProblemRow
 
 FOUND_MAX = 5  # per finder; `status` and `risk` list all files
-REPORT_SECONDS = 30.0  # between reports that only name other examples, because each costs every node a record
+REPORT_SECONDS, REPORT_BURST = 30.0, 8  # the rate limit of reports, because each costs every node a record
 ADVICE_SECONDS, ADVICE_SHARE = 4.0, 200  # the advice for a full disk reads many rows, in at most 1/200 of the time
 PATHS_PER_SECOND = 100  # blocked files that are verified again
 GRACE_MS = {Event.FILE_NOT_CAPTURED: 4_000, Event.BACKUP_FAILING: 4_000}  # the next attempt often succeeds
@@ -37,17 +37,34 @@ class Health(Readings):
         self._advice_due = 0.0
         self._verification_due = 0.0
         self._since_ms: dict[Event, int] = {}
+        self._lost_since_ms: dict[str, int] = {}
         self._reported: list[Problem] = []
-        self._report_due = 0.0
+        self._report_due = float("-inf")
 
     async def problems(self) -> list[ProblemRow]:
         """Return the list, with the errors first."""
         agent = self._agent
         await self.refresh()
         runs = await self._runs.recent_in_turns()
-        problems = cluster.Survey(agent.core.streams, self.inputs).listed()
+        problems = self._surveyed()
         problems += filter(None, (problem_of(run, agent.now_ms()) for run in runs))
         return [_row(problem) for problem in sorted(problems, key=Problem.rank)]
+
+    def _surveyed(self) -> list[Problem]:
+        """Return the nodes' problems. A live node's data may seem gone briefly, so that counts only once it lasts."""
+        agent = self._agent
+        now_ms = agent.now_ms()
+        earlier = self._lost_since_ms
+        self._lost_since_ms = {}
+        problems = []
+        for problem in cluster.Survey(agent.core.streams, self.inputs).listed():
+            if problem.code is Event.NO_LIVE_COPY and self.inputs.suspects:
+                since_ms = self._lost_since_ms[problem.node] = earlier.get(problem.node, now_ms)
+                is_recent = now_ms - since_ms < self.inputs.thresholds.no_live_copy_ms
+                if is_recent and agent.core.members.is_alive(problem.node):
+                    continue
+            problems.append(problem)
+        return problems
 
     def missing(self) -> set[str]:
         """Return the absent nodes that matter: the persistent ones, and the rentals whose data is missed."""
@@ -58,7 +75,7 @@ class Health(Readings):
         agent = self._agent
         await self._read_files()
         await self._read_space()
-        found = [problem for finder in FINDERS for problem in islice(finder(agent), FOUND_MAX)]
+        found = [problem for finder in FINDERS for problem in nsmallest(FOUND_MAX, finder(agent), Problem.rank)]
         now_ms = agent.now_ms()
         self._since_ms = {problem.code: self._since_ms.get(problem.code, now_ms) for problem in found}
         lasting = [each for each in found if self._has_lasted(each.code, GRACE_MS.get(each.code, 0))]
@@ -91,15 +108,18 @@ class Health(Readings):
     def report(self) -> dict[str, str]:
         """Return the meta fields that tell the other nodes of one problem per code. They rarely change."""
         own = [problem for problem in self.inputs.own or () if problem.node == self._agent.node]
+        if self.inputs.suspects or self._lost_since_ms:
+            own += [replace(each, subject=each.node) for each in self._surveyed() if each.code is Event.NO_LIVE_COPY]
         first: dict[Event, Problem] = {}
         for problem in own:
             first.setdefault(problem.code, problem)
         has_same_codes = [*map(Problem.rank, first.values())] == [*map(Problem.rank, self._reported)]
         is_accurate = {*map(_identity, self._reported)} <= {*map(_identity, own)}
-        if not has_same_codes or (not is_accurate and time.monotonic() >= self._report_due):
+        now = time.monotonic()
+        if not (has_same_codes and is_accurate) and now >= self._report_due:
             self._reported = [*first.values()]
-            self._report_due = time.monotonic() + REPORT_SECONDS
-        overdue = [code for code in first if self._has_lasted(code, self.inputs.thresholds.wait_ms(code))]
+            self._report_due = max(self._report_due, now - REPORT_BURST * REPORT_SECONDS) + REPORT_SECONDS
+        overdue = [code for code in self._since_ms if self._has_lasted(code, self.inputs.thresholds.wait_ms(code))]
         return reports.encode(self._reported, overdue)
 
 

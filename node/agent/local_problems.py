@@ -7,6 +7,7 @@ import json
 import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from node.agent.absent_content import AbsentContent
@@ -14,10 +15,11 @@ from node.agent.admission_status import rejection_reason
 from node.agent.database_lags import DatabaseLags
 from node.agent.delivery.causes import command_for
 from node.agent.delivery.monitor import DeliveryMonitor
+from node.agent.enrollment.configuration import DIFFERS
 from node.agent.enrollment.enrollment import Enrollment
 from node.agent.unreadable_files import UnreadableFiles
 from node.capture.context.context import AgentContext
-from node.capture.root.unprotected import EXTERNAL_LINK, NO_KIND, Group
+from node.capture.root.unprotected import EXTERNAL_LINK, NO_KIND
 from node.capture.watch.service import Watches
 from node.external.backup.scheduler import BackupScheduler
 from protocol import shell
@@ -30,6 +32,7 @@ from protocol.placement.backup import FAILED
 
 SLOW_BYTES_PER_MS = 1_000  # an upload gets the time that it needs at this rate
 UPLOAD_MS_MAX = 900_000
+NAMED_MAX = 5  # files in one command
 SAFE_MTU = "1280"  # the least that IPv6 allows, so tunnels carry it (RFC 8200, section 5)
 WAL_SECONDS = 10.0  # a burst of small files fills the log briefly
 
@@ -76,7 +79,7 @@ def _config(agent: Examined) -> Iterator[Problem]:
     facts = agent.enrollment.configuration.facts()
     issuer = first_issuer(agent.core.members)
     for alarm in facts["alarms"]:
-        if facts["differing"]:
+        if alarm.startswith(DIFFERS):
             yield Problem(Event.CONFIG_DIFFERS, "", alarm, "spore config apply", remedy_node=issuer)
         else:
             yield Problem(Event.CONFIG_NOT_APPLIED, agent.node, alarm, "spore config apply", "", issuer, True)
@@ -141,10 +144,12 @@ def _copies(agent: Examined) -> Iterator[Problem]:
     if possible < needed and not agent.external.storages:
         message = f"each artifact needs copies on {needed} other nodes, but the cluster has {possible}"
         yield Problem(Event.TOO_FEW_HOLDERS, agent.node, message, "spore invite", "", first_issuer(agent.core.members))
-    backlog = agent.core.backlog.own_open()
+    backlog = [each for each in agent.core.backlog.own_open() if each.knowing is not None or each.withheld]
     upload_ms = min(UPLOAD_MS_MAX, sum(pending.record.size for pending in backlog) // SLOW_BYTES_PER_MS)
     due_ms = agent.now_ms() - agent.health.inputs.thresholds.not_durable_ms - upload_ms
-    late = (pending.record for pending in backlog if pending.since_ms < due_ms)
+    late = [pending.record for pending in backlog if pending.since_ms < due_ms]
+    repair_due_ms = due_ms - UPLOAD_MS_MAX  # repairs, also of other nodes' data, yield to new data
+    late += [pending.record for pending in agent.core.backlog.open.values() if pending.since_ms < repair_due_ms]
     if any(possible >= needed or not agent.external.buckets.having(record) for record in late):
         message = "data is at risk, because its copies are overdue; `spore risk` there says why"
         yield Problem(Event.AT_RISK, agent.node, message, "spore flush")
@@ -152,9 +157,10 @@ def _copies(agent: Examined) -> Iterator[Problem]:
 
 def _unreadable(agent: Examined) -> Iterator[Problem]:
     for path, why in agent.health.unreadable.items():
-        yield Problem(
-            Event.FILE_UNREADABLE, agent.node, f"{path} {why}", shell.command("chmod", "-R", "a+rX", path), path
-        )
+        sudo = ["sudo"] if os.geteuid() else []
+        group = shell.command(*sudo, "chgrp", "-R", os.getegid(), path)
+        mode = shell.command(*sudo, "chmod", "-R", "ug+rX", path)
+        yield Problem(Event.FILE_UNREADABLE, agent.node, f"{path} {why}", f"{group} && {mode}", path)
 
 
 def _not_captured(agent: Examined) -> Iterator[Problem]:
@@ -173,24 +179,27 @@ def _not_captured(agent: Examined) -> Iterator[Problem]:
 
 
 def _unprotected(agent: Examined) -> Iterator[Problem]:
+    """Find the files of no kind. A directory of them may mean a mistyped kind, so only single files are dismissed."""
     watcher = agent.ingestor.watcher
+    problem = partial(Problem, Event.FILES_UNPROTECTED, agent.node, is_warning=agent.core.ctx.host.ephemeral)
+    single = []
     for group in watcher.unprotected.groups if watcher else ():
         path = group.example
-        if group.why in (NO_KIND, EXTERNAL_LINK):
-            message = f"{path} is not protected: {group.why}; see `spore risk` there, or accept the loss of such files"
-            issuer = first_issuer(agent.core.members)
-            yield Problem(Event.FILES_UNPROTECTED, agent.node, message, _ignore_command(agent, group), path, issuer)
+        if group.why in (NO_KIND, EXTERNAL_LINK) and group.files == 1:
+            single.append(path)
+        elif group.why in (NO_KIND, EXTERNAL_LINK):
+            message = f"{path} and others are not protected: {group.why}; add them to a kind, or to ignore_files"
+            yield problem(message, "spore risk --unprotected", path)
         elif group.reason == "no kind":  # a checkout that git cannot read
             remedy = shell.command("git", "-C", (agent.store.root / path).parent, "status")
-            yield Problem(Event.FILES_UNPROTECTED, agent.node, f"{path} {group.why}", remedy, path)
+            yield problem(f"{path} {group.why}", remedy, path)
+    if named := sorted(single)[:NAMED_MAX]:
+        message = f"no kind protects {', '.join(named)}; add one, or accept the loss with this command"
+        yield problem(message, _ignore_command(agent, named), named[0], first_issuer(agent.core.members))
 
 
-def _ignore_command(agent: Examined, group: Group) -> str:
-    """Return the command that adds a group to `ignore_files`. A top-level `*.db` would also match in directories."""
-    added = [glob.escape(group.example)]
-    if group.folder and group.files > 1 and group.paths:
-        added = [f"{glob.escape(group.folder)}/*"] if group.whole else [*group.paths]
-    patterns = [*agent.fleet.routing_for(agent.node).ignore_files, *added]
+def _ignore_command(agent: Examined, paths: list[str]) -> str:
+    patterns = [*agent.fleet.routing_for(agent.node).ignore_files, *map(glob.escape, paths)]
     section = f"hosts.{agent.node}" if "ignore_files" in agent.fleet.host(agent.node).overrides else "sync_routing"
     return shell.command("spore", "config", "set", f"{section}.ignore_files", json.dumps(patterns, ensure_ascii=False))
 

@@ -25,6 +25,8 @@ UNDELIVERED = ("spore_undelivered_seconds", "for how long a file that this node 
 # Investigate if it exists. `spore status` on any node shows the remedy.
 PROBLEM = ("spore_problem", "1 for each entry in the cluster's list of problems; `about` is its node")
 GAUGES = {
+    # Investigate if it is 0. Run `spore status`.
+    "spore_well": "1 if the cluster's list of problems has no error",
     # Investigate if it does not return to 0 within minutes of the last write. Run `spore risk`.
     "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
     # Investigate if it stays above 0 on an ephemeral node.
@@ -126,6 +128,7 @@ class Metrics:
         registry, values = CollectorRegistry(), self._read(context, exposure)
         values["spore_unreadable_paths"] = len(health.unreadable)
         values["spore_members_known"] = values["spore_members_alive"] + len(health.missing())
+        values["spore_well"] = all(problem["severity"] != "error" for problem in problems)
         listed = Gauge(*PROBLEM, labelnames=["code", "about", "severity"], registry=registry)
         for problem in problems:
             listed.labels(problem["code"], problem["node"], problem["severity"]).set(1)

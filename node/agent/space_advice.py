@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from node.base.render.text import in_bytes
 from protocol import shell
 from protocol.alerts.cluster import first_issuer
-from protocol.alerts.values import Event, Problem
+from protocol.alerts.values import NEAR_CAP_POINTS, Event, Problem
 from protocol.names import INDEX_KIND, folder_name
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.expiry import OLDEST
@@ -17,26 +17,29 @@ if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
 UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000}  # `expire_after` is at least a minute
+RAISED_PERCENT = 90
 RAISE_BYTES_MIN = 10**9  # doubling a tiny max_bytes would not admit one model
 SHARE_MIN = 0.1  # of the used space; deleting a smaller kind would not help
 
 
 async def shortage_of(context: AgentContext, waiting_files: int) -> Problem | None:
-    """Describe this node's lack of space. The remedy raises a limit if the disk allows it, which loses nothing."""
+    """Describe this node's lack of space. The remedy raises a limit if the disk allows it, and deletes nothing."""
     space = await context.space_state()
     if space.accepting and not waiting_files:  # the agent is starting, leaving or drained
         return None
-    advice = await space_advice(context, space)
+    host = context.core.ctx.host
+    advice = "" if host.ephemeral else await space_advice(context, space)
     usage = f"the disk is {space.used_percent:.0f}% full, and the cap for replicas is {space.cap_percent:g}%"
+    raised_percent = min(RAISED_PERCENT, int(100 - context.core.ctx.routing.min_free_disk_percent))
     below_cap_bytes = int(space.capacity_bytes * space.cap_percent / 100) - space.used_bytes
     if space.max_bytes is not None:
         usage += f" or {in_bytes(space.max_bytes)} (max_bytes)"
     message = f"replicas do not fit: {usage}; {advice or 'free space, or raise max_disk_usage_percent or max_bytes'}"
-    if space.max_bytes is not None and below_cap_bytes > 2 * space.max_bytes and context.core.ctx.host.listed:
+    if space.max_bytes is not None and below_cap_bytes > 2 * space.max_bytes and host.listed:
         max_bytes = space.max_bytes + min(below_cap_bytes // 2, max(space.max_bytes, RAISE_BYTES_MIN))
         remedy = shell.command("spore", "config", "set", f"hosts.{context.node}.max_bytes", f"{max_bytes // 1000}kB")
-    elif advice:
-        remedy = advice.split("`")[1]  # the advice quotes no file's name
+    elif max(space.used_percent, space.cap_percent) + NEAR_CAP_POINTS < raised_percent and host.listed:
+        remedy = shell.command("spore", "config", "set", f"hosts.{context.node}.max_disk_usage_percent", raised_percent)
     else:
         return Problem(Event.HOLDER_FULL, context.node, message, "spore du")
     return Problem(Event.HOLDER_FULL, context.node, message, remedy, remedy_node=first_issuer(context.core.members))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from protocol import shell
 from protocol.alerts.records import NodeReport, all_reports, all_sent
 from protocol.alerts.reports import Stated, all_stated, without_commands
-from protocol.alerts.values import Event, Inputs, Key, Problem, duration
+from protocol.alerts.values import NEAR_CAP_POINTS, Event, Inputs, Key, Problem, duration
 from protocol.clock import age_ms
 from protocol.gossip.members import Membership
 from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
@@ -16,10 +17,10 @@ from protocol.retention.survivors import is_covered
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Standing
+from protocol.swim.reconnection import REAP_MS
 from protocol.values import Member, NodeId, Record, State
 
 NAMED_MAX = 3  # artifacts in one message
-NEAR_CAP_POINTS = 5.0  # of disk usage
 RECOVERY_POINTS = 2.0  # more, so that a disk at the threshold causes one alert
 QUOTA_SHARE, QUOTA_RECOVERY_SHARE = 0.9, 0.85
 EXPIRY_SHARE = 6  # a certificate is renewed with a third of its life left, so with a sixth, renewals have long failed
@@ -27,6 +28,7 @@ AUTHORITY_MS = 180 * 86_400_000  # twice the life of a node's certificate
 AUTHORITY = "the certificate authority"  # no node has this name
 RESTART = "spore restart --now"  # the agent may hang
 RISKS = "spore risk --cluster"
+UNSENT_BYTES_MAX = 16 << 20  # more than a rental's last seconds of work
 _UNSENT = frozenset({Event.AT_RISK, Event.DATABASE_LAGGING, Event.WAL_FULL})
 
 
@@ -99,8 +101,10 @@ class Survey:
                 self._check_certificate(stated)
                 if stated.node != view.ctx.node or inputs.own is None:
                     self._add_stated(stated)
-        for node in (view.ctx.node, *self._members.peers):
-            if not (node in self._members.removed or self._is_rented(node)):
+        for node in (view.ctx.node, *self._members.current()):
+            if self._is_rented(node):
+                self._check_rental(node)
+            elif node not in self._members.removed:
                 self._check_host(node)
         self._check_copies(inputs.suspects or ())
         left_ms = inputs.authority_expires_ms - view.ctx.now_ms
@@ -110,15 +114,7 @@ class Survey:
             self._add(Problem(Event.CERTIFICATE_EXPIRING, "", message, "spore rotate", AUTHORITY, issuer, True))
 
     def listed(self) -> list[Problem]:
-        """Return the problems to show. A live node's data may seem gone briefly, so a sender must confirm that."""
-        listed = []
-        for (code, node), problems in self.problems.items():
-            if code is not Event.NO_LIVE_COPY or self._is_open(code, node) or not is_answering(self._members, node):
-                listed += problems
-        for (code, node), last in self.sent.items():
-            if code is Event.NO_LIVE_COPY and last.is_open and not self._has_scanned:
-                listed.append(Problem(code, node, last.alert.message, RISKS, remedy_node=last.node))
-        return listed
+        return [problem for problems in self.problems.values() for problem in problems]
 
     def missing(self) -> set[NodeId]:
         """Return the nodes that are down and have a problem."""
@@ -137,18 +133,29 @@ class Survey:
         return self._members.is_ephemeral(node) or node in self._members.guests
 
     def _add_stated(self, stated: Stated) -> None:
-        """Add a node's report. A rental that is killed at work loses its last seconds, which is no problem."""
         members = self._members
         node = stated.node
+        is_trusted = node in members.ctx.fleet.hosts and not self._is_rented(node)
         for problem in stated.problems:
-            if members.is_alive(node):
-                self._add(without_commands(problem) if node in members.guests else problem)
-                continue
-            self.undecided.add(problem.key)
-            if problem.code in _UNSENT and self._is_rented(node) and members.is_expected(node):
-                message = f"{node} is down, and had overdue data; start its agent if its disk exists, or else remove it"
-                remedy = shell.command("spore", "remove", node, "--keep-token")
-                self._add(Problem(Event.NODE_DOWN, node, message, remedy, remedy_node=first_issuer(members)))
+            if problem.code is Event.NO_LIVE_COPY:  # the result of that node's search; the subject had the data
+                if is_trusted and members.is_alive(node) and not self._has_scanned:
+                    self._add(replace(problem, node=problem.subject, subject=""))
+            elif members.is_alive(node):
+                self._add(problem if is_trusted else without_commands(problem))
+            else:
+                self.undecided.add(problem.key)
+
+    def _check_rental(self, node: NodeId) -> None:
+        """Check a rental. One that is killed at work loses its last seconds, which is no problem."""
+        members = self._members
+        row = members.row(node)
+        if row is None or members.is_alive(node) or not members.is_expected(node):
+            return
+        was_overdue = any((code, node) in self.undecided for code in _UNSENT)
+        if was_overdue or row.at_risk_bytes > UNSENT_BYTES_MAX:
+            message = f"{node} is down, and had unsent data; start its agent if its disk exists, or else remove it"
+            remedy = shell.command("spore", "remove", node, "--keep-token")
+            self._add(Problem(Event.NODE_DOWN, node, message, remedy, "", first_issuer(members), not was_overdue))
 
     def _check_certificate(self, stated: Stated) -> None:
         node = stated.node
@@ -175,7 +182,10 @@ class Survey:
         report = self.reports.get(node, NodeReport())
         if report.root_alert:
             has_all_data = "only copy" not in report.root_alert  # 0.6.0 reports no severity
-            self._add(Problem(Event.ROOT_CHANGED, node, report.root_alert, RISKS, is_warning=has_all_data))
+            cause = report.root_alert.partition("`")[0]  # any member can write this record
+            self._add(Problem(Event.ROOT_CHANGED, node, cause, RISKS, is_warning=has_all_data))
+        if not row.accepting:  # an older sender calls a drained or failing holder full
+            self.undecided.add((Event.HOLDER_FULL, node))
         if not members.is_alive(node):
             self.undecided |= {(Event.HOLDER_FULL, node), (Event.DISK_FAILING, node)}
         elif row.failed:
@@ -210,12 +220,20 @@ class Survey:
         for node, lost in sorted(names.items()):
             self._add(self._loss(node, lost))
 
+    def _may_return(self, node: NodeId) -> bool:
+        members = self._members
+        if node in members.removed or is_answering(members, node):
+            return False
+        if node in members.guests or members.row(node) is None:
+            return not members.is_absent_since(node, members.ctx.now_ms - REAP_MS)
+        return node not in members.gone
+
     def _loss(self, node: NodeId, lost: dict[str, Record]) -> Problem:
         names = sorted(lost)
         listed = ", ".join([name[:120] for name in names[:NAMED_MAX]]) + " and more" * (len(names) > NAMED_MAX)
         why = "no longer has the data" if is_answering(self._members, node) else "had the data, and is down"
         message = f"there is no live copy of {listed}: {node} {why}"
-        if (Event.NODE_DOWN, node) in self.problems and not self._is_rented(node):
+        if self._may_return(node):
             return Problem(Event.NO_LIVE_COPY, node, message, RESTART, names[0])
         record = lost[names[0]]
         words = ["spore", "rm", names[0]]

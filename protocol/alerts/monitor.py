@@ -38,7 +38,10 @@ class Monitor:
         self.sent, self.reports = survey.sent, survey.reports
         found = self._observe()
         found.undecided |= survey.undecided
-        found.alerts += [self._alert_of(problems[0]) for problems in survey.problems.values()]
+        for first, *_ in survey.problems.values():
+            is_stray_file_of_rental = first.code is Event.FILES_UNPROTECTED and first.is_warning
+            if not is_stray_file_of_rental:
+                found.alerts.append(self._alert_of(first))
         self.seen = Observation([], found.undecided, found.past)
         before, self._first_seen_ms = self._first_seen_ms, {}
         self._pending = set()

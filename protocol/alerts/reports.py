@@ -20,7 +20,8 @@ from protocol.values import NodeId, Record, number_in, text_in
 PROBLEMS = "problems"
 ROWS_BYTES_MAX, TEXT_BYTES_MAX = 1_400, 130  # a record's metadata has 2,048, and also names two authorities
 DETAILS = "spore status"  # on the node itself, it shows whatever a report omits
-_CODES = frozenset(code for code in Event if not code.startswith(("run_", Event.TEST, Event.NO_LIVE_COPY)))
+_HARMLESS = frozenset({"spore flush", "spore restart", "spore drain --undo", "spore du"})
+_CODES = frozenset(code for code in Event if not code.startswith(("run_", Event.TEST)))
 _TEXT_FIELDS = {Event.DATABASE_LAGGING: LAGGING, Event.NOT_DELIVERED: UNDELIVERED, Event.FILE_UNREADABLE: UNREADABLE}
 
 
@@ -77,6 +78,7 @@ def _problem_in(node: NodeId, row: list[str]) -> Problem | None:
 
 
 def without_commands(problem: Problem) -> Problem:
-    """Return a guest's problem as members show it. A stranger must not choose a command that a user will paste."""
+    """Return a rental's problem as others show it. A stranger must not choose a command that a user will paste."""
     cause = problem.message.partition("`")[0]
-    return replace(problem, message=f"the guest {problem.node} says: {cause}", remedy=DETAILS, remedy_node="")
+    remedy = problem.remedy if problem.remedy in _HARMLESS else DETAILS
+    return replace(problem, message=f"{problem.node} says: {cause}", remedy=remedy, remedy_node="")

@@ -9,6 +9,7 @@ from hashlib import blake2b
 
 from protocol.values import NodeId, Record
 
+NEAR_CAP_POINTS = 5.0  # of disk usage
 MESSAGE_BYTES_MAX, SUBJECT_BYTES_MAX = 1_000, 200  # a record's metadata has 2,048
 
 

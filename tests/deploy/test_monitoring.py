@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from node.agent.metrics import GAUGES, PROBLEM, RUN_GAUGES
+from node.agent.metrics import GAUGES, PROBLEM, RUN_GAUGES, UNDELIVERED
 from node.config import parse_fleet
 from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT
@@ -71,7 +71,7 @@ def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -
     (group,) = yaml.safe_load(files(tmp_path)["spore-alerts.yml"])["groups"]
     for rule in group["rules"]:
         named = set(re.findall(r"spore_[a-z_]+", rule["expr"]))
-        assert named <= {*GAUGES, *RUN_GAUGES, PROBLEM[0]}, rule["alert"]
+        assert named <= {*GAUGES, *RUN_GAUGES, PROBLEM[0], UNDELIVERED[0]}, rule["alert"]
         assert named or rule["expr"].startswith("up{")
         assert rule["labels"]["severity"] in ("page", "warn")
         assert rule["annotations"]["summary"]

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 LOCAL_SUFFIX = ".local"  # for a hosts file with local edits that a published version replaced
 OLDER_PATHS_MAX = 64  # releases without BATCHES reject a hosts file with more `allowed_paths`
 NOTE_CHARACTERS_MAX = 200  # one line of `spore config history`
+DIFFERS = "the hosts file differs on"
 NAMED_MAX = 5  # nodes in one alarm
 SETTLE_SECONDS = 3.0  # after a change, the nodes differ for a moment, which is no alarm
 
@@ -295,7 +296,7 @@ class Configuration(Follower):
             remedies.append("run `spore config apply` on an issuer to send its file to every node")
         if older:  # the release that added streams also added this module
             remedies.append(f"upgrade spore on {_named(older)}, or copy the file there and send the agent SIGHUP")
-        return f"the hosts file differs on {_named(differing)}, so no old version is deleted; {'; '.join(remedies)}"
+        return f"{DIFFERS} {_named(differing)}, so no old version is deleted; {'; '.join(remedies)}"
 
     def facts(self) -> ConfigStatus:
         """Return the `config` field of `status`."""

@@ -9,10 +9,20 @@ def problems_in(status: Fields) -> list[Fields]:
     """Return the list in a status. An agent up to 0.6.0 has none, which must not pass for an empty one."""
     if "problems" in status:
         return list(status["problems"])
-    has_fault = not status.get("healthy", True) or status.get("not_running") or status.get("shut_out")
+    disk = status["disk"]
+    faults = (
+        not status.get("healthy", True),
+        not (disk["accepting"] or status.get("excluded") or status.get("draining")),
+        disk.get("trouble"),
+        status["members"]["down"],
+        status.get("store", {}).get("lacks_data"),
+        status.get("config", {}).get("differing"),
+        status.get("delivery", {}).get("without_space"),
+        *map(status.get, ("not_running", "shut_out", "runs")),
+    )
     row = {
         "code": "agent_outdated",
-        "severity": "error" if has_fault or status["members"]["down"] else "warning",
+        "severity": "error" if any(faults) else "warning",
         "node": status["node"],
         "subject": "",
         "message": "the agent is older than this command, and cannot list the problems",

@@ -17,13 +17,13 @@ from node.capture.watch.registry import FILE_NAME, read_registrations
 from node.config import apply_environment, load_fleet
 from node.config.local_host import root_of
 from protocol import shell
+from protocol.alerts.values import NEAR_CAP_POINTS
 from protocol.errors import SporeError
 from protocol.fleet import Fleet
 from protocol.scope import Access, GuestScope
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.files import FileLayer
 
-NEAR_CAP_POINTS = 5.0
 NEAR_QUOTA_SHARE = 0.9
 CAP_PERCENT_MAX = 99
 CANDIDATES_MAX = 1_000  # one page of `browse`

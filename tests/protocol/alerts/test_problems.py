@@ -48,6 +48,8 @@ def test_a_killed_guest_is_missed_only_if_its_data_was_overdue(alpha, code, miss
 def test_giving_up_a_lost_version_keeps_the_earlier_one(alpha):
     lost = record("model/a.pt", 2, "spot")
     alpha.told("beta", member("spot", ephemeral=True, at_risk_count=1), lost)
+    assert "restart" in survey(alpha, suspects=[lost]).listed()[0].remedy
+    alpha.core.members.removed["spot"] = None
     assert survey(alpha, suspects=[lost]).listed()[0].remedy == "spore rm model/a.pt"
     alpha.told("beta", record("model/a.pt", 1, "spot", alpha.now_ms - 9_000))
     assert "--version" in survey(alpha, suspects=[lost]).listed()[0].remedy
@@ -77,3 +79,17 @@ def test_a_rental_has_vanished_only_after_an_hour(alpha):
     assert not alpha.core.members.has_vanished("spot")
     alpha.tick(REAP_MS + 60_000)
     assert alpha.core.members.has_vanished("spot")
+
+
+def test_a_rented_member_chooses_no_command_and_is_missed_with_a_large_upload(alpha):
+    alpha.connect("spot", ephemeral=True, at_risk_count=1, at_risk_bytes=1 << 30)
+    states(alpha, "spot", reports.encode([Problem(Event.HOLDER_FULL, "spot", "full", "anything")], ()))
+    assert [problem.remedy for problem in survey(alpha).listed()] == ["spore status"]
+    alpha.loses("spot")
+    assert survey(alpha).missing() == {"spot"}
+
+
+def test_a_node_that_does_not_search_lists_the_loss_that_an_issuer_has_found(alpha):
+    states(alpha, "beta", reports.encode([Problem(Event.NO_LIVE_COPY, "beta", "lost", "spore rm x", "spot")], ()))
+    assert [problem.key for problem in survey(alpha).listed()] == [(Event.NO_LIVE_COPY, "spot")]
+    assert survey(alpha, suspects=()).listed() == []

@@ -22,8 +22,8 @@ from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.config import few_issuers
 from node.peers.pki.rotation import renewed_name
 from protocol import shell
-from protocol.alerts.cluster import NEAR_CAP_POINTS
 from protocol.alerts.lag import ADVICE_SECONDS
+from protocol.alerts.values import NEAR_CAP_POINTS
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
