@@ -30,7 +30,6 @@ async def shortage_of(context: AgentContext, waiting_files: int) -> Problem | No
     host = context.core.ctx.host
     advice = "" if host.ephemeral else await space_advice(context, space)
     usage = f"the disk is {space.used_percent:.0f}% full, and the cap for replicas is {space.cap_percent:g}%"
-    raised_percent = min(RAISED_PERCENT, int(100 - context.core.ctx.routing.min_free_disk_percent))
     below_cap_bytes = int(space.capacity_bytes * space.cap_percent / 100) - space.used_bytes
     if space.max_bytes is not None:
         usage += f" or {in_bytes(space.max_bytes)} (max_bytes)"
@@ -38,8 +37,8 @@ async def shortage_of(context: AgentContext, waiting_files: int) -> Problem | No
     if space.max_bytes is not None and below_cap_bytes > 2 * space.max_bytes and host.listed:
         max_bytes = space.max_bytes + min(below_cap_bytes // 2, max(space.max_bytes, RAISE_BYTES_MIN))
         remedy = shell.command("spore", "config", "set", f"hosts.{context.node}.max_bytes", f"{max_bytes // 1000}kB")
-    elif max(space.used_percent, space.cap_percent) + NEAR_CAP_POINTS < raised_percent and host.listed:
-        remedy = shell.command("spore", "config", "set", f"hosts.{context.node}.max_disk_usage_percent", raised_percent)
+    elif max(space.used_percent, space.cap_percent) + NEAR_CAP_POINTS < RAISED_PERCENT and host.listed:
+        remedy = shell.command("spore", "config", "set", f"hosts.{context.node}.max_disk_usage_percent", RAISED_PERCENT)
     else:
         return Problem(Event.HOLDER_FULL, context.node, message, "spore du")
     return Problem(Event.HOLDER_FULL, context.node, message, remedy, remedy_node=first_issuer(context.core.members))
