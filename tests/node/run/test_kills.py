@@ -56,7 +56,11 @@ CASES = {
         ["sh", "-c", '"$@"; exit $?', "sh", *python("f = begin('a'); time.sleep(0.3); die()")],
         {"a"},
     ),
-    "closed before the next file": (["sh", "-c", "echo x > a; exec 3> b; echo x >&3; kill -9 $$"], {"b"}),
+    # The paused supervisor reads both files' events at once. A kill between its read and its check may count for `a`.
+    "closed before the next file": (
+        ["sh", "-c", "kill -STOP $PPID; echo x > a; exec 3> b; echo x >&3; kill -CONT $PPID; kill -9 $$"],
+        {"b"},
+    ),
     "closed before a failure": (["sh", "-c", "echo x > a; exit 1"], set()),
     "saved by a handler": (
         python("signal.signal(15, lambda *_: (begin('a').close(), os._exit(143))); stop()"),

@@ -67,7 +67,7 @@ def test_a_stream_has_the_copies_of_its_rarest_part_and_an_incomplete_snapshot_i
             totals = await listing.agent.manifest.queries.totals()
             assert [(kind.kind, kind.artifacts) for kind in totals.kinds] == [("npz", 1), ("watch", 1)]
             assert totals.size_bytes == sum(each.size for each in records)
-            with pytest.raises(ApiError, match="spore restore my run"):
+            with pytest.raises(ApiError, match="spore restore 'my run'"):
                 newest_version(listing.agent, RUN)
             for hidden in records[:3]:
                 with raises_code(ApiError, "not_found"):
