@@ -491,8 +491,9 @@ class Replicas(Assembler):
             left_seconds = kind.expire_after_seconds - age_ms(newest.hlc, context.now_ms()) / 1000
             if abs(left_seconds) < SWEEP_SECONDS:  # the sweeps of two nodes would otherwise delay the expiry
                 self._expiring.add(stream)
-            if left_seconds < 0 and newest.origin == context.node:
-                self.catch_up()
+            is_ours_to_expire = newest.origin == context.node and context.core.ctx.scope is None
+            if left_seconds < 0 and is_ours_to_expire and not self.catch_up():
+                self._expiring.add(stream)  # in a busy fleet, this node is behind again by the next sweep
         await ask_all(context, live_expiry.state_time(view, newest))  # publishes this node's clock, if needed
         if not live_expiry.has_expired(view, newest):
             return False
