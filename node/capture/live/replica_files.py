@@ -343,7 +343,7 @@ class ReplicaFiles(NotedFiles):
         space = self._blobstore.space
         has_space = space.make_room_for_file if is_wanted else space.can_spare
         if not has_space(size):
-            raise NoSpaceError("the disk is too close to its cap for the plain file; free space or raise the cap")
+            raise NoSpaceError("the disk is too close to its cap for the plain file")
 
     @contextmanager
     def _temp_file(self) -> Iterator[tuple[Path, int]]:

@@ -136,6 +136,10 @@ def _print_disk(disk: dict[str, Any], without_space: int) -> None:
         most = f" (at most {in_bytes(disk['max_bytes'])})" if disk.get("max_bytes") else ""
         ours = f"{in_bytes(disk['held_bytes'])} of replicas{most}, {in_bytes(disk['own_bytes'])} of own artifacts"
         print(f"         {ours}, {in_bytes(disk['other_bytes'])} of other files")
+    if disk.get("plain_bytes"):
+        print(f"         {in_bytes(disk['plain_bytes'])} of plain files of replicated databases and logs")
+    if disk.get("trash_bytes"):
+        print(f"         {in_bytes(disk['trash_bytes'])} of trash, which is emptied when space is short")
     if disk.get("excess_bytes"):
         print(f"         {in_bytes(disk['excess_bytes'])} over the cap: surplus replicas will be evicted")
     if note := disk.get("trouble") or disk.get("advice"):

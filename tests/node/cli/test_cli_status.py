@@ -29,7 +29,9 @@ def told(agent: Agent, **more: Any) -> str:
 
 
 def test_status_separates_spore_disk_usage_from_other_files(agent: Agent) -> None:
-    shown = told(agent, disk={**DISK, **BYTES})
+    shown = told(agent, disk={**DISK, **BYTES, "plain_bytes": 2 << 30, "trash_bytes": 4 << 30})
+    assert "2.0 GiB of plain files" in shown
+    assert "4.0 GiB of trash" in shown
     assert "3.0 GiB of replicas (at most 5.0 GiB), 1.0 MiB of own artifacts, 2.0 TiB of other files" in shown
 
 

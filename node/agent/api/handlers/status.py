@@ -191,9 +191,14 @@ class StatusHandler:
         if is_near_cap or not space.accepting or self.agent.delivery_monitor.without_space():
             facts["advice"] = await space_advice(self.agent, space)
         _, held_bytes = await self.agent.manifest.queries.held()
+        notes = list(self.agent.live.replicas.files.notes.values())
+        plain_bytes = sum(note.size for note in notes)
+        spore_bytes = max(held_bytes, space.held_bytes) + plain_bytes + space.trash_bytes
         return facts | {
+            "plain_bytes": plain_bytes,
+            "trash_bytes": space.trash_bytes,
             "own_bytes": max(0, held_bytes - space.held_bytes),
-            "other_bytes": max(0, space.used_bytes - max(held_bytes, space.held_bytes)),
+            "other_bytes": max(0, space.used_bytes - spore_bytes),
         }
 
     def _store_facts(self) -> StoreStatus:

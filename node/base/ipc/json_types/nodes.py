@@ -42,6 +42,8 @@ class Disk(TypedDict):
     capacity_bytes: int
     held_bytes: int  # replicas
     own_bytes: NotRequired[int]
+    plain_bytes: NotRequired[int]  # plain files of replicated databases and logs
+    trash_bytes: NotRequired[int]
     other_bytes: NotRequired[int]  # files of other programs
     advice: NotRequired[str]  # if space is short: what takes it, and the command that frees it
     max_bytes: int | None
