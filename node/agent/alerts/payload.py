@@ -33,6 +33,9 @@ def payload_of(settings: Settings, notice: Notice, cluster: str, node: str, now:
     message = printable(alert.message)
     status = "resolved" if notice.is_recovery else "firing"
     line = f"spore ({cluster or node}): {'resolved: ' * notice.is_recovery}{message}"
+    remedy = alert.problem.remedy if alert.problem else ""
+    if _LINKED.search(remedy):  # the invisible spaces would be pasted with it
+        line = line.replace(remedy, "spore doctor")
     line = _LINKED.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", line)
     document = {
         # Slack's links and mentions are written in angle brackets, and exactly `&`, `<` and `>` must be escaped
@@ -45,7 +48,7 @@ def payload_of(settings: Settings, notice: Notice, cluster: str, node: str, now:
         "severity": "info" if notice.is_recovery else alert.severity,
         "subject": printable(alert.subject),
         "message": message,
-        "remedy": alert.problem.remedy if alert.problem else "",
+        "remedy": remedy,
         "id": short_hash(f"{cluster} {alert.event} {alert.subject} {alert.occurrence}"),
         "cluster": cluster,
         "node": node,

@@ -6,6 +6,7 @@ import re
 import socket
 import ssl
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -18,7 +19,7 @@ from node.agent.alerts.settings import TO_VARIABLE, Settings
 from node.base.host import trust_store
 from node.run.checkpoint.environment import inherited
 from protocol.alerts.sender import Failure
-from protocol.alerts.values import MESSAGE_BYTES_MAX, Event, Notice, new_alert
+from protocol.alerts.values import MESSAGE_BYTES_MAX, Event, Notice, Problem, new_alert
 from tests.support.clusters.agents import tool
 from tests.support.servers.webhooks import SECRET, Webhook
 
@@ -42,6 +43,14 @@ def test_any_text_is_harmless_in_a_payload(seed: int) -> None:
     assert (document["message"] + document["subject"] + document["text"].replace("\u200b", "")).isprintable()
     assert len(document["message"].encode()) <= MESSAGE_BYTES_MAX
     assert not re.search(r"[<>]|&(?!amp;|lt;|gt;)|@\w|://|\]\(|example\.com", document["text"])
+
+
+def test_a_chat_gets_no_remedy_with_invisible_characters() -> None:
+    remedy = "spore config set kinds.game.expire_after 7d"
+    alert = new_alert(Event.HOLDER_FULL, "a", f"a is full; run `{remedy}`")
+    notice = Notice(replace(alert, problem=Problem(Event.HOLDER_FULL, "a", "a is full", remedy)))
+    document = json.loads(payload_of(Settings(), notice, "fleet", "a", 0.0).body)
+    assert (document["text"], document["remedy"]) == ("spore (fleet): a is full; run `spore doctor`", remedy)
 
 
 def test_an_ordinary_message_is_unchanged_and_a_recovery_has_the_id_of_its_alert() -> None:
