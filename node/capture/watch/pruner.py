@@ -18,10 +18,14 @@ from protocol.streams import holding, order, pruning
 from protocol.values import Record
 
 FOR_SPACE = "the holders or the quota have no space for the newest save"
-BLOCKED = (
-    "has no space for its newest save, and the history that is left must stay or would not free enough; "
-    "add disk space, raise the quota, or release a hold (see `{listing}`)"
-)
+
+
+def blocked_message(name: str) -> str:
+    listing = shell.command("spore", "restore", name, "--list")
+    return (
+        f"{name} has no space for its newest save, and the history that is left must stay or would not free enough; "
+        f"add disk space, raise the quota, or release a hold (see `{listing}`)"
+    )
 
 
 class Pruner:
@@ -109,7 +113,5 @@ class Pruner:
     def _raise_alert(self) -> None:
         """Tell the user that the newest save has no space. It is logged once, until a snapshot is durable again."""
         if not self.alert:
-            name = self._registration.name
-            listing = shell.command("spore", "restore", name, "--list")
-            self.alert = f"{name} {BLOCKED.format(listing=listing)}"
+            self.alert = blocked_message(self._registration.name)
             self._context.report(Report("error", "save_refused", self.alert))

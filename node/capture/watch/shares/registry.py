@@ -17,7 +17,7 @@ from node.base.host.atomic_files import replace_file
 from node.capture.context.context import AgentContext
 from node.capture.streams.saves import make_space, prune_saves
 from node.capture.streams.writer import StreamError
-from node.capture.watch.pruner import BLOCKED
+from node.capture.watch.pruner import blocked_message
 from node.capture.watch.sources import StoredDirectory
 from protocol.composites import is_index
 from protocol.effects import Report
@@ -133,7 +133,7 @@ class Shares:
                     is_blocked = await make_space(self._context, series)
                     if is_blocked and not has_alerted:
                         has_alerted = True
-                        self.alerts[run] = f"{run} {BLOCKED.format(name=run)}"
+                        self.alerts[run] = blocked_message(run)
                         self._context.report(Report("error", "save_refused", self.alerts[run]))
             if state.is_durable:
                 self.alerts.pop(run, None)
