@@ -61,6 +61,7 @@ class FileCheck:
         self._ignore = ignore
         self.elsewhere: Sequence[str] = ()  # the directories that other nodes of this machine have verified
         self.with_destinations = False  # also walk the destinations of the user's SSH mirrors
+        self.near: Sequence[str] | None = None  # also look for other runs near these directories and this node's runs
         self._asked_ns = time.time_ns()
         self.pending: dict[str, Reason] = {}  # files whose ingestion has not finished
         self._surveyed: list[Group] = []  # files that will not become artifacts
@@ -145,9 +146,14 @@ class FileCheck:
             self.commands[path] = shell.command("spore", "adopt", str(store.root.absolute()))
 
     async def _walk_places(self, until: float) -> None:
+        from node.agent.safety.earlier_runs import runs_near
         from node.agent.safety.places import Places
 
-        places = Places(self._agent, self._ignore, self.elsewhere, until)
+        found = {}
+        if self.near is not None:
+            own = [each.path for each in self._agent.watches.registry.registrations if each.is_attempt]
+            found = await in_thread(partial(runs_near, [*self.near, *own]))
+        places = Places(self._agent, self._ignore, self.elsewhere, until, found)
         try:
             await in_thread(partial(places.walk, self.with_destinations))
         except BaseException:  # also the cancellation at the deadline

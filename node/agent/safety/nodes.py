@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.base.ipc.address import SECOND_NODES, SUCCESSOR, THROWAWAY_MARK, default_folder
-from node.external.mirror.endpoint.user_lists import NODES, add_to_list, listed
+from node.external.mirror.endpoint.user_lists import DESTINATIONS, NODES, add_to_list, listed
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # the default of the Ansible role, and of spore-spot.sh for root
 PRIVATE_NODES = "runs"
@@ -62,6 +62,15 @@ def note_node(directory: Path) -> None:
             add_to_list(NODES, str(top))
 
     threading.Thread(target=note, name="spore-nodes", daemon=True).start()
+
+
+def unrelated_places(directory: Path) -> list[Path]:
+    """Return the user's data directories and mirror destinations that this one does not stand for. Raises OSError."""
+    if is_default(directory):
+        return []
+    others = {*_users_default(), *map(Path, listed(NODES))} - {outermost(directory)}
+    in_use = [each for each in others if _is_node(each) or os.path.isdir(each / PRIVATE_NODES)]
+    return sorted([*in_use, *map(Path, filter(os.path.exists, listed(DESTINATIONS)))])
 
 
 def other_nodes(directory: Path) -> list[Path]:

@@ -10,7 +10,7 @@ import glob
 import os
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -61,10 +61,13 @@ class _Snapshot:
 class Places:
     """One walk of this node's places. Create it on the event loop, and call `walk` in a thread.
 
-    Other nodes of this machine have verified the directories `elsewhere`. `until` is a monotonic time.
+    Other nodes of this machine have verified the directories `elsewhere`. `until` is a monotonic time. `found` has
+    the watch of each directory in which any node has run a command.
     """
 
-    def __init__(self, agent: Agent, ignore: Sequence[str], elsewhere: Collection[str], until: float) -> None:
+    def __init__(
+        self, agent: Agent, ignore: Sequence[str], elsewhere: Collection[str], until: float, found: Mapping[str, str]
+    ) -> None:
         self._agent = agent
         self._ignore = ignore
         self._until = until
@@ -72,11 +75,15 @@ class Places:
         self._verified = {*self._watched, *elsewhere}
         registry = agent.watches.registry
         self._forgotten = {path for path, streams in registry.places.items() if streams is None}
-        self._unwatched = sorted(registry.places.keys() - self._forgotten - self._verified, reverse=True)
+        registered = registry.places.keys() - self._forgotten - self._verified
+        unknown = found.keys() - registry.places.keys() - self._verified
+        self._unwatched = sorted([*registered, *unknown], reverse=True)
         self._snapshots: defaultdict[str, list[_Snapshot]] = defaultdict(list)
         self._names: dict[str, str] = {}  # by directory: the stream that a watch of it would continue
-        for registration in registry.registrations_of(self._unwatched):
+        for registration in registry.registrations_of(registered):
             self._note_snapshot(registration)
+        for path in unknown:
+            self._note_snapshot(Registration(found[path], path))
         self._own = {os.path.realpath(each) for each in (agent.directory, agent.store.root)}
         self._accounted: set[str] = set()  # the files that are stored, or reported
         self._links: dict[str, str] = {}  # the place of each symlink
@@ -184,7 +191,8 @@ class Places:
         terms = (top, listing, taken_ns, snapshot.restored_ns, others, hashed, nullcontext, self._until)
         differing = Comparison(*terms).differences()
         if snapshot.registration.job is not None:
-            differing = not_in_shares(self._agent, Comparison(*terms), differing, snapshot.registration.job_ns)
+            job_ns = snapshot.registration.job_ns
+            differing = not_in_shares(self._agent, Comparison(*terms), differing, job_ns, has_ended=True)
         # The copy of a database has its commits, but need not have its bytes.
         stored_ns = max(taken_ns, snapshot.restored_ns)
         older = {path: written for path, written in differing.items() if _status(prefix + path)[1] <= stored_ns}

@@ -16,19 +16,25 @@ from node.capture.context.context import DISK_ERRORS
 from node.capture.watch.shares.registry import Shared
 from node.capture.watch.shares.writing import on_loop
 from node.capture.watch.stored_listing import read_listing
+from node.saves.checkpoints import subset
+from node.saves.names import is_log_in_checkpoint
 from protocol.errors import SporeError
 from protocol.streams.summary import taken_at
+from storage.archive.tree import read_tree, with_link_targets
 from storage.portable.shares import PARTIAL
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 
-def not_in_shares(agent: Agent, check: Comparison, differing: Mapping[str, Written], job_ns: int) -> dict[str, Written]:
+def not_in_shares(
+    agent: Agent, check: Comparison, differing: Mapping[str, Written], job_ns: int, has_ended: bool = False
+) -> dict[str, Written]:
     """Return those differences of a job's directory that no share has either. `job_ns` is the job's start. Blocks.
 
     A save that retention has retired, or of which spore has downloaded only some ranges, has no listing to compare
-    with. Only the files that were written into it afterwards count.
+    with. Only the files that were written into it afterwards count, and once the job `has_ended` also those that were
+    moved there. Until then, other hosts may still be restoring into a shared directory.
     """
     by_folder: dict[str, list[str]] = defaultdict(list)
     for path in differing:
@@ -41,8 +47,10 @@ def not_in_shares(agent: Agent, check: Comparison, differing: Mapping[str, Writt
         shared = agent.watches.shares.directories.get(top, Shared(""))
         saves = on_loop(agent, partial(agent.core.streams.saves, shared.name)) if shared.name else []
         if is_partial or (shared.name and not saves):
+            moved_in = _moved_in(top, shared, job_ns) if has_ended else set()
             for path in paths:
-                if differing[path].mtime_ns <= max(job_ns, shared.saved_ns):
+                is_old = differing[path].mtime_ns <= max(job_ns, shared.saved_ns)
+                if is_old and path.removeprefix(f"{folder}/") not in moved_in:
                     lacking.pop(path, None)
         shares = [save.records_of(host) for save in saves for host in save.shares]
         shares.sort(key=lambda records: records[-1].origin != agent.node)  # the others' listings must be fetched
@@ -58,3 +66,21 @@ def not_in_shares(agent: Agent, check: Comparison, differing: Mapping[str, Writt
                         if of_share.has_file(path.removeprefix(f"{folder}/")):
                             del lacking[path]
     return lacking
+
+
+def _moved_in(top: str, shared: Shared, job_ns: int) -> set[str]:
+    """Return the entries of a save that may have arrived after it, whatever their mtimes are. Raises OSError.
+
+    A move or a copy sets the ctime. So do the agent's hard links, but those leave the share's mark as it was.
+    """
+    tree = with_link_targets(top, read_tree(top))
+    ctimes_ns = {}
+    for entry in tree.listing.entries:  # moving a directory leaves the ctimes of its files
+        ctimes_ns[entry.path] = max(os.lstat(f"{top}/{path}").st_ctime_ns for path in with_parents(entry.path))
+    without_logs = subset(tree, lambda path, _: not is_log_in_checkpoint(path))
+    of_job = subset(without_logs, lambda path, _: ctimes_ns[path] >= job_ns)
+    changed = {path for path, ctime_ns in ctimes_ns.items() if ctime_ns > max(job_ns, shared.saved_ns)}
+    for files in (without_logs, of_job):
+        if files.mark == shared.mark:
+            return changed - {entry.path for entry in files.listing.entries}
+    return changed

@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from node.base.ipc.address import default_folder
 from node.base.ipc.errors import CommandError
 from node.base.render.text import LISTED_MAX, counted, plain, print_json
 from node.cli.cmd.flush import FLUSH_SECONDS
@@ -65,7 +66,12 @@ def _describe_safe(facts: dict[str, Any]) -> list[str]:
     """Return the lines that say this machine is safe to destroy. An older agent omits the optional details."""
     where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
     directories = " and ".join(facts.get("directories", ["its root"]))
-    lines = [f"safe to destroy this machine: every file in {directories} has a copy {where}, or is ignored"]
+    subject = "node" if facts["unchecked"] else "machine"
+    lines = [f"safe to destroy this {subject}: every file in {directories} has a copy {where}, or is ignored"]
+    if unchecked := facts["unchecked"]:
+        named = unchecked[0] + f" and {len(unchecked) - 1:,} more" * (len(unchecked) > 1)
+        whole = shell.command("spore", "safe", "--dir", default_folder())
+        lines.append(f"warning: this machine also has {named}; before you destroy it, run `{whole}`")
     if facts.get("outside", {}).get("buckets"):
         lines.append(_in_buckets(facts["outside"]))
     if group := facts.get("group"):

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from node.commands.restore.attempt_label import AttemptLabel
 from node.commands.restore.labels import read_label, write_label
+from node.saves.private_directory import RUN_LABEL
 
-LABEL = "run"
 FINGERPRINTS_MAX = 200  # 3.2 KB, which fit in a label; one file is enough to recognize a run
 NO_END_NS = 2**63
 
@@ -39,13 +39,13 @@ class Provenance:
         """Return a directory's record, or None if it has none or a damaged one."""
         blank = asdict(Provenance(""))
         try:
-            stored = json.loads(read_label(folder, data, LABEL))
+            stored = json.loads(read_label(folder, data, RUN_LABEL))
             return Provenance(**{key: type(default)(stored[key]) for key, default in blank.items()})
         except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
             return None
 
     def write(self, folder: Path, data: Path) -> None:
-        write_label(folder, data, LABEL, json.dumps(asdict(self)).encode())
+        write_label(folder, data, RUN_LABEL, json.dumps(asdict(self)).encode())
 
     def claims(self, path: str, status: os.stat_result) -> bool:
         """Whether a file is still as the run wrote or restored it. `path` is relative to the record's directory."""

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from node.agent.safety.nodes import is_default, is_private, other_nodes
+from node.agent.safety.nodes import is_default, is_private, other_nodes, unrelated_places
 from node.base.ipc.address import FOLDER_VARIABLE, SOCKET_NAME, default_folder
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
@@ -36,7 +36,9 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
     while waiting := [node for node in nodes if told.get(node, -1) < len(verified) and _may_change(answers.get(node))]:
         node = min(waiting, key=answers.__contains__)
         told[node] = len(verified)
-        scope = {"elsewhere": verified, "destinations": node == nodes[-1] and is_default(directory)}
+        scope: dict[str, Any] = {"elsewhere": verified, "destinations": node == nodes[-1] and is_default(directory)}
+        if node == nodes[-1]:
+            scope["near"] = _project_of(directory)
         try:
             answers[node] = _ask(node, arguments, scope, started)
         except CommandError as error:
@@ -46,7 +48,19 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
             raise CommandError(f"{error}; {advice}", error.exit_code, code=error.code) from error
         if answers[node]["safe"]:
             verified += answers[node].get("verified", [])
-    return _merged([*reversed(answers.values())])
+    with usage_errors(OSError):
+        unchecked = [*map(str, unrelated_places(directory))]
+    return _merged([*reversed(answers.values())]) | {"unchecked": unchecked}
+
+
+def _project_of(directory: Path) -> str:
+    """Return the current directory, unless the user has named a node that this shell's runs do not use."""
+    if directory_option(directory) and not is_default(directory):
+        return "/"
+    try:
+        return os.getcwd()
+    except OSError:  # it was deleted
+        return "/"
 
 
 def _nodes(directory: Path, ignore: list[str]) -> list[Path]:

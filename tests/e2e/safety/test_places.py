@@ -292,6 +292,31 @@ def test_a_guests_inputs_and_interrupted_save_are_safe_until_something_is_added(
         machine.protect()
 
 
+def test_a_new_data_directory_finds_the_runs_on_its_volume(fleet, tmp_path):
+    token = token_of(fleet)
+    with Shell(tmp_path / "pod-1").join(token, "pod-1") as first:
+        first.outputs = tmp_path / "volume/project/first"
+        write(first.outputs / "model", b"1")
+        assert first.run("earlier", ["true"]) == 0
+    with Shell(tmp_path / "pod-2").join(token, "pod-2") as second:
+        second.cwd = first.outputs.parent
+        second.env["PYTHONFAULTHANDLER"] = "own"  # bypasses the fork server, which has another current directory
+        assert second.ask() == (True, [])
+        write(first.outputs / "export", b"2")
+        assert not second.ask()[0]
+        assert str(first.outputs) in second.said().rpartition("safe to destroy this machine: every")[2]
+        second.protect()
+
+
+def test_a_named_data_directory_speaks_for_the_machine_only_if_it_is_the_only_one(fleet, tmp_path):
+    with Machine(tmp_path / "disk", {"HOME": str(tmp_path)}).join(token_of(fleet), "named") as machine:
+        assert machine.spore("safe") == 0
+        write(tmp_path / ".spore/identity/node.pem", b"")
+        assert machine.spore("safe") == 0
+        assert re.findall(r"safe to destroy this (\w+)", machine.said()) == ["machine", "node"]
+        assert f"`spore safe --dir {tmp_path}/.spore`" in machine.said()
+
+
 def test_an_installed_node_stands_for_the_whole_machine(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(nodes, "SYSTEM_FOLDER", tmp_path / "system")

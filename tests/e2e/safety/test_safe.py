@@ -72,7 +72,7 @@ def test_the_result_covers_every_game_committed_before_the_request(fleet: LocalF
 
 def test_safe_covers_a_file_that_was_just_closed_and_reports_one_that_is_being_written(fleet: LocalFleet) -> None:
     content = written_late(fleet, "models/just.pth")
-    assert "safe to destroy this machine" in fleet.spore("a", "safe").stdout
+    assert fleet.spore("a", "safe").stdout.startswith("safe to destroy this ")
     assert all(copies_below(fleet, node, content) for node in ("b", "c"))
     with (fleet.nodes["a"].root / "models/growing.pth").open("wb") as growing:
         growing.write(b"half")

@@ -355,6 +355,7 @@ class FakeApi:
         brief: bool = False,
         elsewhere: list[Any] | None = None,
         destinations: bool = False,
+        near: str = "",
         user: int = 0,
     ) -> JsonObject:
         self._enter("safe", deadline_seconds)

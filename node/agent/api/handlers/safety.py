@@ -151,6 +151,7 @@ class SafetyHandler:
         brief: bool = False,
         elsewhere: list[Any] | None = None,
         destinations: bool = False,
+        near: str = "",
         user: int = 0,
     ) -> r.Safe:
         """Decide whether this machine and the nodes that match the patterns in `ending` can be destroyed without loss.
@@ -166,6 +167,8 @@ class SafetyHandler:
         if not brief:
             await refresh(agent, seconds=deadline_seconds / 10)  # the uploads need most of the time
         inspection = Inspection(agent, patterns, group, brief)
+        if near or elsewhere is None:  # a caller that asks several nodes has only one of them look
+            inspection.files.near = [near or "/"]
         verified = elsewhere and _patterns("elsewhere", elsewhere)
         if user and verified:  # the agent must not walk directories that another user names
             verified = [path for path in verified if path in agent.watches.registry.places]
