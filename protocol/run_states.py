@@ -3,3 +3,4 @@
 RUNNING = "running"
 INTERRUPTED = "interrupted"  # its machine or its `spore run` disappeared
 FINISHED, FAILED, PREEMPTED, STOPPED, UNSAFE = "finished", "failed", "preempted", "stopped", "unsafe"
+SEAT = "/seat-"  # between a run's name and a host's, in the name of that host's lease

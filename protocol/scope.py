@@ -25,6 +25,7 @@ QUOTA_BYTES_MAX = 1 << 60  # no quota
 SCOPE_CHARACTERS_MAX = 2_000  # every handshake carries the scope
 GUEST_ROLE = "guest:"  # followed by the token's id, in a guest's member row
 ANY_KIND = "*"
+HOOKS_FOLDER = "checkpoints/"  # the client's trainer hooks store the saves of a run below `checkpoints/RUN/`
 SLOW_LISTING = "this guest's scope takes too long to list (join with a narrower token)"
 _WILDCARD = re.compile(r"[*?\[]")
 _TOKEN_ID = re.compile(r"[0-9a-z]{0,32}")
@@ -80,10 +81,21 @@ def guest_scope(
     check_quota(quota_bytes)
     known = {*kinds, *BUILT_IN_KINDS, ANY_KIND}
     reads, writes = (tuple(dict.fromkeys(_pattern(glob, known) for glob in globs)) for globs in (read, write))
-    scope = GuestScope(reads, writes, quota_bytes)
-    if len(scope.encode()) > SCOPE_CHARACTERS_MAX - 32:  # the token's id is added later
-        raise ScopeError(f"the scope has more than {SCOPE_CHARACTERS_MAX} characters: use fewer or shorter globs")
-    return scope
+    with_hooks = tuple(dict.fromkeys((*writes, *map(_pattern_for_hooks, writes))))
+    for patterns in (with_hooks, writes):
+        scope = GuestScope(reads, patterns, quota_bytes)
+        if len(scope.encode()) <= SCOPE_CHARACTERS_MAX - 32:  # the token's id is added later
+            return scope
+    raise ScopeError(f"the scope has more than {SCOPE_CHARACTERS_MAX} characters: use fewer or shorter globs")
+
+
+def _pattern_for_hooks(pattern: str) -> str:
+    """Return the pattern for the hooks' saves of the runs that a pattern names, or else that pattern."""
+    kind, _, path = pattern.partition("/")
+    if kind != ANY_KIND or path.startswith(("*", HOOKS_FOLDER)):
+        return pattern
+    saves = path if path.endswith("*") else f"{path}/*"
+    return f"{ANY_KIND}/{HOOKS_FOLDER}{saves}"
 
 
 def widened(own: GuestScope, granted: GuestScope, is_repeated: bool) -> GuestScope:
@@ -159,6 +171,7 @@ class Access:
     node: NodeId
     scope: GuestScope
     fleet: Fleet
+    partners: Collection[NodeId] = ()  # guests that it may know, whatever their token
 
     @property
     def is_player(self) -> bool:
@@ -170,7 +183,7 @@ class Access:
 
     def may_know(self, member: Member) -> bool:
         """Whether the guest may learn of a node. The guests of a token that share names take over each other's runs."""
-        if not is_guest(member) or member.node == self.node:
+        if not is_guest(member) or member.node == self.node or member.node in self.partners:
             return True
         return token_of(member) == self.scope.token_id and not self.is_player
 

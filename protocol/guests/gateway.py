@@ -33,7 +33,9 @@ from protocol.guests.custody import Custody, is_guarded
 from protocol.guests.quotas import Quotas
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.replication.removals import names_removed
+from protocol.run_states import SEAT
 from protocol.scope import FEATURE_FOLDERS, GUEST_ROLE, Access, GuestScope, guest_store, is_guest, owner_of, token_of
+from protocol.streams.lease_record import LEASES
 from protocol.streams.output import is_output
 from protocol.swim.claims import PAGE_CLAIMS_MAX, Claim, Claims
 from protocol.transfers.holders import holders
@@ -69,6 +71,7 @@ class Guest:
     farewell: m.Farewell | None = None
     said_goodbye: bool = False
     output_items: dict[int, set[int]] = field(default_factory=dict)  # the positions of output in recent offers
+    partners: set[NodeId] = field(default_factory=set)  # the hosts of the multi-host runs that it may write
 
     def note_offer(self, transfer: int, records: list[Record]) -> None:
         self.output_items.pop(transfer, None)
@@ -181,7 +184,7 @@ class Gateway:
             self.ctx.report("warning", "orphans", f"the guest {node} has disconnected with {pending}")
 
     def _access(self, guest: Guest) -> Access:
-        return Access(guest.node, guest.scope, self.ctx.fleet)
+        return Access(guest.node, guest.scope, self.ctx.fleet, guest.partners)
 
     def _may_read(self, access: Access, digest: Digest) -> bool:
         return access.may_read_content(self.ctx.catalog.sharers(digest))
@@ -413,11 +416,21 @@ class Gateway:
             self.rumors.batches.note_follower()
 
     def _send(self, guest: Guest, rows: Rows) -> None:
+        for record in rows.records:
+            if record.name.startswith(LEASES) and SEAT in record.name:
+                self._introduce(guest, record)
         if rows.members and self._access(guest).is_player:
             names = [folder + member.node for member in rows.members for folder in FEATURE_FOLDERS]
             rows += Rows(tuple(record for name in names for record in self.ctx.catalog.versions(name)))
         for page in pages(rows) if rows else ():
             self.ctx.send(guest.node, m.RowsMessage(page))
+
+    def _introduce(self, guest: Guest, seat: Record) -> None:
+        """Let a guest know another host of its run, whatever that host's token. An unknown host counts as down."""
+        if seat.origin not in guest.partners and self._access(guest).may_write(seat.name):
+            guest.partners.add(seat.origin)
+            if row := self.members.guests.get(seat.origin):
+                self._send(guest, Rows(members=(row,)))
 
     def _claims(self) -> dict[NodeId, Claim]:
         swim = self.members.swim

@@ -29,6 +29,9 @@ RIGHTS = {
         "model/run7/best.pth": "r",  # every node would receive it
         "file/run7/a/b": "rw",
         "checkpoint/run7/step-1": "rw",
+        "checkpoint/checkpoints/run7/step-1": "rw",  # a hook's save
+        "checkpoint/checkpoints/run70/step-1": "",
+        "model/checkpoints/run7/step-1": "r",
         "file/run70/a": "",
         "file/x/run7/a": "",
         f"spore-part/watch/run7/{POSITION}": "rw",
@@ -59,6 +62,11 @@ RIGHTS = {
         "checkpoint/models/best.pth": "r",  # holders would write it to a model's path
         f"spore-index/checkpoint/models/best.pth/{POSITION}": "r",  # or assemble it there, as a live file
         f"spore-index/checkpoint/checkpoints/a.db/{POSITION}": "rw",
+    },
+    ("code", "project-* run7"): {
+        "spore-folder/checkpoint/checkpoints/project-1/step-1": "rw",
+        f"spore-index/checkpoint/checkpoints/run7/step-1/{POSITION}": "rw",
+        "checkpoint/checkpoints/code/step-1": "",
     },
     ("", "models/"): {"model/models/best.pth": "rw", "model/best.pth": ""},
     ("*", ""): {"npz/training/a.npz": "r", "spore/tokens/x": "", "spore/calls/a/b": "", "unknown/a": ""},

@@ -4,12 +4,11 @@ import re
 
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from protocol.errors import Code
-from protocol.run_states import FAILED, FINISHED, INTERRUPTED, PREEMPTED, RUNNING, STOPPED, UNSAFE
+from protocol.run_states import FAILED, FINISHED, INTERRUPTED, PREEMPTED, RUNNING, SEAT, STOPPED, UNSAFE
 
-__all__ = ["FAILED", "FINISHED", "INTERRUPTED", "PREEMPTED", "RUNNING", "STOPPED", "UNSAFE"]
+__all__ = ["FAILED", "FINISHED", "INTERRUPTED", "PREEMPTED", "RUNNING", "SEAT", "STOPPED", "UNSAFE"]
 
 END_STATES = (FINISHED, FAILED, PREEMPTED, STOPPED, UNSAFE)
-SEAT = "/seat-"  # between a run's name and a host's, in the name of that host's lease
 DIRECTORY = "/dir-"  # between a run's name and a further directory's, in the name of that directory's watch
 NOTE_BYTES_MAX = 1_800  # the metadata of a record has 2,048
 READ, UNREAD, SCANNING, UNOBSERVED = "read", "unread", "scanning", "unobserved"  # the states in `run_read`

@@ -158,3 +158,23 @@ def test_odd_metadata_from_a_guest_raises_nothing_and_removes_no_version_of_a_me
             scanned(alpha, alpha.tick(5_000))
     assert len(alpha.catalog.versions(names[1])) > 1
     assert not any(version.deletes(theirs.digest) for version in alpha.catalog.versions(theirs.name))
+
+
+def test_a_guest_knows_those_of_other_tokens_only_if_they_are_hosts_of_its_runs() -> None:
+    def introduced() -> set[str]:
+        rows = [message.rows for peer, message in sent(alpha.effects, m.RowsMessage) if peer == "gpu1"]
+        alpha.effects.clear()
+        return {row.node for each in rows for row in each.members if row.role == "guest:bb"}
+
+    alpha = Bench().boot().connect("beta")
+    runs = {"earlier": "run7", "later": "run7", "stranger": "run8"}
+    guests = [member(node, role="guest:bb") for node in runs]
+    seats = [record(f"spore/runs/watch/{run}/seat-{node}", 0, node) for node, run in runs.items()]
+    alpha.told("beta", *guests, seats[0])
+    visit(alpha, "gpu1", replace(SCOPE, read=("*/run8/*",)))
+    scanned(alpha, alpha.done(e.Received("gpu1", m.ScopeWanted(first=True, follow=True))))
+    assert introduced() == {"earlier"}
+    alpha.told("beta", *seats[1:])
+    assert introduced() == {"later"}
+    alpha.told("beta", *(replace(row, seq=row.seq + 1) for row in guests))
+    assert introduced() == {"earlier", "later"}
