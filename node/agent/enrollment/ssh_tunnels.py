@@ -10,17 +10,20 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from node.agent.enrollment.ssh_session import Login, SshError, forwarding
 from node.base.host.atomic_files import open_to_others, replace_file
-from node.capture.context.context import AgentContext
+from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.capture.context.polling import next_poll
 from node.config.tunnel_routes import TunnelEnd, tunnel_routes
 from node.peers.pki.identity import IDENTITY_FOLDER
 from protocol.effects import Report
 from protocol.fleet import Fleet, split_address
+from protocol.run_states import RUNNING
+from protocol.streams.lease_record import LEASES
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import SshTunnel
@@ -28,7 +31,11 @@ if TYPE_CHECKING:
 FILE = "ssh_tunnels.json"
 HEARTBEAT_SECONDS = 2.0
 BACKOFF_SHARE = 0.1  # the delay is this share of the outage, so that a short outage ends soon
-BACKOFF_SECONDS_MAX = 120.0  # a destroyed machine is dialed until the user closes its tunnel
+BACKOFF_SECONDS_MAX = 120.0
+HOUR_SECONDS = 3600.0
+# A destroyed machine looks like an outage. Only hours of dialing count, so a home that was off closes no tunnel.
+FAILED_HOURS_MAX = 24
+AWAITED_HOURS_MAX = 7 * 24  # while a missing machine may still have data to send
 
 
 class Keeper:
@@ -39,6 +46,7 @@ class Keeper:
         self._hosts_file = hosts_file
         self._since = time.monotonic()
         self.login = login
+        self.failed_hours = 0  # since the last connection
         self.why = "connecting"  # empty while the tunnel is up
         self.tried = asyncio.Event()
         self._task = context.spawn(self._run())
@@ -51,6 +59,10 @@ class Keeper:
         seconds = round(time.monotonic() - self._since, 1)
         state = "down" if self.why else "up"
         return {"host": self.login.host, "port": self.login.port, "state": state, "seconds": seconds, "why": self.why}
+
+    def stored_fields(self) -> dict[str, Any]:
+        outage = {"failed_hours": self.failed_hours} if self.failed_hours else {}  # 0.6.0 rejects this field
+        return asdict(self.login) | outage
 
     async def _run(self) -> None:
         while True:
@@ -66,6 +78,7 @@ class Keeper:
         async with forwarding(self.login, forwards) as session:
             assert session.stdin is not None
             self._set_state("")
+            self.failed_hours = 0
             while session.returncode is None and forwards == self._forwards():
                 session.stdin.write(b"\n")
                 await next_poll(HEARTBEAT_SECONDS)
@@ -99,9 +112,11 @@ class SshTunnels:
         self._changing = asyncio.Lock()
 
     async def start(self) -> None:
+        self._context.spawn(self._count_hours())
         try:
-            for login in await asyncio.to_thread(self._load):
-                self._keep(login)
+            for fields in await asyncio.to_thread(self._load):
+                failed_hours = int(fields.pop("failed_hours", 0))
+                self._keep(Login(**fields)).failed_hours = failed_hours
         except (OSError, ValueError, TypeError) as error:
             message = f"{self._path} is ignored ({error}); run `spore invite --ssh HOST` again"
             self._context.report(Report("warning", "ssh_tunnel", message))
@@ -139,17 +154,47 @@ class SshTunnels:
             await self._keepers.pop(host).stop()
             return True
 
+    async def _count_hours(self) -> None:
+        while True:
+            await asyncio.sleep(HOUR_SECONDS)
+            with suppress(*DISK_ERRORS):  # the next hour stores the counts
+                if self._keepers:
+                    await self.count_hour()
+
+    async def count_hour(self) -> None:
+        """Add an hour to each tunnel that is down, and close those that have failed for too long."""
+        hours_max = AWAITED_HOURS_MAX if await self._awaits_machine() else FAILED_HOURS_MAX
+        async with self._changing:
+            for host, keeper in list(self._keepers.items()):
+                if keeper.why:
+                    keeper.failed_hours += 1
+                if keeper.failed_hours > hours_max:
+                    await self._keepers.pop(host).stop()
+                    message = f"the SSH tunnel to {host} is closed after {hours_max} hours without a connection"
+                    remedy = "if the machine still exists, run `spore invite --ssh HOST` again"
+                    self._context.report(Report("warning", "ssh_tunnel", f"{message}; {remedy}"))
+            await self._store(self._keepers)
+
+    async def _awaits_machine(self) -> bool:
+        """Whether a node is down, or a run has lost its machine and has not continued elsewhere."""
+        members = self._context.core.members
+        for lease in await self._context.manifest.queries.beginning(LEASES):
+            is_run = "/" not in lease.name.removeprefix(LEASES)
+            if is_run and ("state", RUNNING) in lease.meta and not members.is_alive(lease.origin):
+                return True
+        return members.down() > 0
+
     def _keep(self, login: Login) -> Keeper:
         self._keepers[login.host] = Keeper(self._context, login, self._hosts_file)
         return self._keepers[login.host]
 
     async def _store(self, hosts: Iterable[str]) -> None:
-        logins = [asdict(self._keepers[host].login) for host in hosts]
+        logins = [self._keepers[host].stored_fields() for host in hosts]
         await asyncio.to_thread(replace_file, self._path, json.dumps(logins).encode())
 
-    def _load(self) -> list[Login]:
+    def _load(self) -> list[dict[str, Any]]:
         if not self._path.exists():
             return []
         if self._path.stat().st_uid != os.geteuid() or open_to_others(self._path):
             raise PermissionError("another user has access to it")
-        return [Login(**fields) for fields in json.loads(self._path.read_bytes())]
+        return [dict(fields) for fields in json.loads(self._path.read_bytes())]
