@@ -29,6 +29,10 @@ from protocol.errors import Code
 
 POLL_SECONDS = 0.05
 RETRY_SECONDS = 0.5
+SUBDIRECTORY_ADVICE = (
+    "give --dir only the subdirectory that the command saves into, as in `--dir outputs`. If the command saves into "
+    "its working directory, start it there, as in `--dir outputs -- env -C outputs python ../train.py`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +85,7 @@ class Inputs:
             raise CommandError("two inputs have the same path; give each its own, as in NAME=DIR", EXIT_USAGE)
         stored = _stored_directories(options, agent_root=rows[0]["root"])
         for placed in inputs:
-            _refuse_inside(placed, stored)
+            _refuse_inside(placed, stored, options.given)
         for placed in inputs:
             with usage_errors(writing=placed.folder):
                 placed.folder.mkdir(parents=True, exist_ok=True)
@@ -197,10 +201,12 @@ def _place_input(given: InputOption, row: dict[str, Any]) -> _PlacedInput:
     return _PlacedInput(row, folder, folder)
 
 
-def _refuse_inside(placed: _PlacedInput, stored: Sequence[Path]) -> None:
+def _refuse_inside(placed: _PlacedInput, stored: Sequence[Path], of_run: Sequence[Path]) -> None:
     """Raise CommandError if an input would be inside a directory that spore stores, which would upload it again."""
     for folder in stored:
         if placed.path.is_relative_to(folder):
             why = f"the input {placed.row['name']} would be in {folder}, whose files spore stores"
             advice = "name a directory outside it, as in --input NAME=DIR, or end a watch with `spore unwatch`"
+            if folder in of_run and Path.cwd().is_relative_to(folder):
+                advice = SUBDIRECTORY_ADVICE
             raise CommandError(f"{why}; {advice}", EXIT_USAGE)
