@@ -1,4 +1,4 @@
-"""The README's commands for a rented machine, with real SSH servers and a home that accepts no connection."""
+"""The commands of the README and the spot guide, with real SSH servers and a home that accepts no connection."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from node.base.ipc.client import Client
+from tests.docs.pages import read
 from tests.support.clusters.bare_machines import BareMachine, add_bundle, bare_machine
 from tests.support.clusters.netns import Machines, machines
 from tests.support.clusters.rented import Machine
@@ -27,7 +28,9 @@ until = Machine.until
 
 README = (ROOT / "README.md").read_text()
 INIT, BUILD, WATCH, INVITE = re.findall(r"^home\$ (.*)", README, re.MULTILINE)
-ON_GPU = " && ".join(re.findall(r"^gpu\$ (.*)", README, re.MULTILINE))
+ENTER, RUN, SAFE = re.findall(r"^gpu\$ (.*)", README, re.MULTILINE)
+LINE = "env SPORE_TOKEN=spore1-… sh -c '…' spore"
+GUIDE = read("guides/spot-instances.md")
 # Saves one step for each file `go-STEP` in the home directory, and finishes after the third.
 TRAINER = """import pathlib, time
 state = pathlib.Path("outputs/step")
@@ -38,6 +41,24 @@ for step in range(done + 1, 4):
         time.sleep(0.1)
     pathlib.Path("outputs/weights").write_text(str(step) * 3_000_000)
     state.write_text(str(step))
+"""
+HOOK = f"""import pathlib, sys
+sys.path.insert(0, "{ROOT}/client")
+from spore.hooks import Run
+run = Run("project-1", wait=1, required=True)
+run.after_save("outputs/weights")
+assert pathlib.Path(run.resume()).read_text().startswith("3")
+"""
+# Each host adds its share of six further steps.
+RANK = """import os, pathlib, sys, time
+done = int(os.environ.get("SPORE_RESUME_FROM", "-0").rpartition("-")[2])
+if done:
+    pathlib.Path(f"outputs/step-{done}/rank{sys.argv[1]}.bin").read_text()
+print("starting after", done, flush=True)
+for step in range(done + 1, done + 7):
+    os.mkdir(f"outputs/step-{step}")
+    pathlib.Path(f"outputs/step-{step}/rank{sys.argv[1]}.bin").write_text(f"{step} {sys.argv[1]}")
+    time.sleep(1)
 """
 
 
@@ -62,9 +83,16 @@ class Host:
         return f"'ssh root@{address} -p {self.sshd.port} -i {self.sshd.key} -F none -o UserKnownHostsFile={known}'"
 
     def train(self, line: str) -> None:
-        typed = ON_GPU.replace("env SPORE_TOKEN=spore1-… sh -c '…' spore", line.strip())
-        self.types(f"exec >train.log 2>&1; {typed} &")
+        self.start(line, RUN)
         self.prints("starting after")
+
+    def start(self, line: str, run: str) -> None:
+        self.types(f"exec >train.log 2>&1; {ENTER} && {run.replace(LINE, line.strip())} &")
+
+    def ends_safely(self, safe: str = SAFE) -> None:
+        self.prints("finished, and its files are safe")
+        until(lambda: not self.machine.runs("--require-resume"), "`spore run` has exited")
+        self.types(f". ./.profile; {safe}")
 
     def prints(self, text: str) -> None:
         until(lambda: text in (self.machine.home / "train.log").read_text(), f"{self.name} prints {text!r}")
@@ -106,6 +134,10 @@ def home(tmp_path: Path) -> Iterator[Host]:
     with machines("home", "nas", "gpu1", "gpu2") as net, host(net, "home", tmp_path) as home:
         (home.machine.home / "project").mkdir()
         (home.machine.home / "project/train.py").write_text(TRAINER)
+        (home.machine.home / "project/hooked.py").write_text(f"import train\n{HOOK}")
+        (home.machine.home / "project/rank.py").write_text(RANK)
+        (home.machine.home / "project/train.sh").write_text("#!/bin/sh\nexec python -m train\n")
+        (home.machine.home / "project/train.sh").chmod(0o755)
         home.types(INIT)
         add_bundle(home.machine.home / ".spore")  # instead of BUILD, which needs the internet
         home.types(WATCH)
@@ -127,8 +159,52 @@ def test_the_readme_trains_loses_the_machine_and_continues(home: Host, tmp_path:
         gpu.types("touch go-2 go-3")
         gpu.train(invite(home, gpu))
         gpu.prints("starting after 1")
-        gpu.prints("project-1 finished, and its files are safe")
+        gpu.ends_safely()
     home.receives(3)
+
+
+def test_the_spot_guide_trains_in_the_background_and_ends_safely(home: Host, tmp_path: Path) -> None:
+    (inviting,) = re.findall(r"^home\$ (.*)", GUIDE, re.MULTILINE)
+    *training, safe = re.findall(r"^gpu\$ (.*)", GUIDE, re.MULTILINE)
+    with host(home.net, "gpu1", tmp_path) as gpu:
+        line = home.types(inviting.replace("root@203.0.113.7:40022", gpu.login())).stdout
+        gpu.types("touch go-1 go-2 go-3 train.log")
+        gpu.types("\n".join(training).replace("LINE", line.strip()))
+        gpu.ends_safely(safe)
+
+
+@pytest.mark.slow
+def test_the_readmes_token_accepts_the_saves_of_a_hook(home: Host, tmp_path: Path) -> None:
+    with host(home.net, "gpu1", tmp_path) as gpu:
+        gpu.types("touch go-1 go-2 go-3")
+        gpu.start(invite(home, gpu), RUN.replace("train.py", "hooked.py"))
+        gpu.ends_safely()
+
+
+@pytest.mark.slow
+def test_the_remedy_for_code_in_the_runs_directory_works(home: Host, tmp_path: Path) -> None:
+    with host(home.net, "gpu1", tmp_path) as gpu:
+        run = f"{invite(home, gpu).strip()} run --name project-1 --input code=."
+        refusal = gpu.types(f"{ENTER} && {run} --dir . -- python train.py", exit_code=2).stderr
+        remedy = re.findall(r"`(--dir .*?)`", refusal)[-1]
+        gpu.types("touch go-1 go-2 go-3 && mkdir -p project/outputs/outputs")
+        gpu.types(f"cd project && {run} {remedy} >~/train.log 2>&1")
+        gpu.ends_safely()
+
+
+@pytest.mark.slow
+def test_hosts_with_their_own_invitations_train_together(home: Host, tmp_path: Path) -> None:
+    for done in (0, 6):
+        folder = tmp_path / str(done)
+        for name in ("gpu1", "gpu2"):
+            home.net.run(name, "ip", "link", "set", "eth0", "up")
+        with host(home.net, "gpu1", folder) as first, host(home.net, "gpu2", folder) as second:
+            for rank, gpu in enumerate((first, second)):
+                command = f"--again --hosts 2 --host-rank {rank} -- python rank.py {rank}"
+                gpu.start(invite(home, gpu), RUN.replace("-- python train.py", command))
+            for gpu in (first, second):
+                gpu.prints(f"starting after {done}")
+                gpu.ends_safely()
 
 
 @pytest.mark.soak

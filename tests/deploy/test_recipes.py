@@ -61,20 +61,23 @@ def test_the_skypilot_task_recovers_after_a_preemption_and_waits_until_its_files
 def test_the_start_commands_continue_a_run_on_the_next_rented_machine(tmp_path: Path) -> None:
     (start,) = re.findall(r"^(bash -c '.*?')\n```", GUIDE, re.MULTILINE | re.DOTALL)
     (invite,) = re.findall(r"^spore (invite --guest .*)", GUIDE, re.MULTILINE)
+    (appended,) = re.findall(r"and append\s`(run .*?)`", GUIDE)
+    pasted = shlex.join(["bash", "-c", f'cd /workspace && eval "exec $SPORE_INVITE {appended}"'])
     skypilot = shlex.join(["bash", "-c", yaml.safe_load((SPOT / "skypilot.yaml").read_text())["run"]])
     (tmp_path / "code").mkdir()
-    (tmp_path / "code/train.py").write_text(TRAINER)
+    (tmp_path / "code/train.py").write_text(TRAINER.replace("sys.argv[-1]", '"outputs"'))
     with running({"a": {}, "b": {}}) as fleet:
         add_bundle(fleet.nodes["a"].folder)
         fleet.spore("a", "watch", str(tmp_path / "code"), "--wait")
         line = fleet.spore("a", *shlex.split(invite)).stdout.strip()
-        for step, command in enumerate((start, skypilot)):
+        for step, command in enumerate((pasted, start, skypilot)):
             with bare_machine(tmp_path / f"machine-{step}") as machine:
                 (machine.programs / "python").symlink_to(sys.executable)
                 (machine.programs / "bash").symlink_to(tool("bash"))
                 if command is skypilot:
                     shutil.copy(tmp_path / "code/train.py", machine.home)  # its `--workdir`
-                words = shlex.split(command.replace("\\\n", "").replace("/workspace", str(machine.home)))
+                (machine.home / "workspace").mkdir()
+                words = shlex.split(command.replace("\\\n", "").replace("/workspace", f"{machine.home}/workspace"))
                 env = machine.env | {"SPORE_INVITE": line, "REPORTS": str(tmp_path)}
                 with subprocess.Popen(words, env=env, cwd=machine.home) as container:
                     try:
@@ -85,6 +88,8 @@ def test_the_start_commands_continue_a_run_on_the_next_rented_machine(tmp_path: 
                     finally:
                         container.terminate()
                 assert container.returncode == 75
+                safe = machine.paste(". ./.profile; spore safe")
+                assert safe.returncode == 0, safe.stdout + safe.stderr
 
 
 @pytest.mark.soak

@@ -58,6 +58,14 @@ class BareMachine:
         (self.programs / name).write_text(f"#!/bin/sh\n{script}\n")
         (self.programs / name).chmod(0o755)
 
+    def runs(self, argument: str) -> bool:
+        """Whether a process of this machine has this argument."""
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if argument in process.cmdline() and process.environ().get("HOME") == str(self.home):
+                    return True
+        return False
+
     def destroy(self) -> None:
         """Freeze and then kill the processes that this machine's commands started, and delete its files."""
         ours = []
