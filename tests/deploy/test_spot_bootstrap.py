@@ -6,6 +6,7 @@ two new machines in a row. Each uses the root image of the rollout test hosts wi
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -20,6 +21,7 @@ import pytest
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
+from tests.docs.pages import read
 from tests.stress.fleet import base
 from tests.support.clusters.agents import tool
 from tests.support.clusters.final_flushes import AMPLE_FLUSH_SECONDS
@@ -212,6 +214,20 @@ def test_the_login_user_trains_with_private_files_in_a_private_home(given: Path,
             assert process.wait(PATIENCE_SECONDS) == 0, (folder / "console.log").read_text()
         run(*spore, "restore", "run7", str(tmp_path / "restored"))
         assert (tmp_path / "restored/model.pt").read_text() == "weights\n"
+
+
+@pytest.mark.timeout(900)
+def test_the_guides_boot_script_gives_a_worker_whose_files_become_safe(given: Path, tmp_path: Path) -> None:
+    (script,) = re.findall(r"```sh\n(export SPORE_TOKEN.*?)```", read("guides/spot-instances.md"), re.DOTALL)
+    (asking,) = re.findall(r"# spore (token .*)", script)
+    script = script.replace("spore1-…", "$SPORE_TOKEN")
+    script = re.sub(r"https://\S+", "$SPORE_BUNDLE", script)
+    worker = "cd /srv/go && mkdir -p games && echo e4 >games/1.db && spore safe"
+    boot = f"useradd -m ubuntu\ncd /mnt\n{script}su - ubuntu -c '{worker}'"
+    with networks(2) as names, issuer(tmp_path / "keeper", names[1]) as keeper:
+        token = run("env", f"SPORE_DIR={keeper}", sys.executable, "-m", "node.cli", *asking.split()).strip()
+        with machine(names[2], given, token, "gpu", boot) as (process, folder):
+            assert process.wait(PATIENCE_SECONDS) == 0, (folder / "console.log").read_text()
 
 
 def signal_inside(process: subprocess.Popen[bytes], number: int) -> None:
