@@ -65,6 +65,14 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
         "-x tests/node/run/test_run_seeds.py",
     ),
     Mutant(
+        CORRUPTING,
+        "takes a changed row for another processor's rounding",
+        INJECTED + "floats.py",
+        "max(errors) <= worst and ",
+        "",
+        "-x tests/e2e/runs/test_auto_resume.py -k another_machine",
+    ),
+    Mutant(
         LOSING,
         "forgets Lightning's best score in a new directory",
         INJECTED + "lightning.py",

@@ -882,7 +882,7 @@ def unchanged_torch(call):
 
 gc.freeze()  # or each fork's collections would copy the libraries' memory
 transformers.logging.set_verbosity_error()
-for scenario in sys.argv[2:]:
+for scenario in sys.argv[2:] if __name__ == "__main__" else ():
     for library in (train, fit):
         print("scenario", scenario, library.__name__, flush=True)
         directory = Path(sys.argv[1], f"{scenario}-{library.__name__}")

@@ -86,6 +86,22 @@ def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path,
     compare(tmp_path, scenarios, PYTHONPATH=str(added), RELEASE=str(release))
 
 
+@pytest.mark.parametrize("length", ["short", pytest.param("long", marks=pytest.mark.soak)])
+def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> None:
+    commits = (released.BEFORE_ROLES, released.BEFORE_AGES) if length == "long" else ()
+    releases = [released.unpacked(tmp_path / commit, commit=commit) for commit in commits]
+    older_processor = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_MAX_CPU_ISA": "SSE41"}
+    home = tmp_path / "home"
+    home.mkdir()
+    for user, threads, processor in (("first", "1", {}), ("second", "2", older_processor)):
+        home = home.rename(tmp_path / user)
+        env = os.environ | OFFLINE | processor | {"USER": user, "LOGNAME": user, "HOME": str(home)}
+        env |= {"OMP_NUM_THREADS": threads, "OMP_WAIT_POLICY": "passive"}
+        command = [TRAINER_PYTHON, ROOT / "tests/trainers/other_machine.py", *releases]
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-5000:]
+
+
 def compare(tmp_path: Path, scenarios: str, **variables: str) -> None:
     env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"} | variables
     command = [TRAINER_PYTHON, ROOT / "tests/trainers/differential.py", tmp_path, *scenarios.split()]

@@ -4,6 +4,7 @@ This module loads at the start of every Python process of the command, so it imp
 
     attempt                 the run's directories, and messages to the user
     description             describes a training call, with `identity` (its place in the script), `weights` and `data`
+    floats, initializers    recognize the values that other hardware has computed or drawn
     sources                 finds the user's source files that were edited since a checkpoint
     labels                  reads that description from checkpoints, and `records` from the files of 0.4.0
     claims                  lists the calls of this attempt
@@ -47,6 +48,7 @@ PATCHES = {
     "random": "randomness",
     "numpy.random": "randomness",
     "torch": "randomness",
+    "torch.nn.init": "initializers",
     "torch.utils.data._utils.signal_handling": "workers",
     "transformers.trainer": "huggingface",
     "lightning.pytorch.trainer.trainer": "lightning",

@@ -13,6 +13,7 @@ import re
 from collections import Counter, UserDict
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from importlib import import_module
@@ -20,8 +21,9 @@ from pathlib import Path, PurePath
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
+from . import floats
 from .attempt import run_directories
-from .identity import is_incidental, is_limit, portable
+from .identity import digest, is_incidental, is_limit, portable
 from .sources import is_users
 
 # Together these limits keep a digest within a few seconds. Beyond half of VALUES_MAX, all samples are small.
@@ -34,6 +36,7 @@ BYTES_PER_VALUE = 512  # take as long as one value
 BLOCK_BYTES = 1 << 16
 PATHS_MAX = 256  # each may take a round trip on a network file system
 DEPTH_MAX = 24
+COLUMNS_MAX = 128  # a tuple or a dictionary with more parts has rows
 
 # The objects of these packages are tools, whose state changes while they are used.
 _TOOLS = re.compile(
@@ -44,10 +47,22 @@ _FILE_NAME = re.compile(r"[^\n\0]{0,1000}(/[^\s\0]*|\.\w{1,11})|[\w-]{2,40}")
 
 
 def digest_of(data: object) -> str:
-    """Return a digest that is the same for the same data in every process, on every machine."""
-    digest = _Digest()
-    digest.add(data, 0)
-    return digest.hash.hexdigest()[:16]
+    """Return a digest that is the same for the same data in every process, and note the sketch of its floats."""
+    walk = _Digest()
+    walk.add(data, 0)
+    result = walk.hash.hexdigest()[:16]
+    with suppress(Exception):  # without a sketch, the hash decides
+        floats.noted[f"#{digest(result)}"] = walk.sketch.of_data()  # as a label describes a string
+    return result
+
+
+@dataclass
+class _Floats:
+    """A part of an array or a list that has floats."""
+
+    encoded: bytes
+    values: Any
+    others: bytes = b""  # the integers between them
 
 
 class _Digest:
@@ -55,30 +70,46 @@ class _Digest:
 
     def __init__(self) -> None:
         self.hash = sha256()
+        self.sketch = floats.Sketch(floats.DATA_SUMS)
         self._values = 0
         self._large_parts: Counter[int] = Counter()  # by depth
         self._is_split = False  # by position, so the order of files decides which of them are used
         self._paths: set[str] = set()
         self._ancestors: set[int] = set()
 
-    def add(self, value: Any, depth: int) -> None:
+    def add(self, value: Any, depth: int, column: tuple[int, ...] = ()) -> None:
         """Hash a value and its parts."""
         self._values += 1
-        if value is None or isinstance(value, (int, float, range)):
-            self.hash.update(f"{value},".encode())
+        if isinstance(value, float):
+            self._update(f"{value},".encode(), b"float,")
+            self.sketch.add(column, [value])
+        elif value is None or isinstance(value, (int, range)):
+            self._update(f"{value},".encode())
+        elif isinstance(value, _Floats):
+            self._update(self._sampled(value.encoded), b"floats %b," % value.others)
+            self.sketch.add(column, value.values)
         elif isinstance(value, bytes):
-            sample = value[:: len(value) // BYTES_MAX + 1]
-            self._values += len(sample) // BYTES_PER_VALUE
-            self.hash.update(b"%d:%b" % (len(value), sample))
+            self._update(self._sampled(value))
         elif depth < DEPTH_MAX and self._values < VALUES_MAX and id(value) not in self._ancestors:
             before = self._values
             self._ancestors.add(id(value))
-            for part in self._parts(value):
-                self.add(part, depth + 1)
+            parts = self._parts(value)
+            has_columns = isinstance(value, (tuple, dict, UserDict)) and len(parts) <= COLUMNS_MAX
+            for position, part in enumerate(parts):
+                self.add(part, depth + 1, (*column, position) if has_columns else column)
             self._ancestors.remove(id(value))
             if self._values - before > VALUES_MAX // 4 and self._large_parts[depth] < LARGE_PARTS_MAX:
                 self._large_parts[depth] += 1
                 self._values = before
+
+    def _update(self, encoded: bytes, without_floats: bytes = b"") -> None:
+        self.hash.update(encoded)
+        self.sketch.exact.update(without_floats or encoded)
+
+    def _sampled(self, value: bytes) -> bytes:
+        sample = value[:: len(value) // BYTES_MAX + 1]
+        self._values += len(sample) // BYTES_PER_VALUE
+        return b"%d:%b" % (len(value), sample)
 
     def _positions(self, length: int, wanted: int = ITEMS_MAX) -> range:
         count = max(wanted, ITEMS_MIN) if self._values < VALUES_MAX // 2 else ITEMS_MIN
@@ -111,9 +142,15 @@ class _Digest:
         kind: Any = list if isinstance(items, list) else tuple  # and not a subclass, whose code must not run
         length = kind.__len__(items)
         chosen = [kind.__getitem__(items, position) for position in self._positions(length)]
-        if set(map(type, chosen)) <= {int, float}:
+        types = set(map(type, chosen))
+        if types <= {int, float}:
             self._values += len(chosen) // ITEMS_MIN
-            return [length, repr(chosen).encode()]
+            encoded = repr(chosen).encode()
+            if float not in types:
+                return [length, encoded]
+            integers = [each for each in enumerate(chosen) if type(each[1]) is int] if int in types else []
+            values = [each for each in chosen if type(each) is float]
+            return [length, _Floats(encoded, values, repr(integers).encode())]
         are_files = (isinstance(each, (str, PurePath)) and os.path.splitext(each)[1][1:].isalnum() for each in chosen)
         if not self._is_split and all(are_files):
             names = sorted(map(str, kind.__iter__(items)))  # each disk lists a directory in another order
@@ -149,7 +186,10 @@ class _Digest:
             start = position * width
             end = min(start + width, size)
             block = _tensor_block(array.detach(), start, end) if hasattr(array, "detach") else array.flat[start:end]
-            parts.append(block.tolist() if block.dtype.hasobject else block.tobytes())
+            if len(block) and re.match(r"(torch\.)?(b?float|complex)", str(array.dtype)):
+                parts.append(_Floats(block.tobytes(), block.__array__().ravel().view(block.real.dtype)))
+            else:
+                parts.append(block.tolist() if block.dtype.hasobject else block.tobytes())
         return parts
 
     def _table_parts(self, dataset: Any) -> Sequence[object]:

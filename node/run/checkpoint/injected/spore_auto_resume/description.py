@@ -12,7 +12,7 @@ from enum import Enum
 from functools import partial
 from typing import Any
 
-from . import data, identity, sources, weights
+from . import data, floats, identity, sources, weights
 from .attempt import run_name
 from .identity import digest, is_incidental, is_limit, portable
 from .labels import Label
@@ -55,9 +55,9 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
         "the code after -c": getattr(sys, "orig_argv", sys.argv)[-len(sys.argv) :][:1] if "-c" in sys.argv[:1] else [],
     }
     return Label(
-        essentials={name: f"#{digest(value)}" for name, value in essentials.items()},
+        essentials={name: floats.note_setting(f"#{digest(value)}", value) for name, value in essentials.items()},
         weights=weights.initial(model),
-        details={name: f"#{digest(value)}" for name, value in details.items()},
+        details={name: floats.note_setting(f"#{digest(value)}", value) for name, value in details.items()},
         old_details={"the training code": f"#{digest(sorted(set(map(_source, classes))))}"},
     )
 
@@ -135,7 +135,9 @@ def _is_configuration(kind: type) -> bool:
 
 def text(value: object) -> str:
     """Describe a value. Only numbers stay readable, because a string may be a secret and checkpoints get published."""
-    return str(_plain(value)) if value is None or isinstance(value, (int, float)) else f"#{digest(_plain(value))}"
+    plain = _plain(value)
+    is_readable = value is None or isinstance(value, (int, float))
+    return floats.note_setting(str(plain) if is_readable else f"#{digest(plain)}", plain)
 
 
 def _plain(value: Any, depth: int = 0) -> object:

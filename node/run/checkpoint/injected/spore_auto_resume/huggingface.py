@@ -173,7 +173,7 @@ def _describe_additions(trainer: Any, label: Label) -> None:
     for name in sorted(vars(trainer).keys() - _names_in([import_module(LIBRARY).Trainer])):
         value = vars(trainer)[name]
         if isinstance(value, import_module("torch").nn.Module):
-            label.weights.extend(weights.initial(value))
+            label.weights.extend(weights.initial(value, is_saved=False))
             value = description.scalars(value)
         if name in own:
             label.details.update(description.settings({name: value}, "the trainer's "))

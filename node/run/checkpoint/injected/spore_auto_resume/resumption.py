@@ -20,6 +20,7 @@ from . import (
     REQUIRED_VARIABLE,
     attempt,
     claims,
+    floats,
     labels,
     records,
     rejections,
@@ -145,8 +146,9 @@ def _decide(call: Call, rejected: Mapping[str, Rejection]) -> Resumption | None:
     if directory is None:
         say(f"warning: the trainer saves in {call.output}, which is outside --dir, so spore does not resume it")
         return None
-    found = labels.find()
-    earlier_calls = claims.earlier_calls()
+    call.label.sketches.update(floats.take(call.label))
+    found = [Checkpoint(path, floats.aligned(saved, call.label)) for path, saved in labels.find()]
+    earlier_calls = [floats.aligned(each, call.label) for each in claims.earlier_calls()]
     label = _new_label(call, [each.label for each in found], earlier_calls)
     taken = {each.trainer for each in earlier_calls}
     found = records.upgraded(found, directory, call.old_identity, label)

@@ -6,11 +6,14 @@ import marshal
 import re
 import sys
 from binascii import crc32
+from contextlib import suppress
 from typing import Any
 
+from . import floats, initializers
 from .identity import digest
 
 VALUES = 1024  # that are hashed of each tensor; training changes nearly all of them
+FROZEN_VALUES = 64  # in the hash of an initial tensor that is not trained
 CHOSEN_SEED_MAX = 2**32  # NumPy's limit. A seed that torch draws by itself has 53 or 64 bits.
 WRAPPER = re.compile(r"_orig_mod\.|_(fsdp|checkpoint)_wrapped_module\.")
 UNREADABLE = "?"
@@ -41,15 +44,46 @@ def _tensors(model: Any) -> dict[str, Any]:
     return {WRAPPER.sub("", name): tensor for name, tensor in tensors.items()}
 
 
-def initial(model: Any) -> list[str]:
+def initial(model: Any, is_saved: bool = True) -> list[str]:
     """Describe the tensors with which a call begins. As in 0.5.0, the vectors of a spectral norm are left out."""
     described = []
-    for name, tensor in _tensors(model).items():
+    saves_frozen = not hasattr(model, "peft_config")
+    tensors = _tensors(model)
+    for name, tensor in tensors.items():
         if not re.search(r"parametrizations\..*\._[uv]$", name):
-            # Another processor may compute other last digits.
-            rounded = [f"{each:.4g}" for each in sample(tensor, VALUES if tensor.requires_grad else 64)]
+            rounded = [f"{each:.4g}" for each in sample(tensor, VALUES if tensor.requires_grad else FROZEN_VALUES)]
             described.append(f"{digest([rounded, tensor.requires_grad])[:8]}//")
+            with suppress(Exception):  # without a sketch, the hash decides
+                is_replaced = is_saved and (tensor.requires_grad or saves_frozen)
+                floats.noted[described[-1]] = _sketch(tensor, _draw_of(name, tensors) if is_replaced else None)
     return described
+
+
+def _draw_of(name: str, tensors: dict[str, Any]) -> initializers.Draw | None:
+    """Return a tensor's random initialization. `weight_norm` computes its magnitudes from the drawn directions."""
+    tensor = tensors[name]
+    directions = tensors.get(name.replace(".original0", ".original1").replace("weight_g", "weight_v"), tensor)
+    draw = initializers.draw_of(sample(directions, VALUES)) if tensor.is_floating_point() else None
+    return draw if draw and (directions is tensor or tensor.norm().isclose(directions.norm(), 0.01)) else None
+
+
+def _sketch(tensor: Any, draw: initializers.Draw | None) -> dict[str, Any]:
+    """Sketch a tensor of floats. A GPU's `draw` stands for values that the checkpoint replaces."""
+    values = sample(tensor, VALUES)
+    if not tensor.requires_grad:  # the sketch overrules the hash, so it must cover the same values
+        values += sample(tensor, FROZEN_VALUES)
+    if tensor.is_complex():
+        values = [part for each in values for part in (each.real, each.imag)]
+    if not (values and isinstance(values[0], float)):
+        return {}
+    sketch = floats.Sketch(floats.TENSOR_SUMS)
+    sketch.exact.update(f"{len(values)} {tensor.requires_grad}".encode())
+    is_parameter = isinstance(tensor, sys.modules["torch"].nn.Parameter)
+    stored = sketch.of_tensor(values, floats.USUAL_ERROR if is_parameter else floats.ERROR_MAX)
+    if draw:
+        stored["seed"] = str(draw.seed)
+        stored["draw"] = digest(tuple(draw)) if draw.is_on_gpu else ""
+    return stored
 
 
 def began_alike(saved: list[str], current: list[str]) -> bool:
