@@ -248,3 +248,11 @@ def test_fits_bytes_is_the_upload_capacity_of_the_notice_minus_the_bytes_at_risk
     meter = {"notice_seconds": notice, "uplink_bytes_per_second": rate, "lost_bytes": 1000}
     coming = [{"at": 5000 + ends_in}] if ends_in else []
     assert _fits({"ephemeral": ephemeral, "survival": meter, "notices": {"coming": coming}}) == fits
+
+
+@pytest.mark.parametrize("module", ["connection", "ranges", "integrity", "hooks.runs", "aio"])
+def test_any_module_can_be_imported_first(module: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", f"import spore.{module}"], cwd=Path(spore.__file__).parents[1], check=False
+    )
+    assert done.returncode == 0

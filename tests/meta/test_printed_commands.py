@@ -26,7 +26,7 @@ SCRIPTS = (
 
 
 def is_built(node):
-    return isinstance(node, ast.Call) and ast.unparse(node.func) == "shell.command"
+    return isinstance(node, ast.Call) and ast.unparse(node.func) in ("shell.command", "shell_command")
 
 
 def text_of(node):
