@@ -11,13 +11,18 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from node.agent.safety.nodes import other_nodes
+from node.capture.watch.registry import FILE_NAME, RegistryError, read_registrations
 from node.saves.formats import DamagedError, read_whole
 from node.saves.private_directory import RUN_LABEL, served_by
 from storage.snapshots.entries import ASIDE
 
 
-def runs_near(folders: Iterable[str]) -> dict[str, str]:
-    """Return the watch of each directory that is recorded in one of `folders` or their parents. Blocks."""
+def runs_near(folders: Iterable[str], data: Path) -> dict[str, str]:
+    """Return the watch of each directory that is recorded in one of `folders` or their parents. Blocks.
+
+    The nodes that `safe` asks together with the one in `data` answer for their own directories. Raises OSError.
+    """
     bases = {base for folder in map(Path, folders) for base in (folder, *folder.parents)}
     found = {}
     for base in bases:
@@ -28,6 +33,10 @@ def runs_near(folders: Iterable[str]) -> dict[str, str]:
             with suppress(DamagedError, ValueError, TypeError, KeyError):  # an input's directory has no such label
                 label = json.loads(read_whole(place / RUN_LABEL))
                 found[str(folder)] = str(label["watch"] or label["run"])
+    for node in other_nodes(data):
+        with suppress(RegistryError):
+            for registration in read_registrations(node / FILE_NAME):
+                found.pop(registration.path, None)
     return found
 
 

@@ -152,7 +152,7 @@ class FileCheck:
         found = {}
         if self.near is not None:
             own = [each.path for each in self._agent.watches.registry.registrations if each.is_attempt]
-            found = await in_thread(partial(runs_near, [*self.near, *own]))
+            found = await in_thread(partial(runs_near, [*self.near, *own], self._agent.directory))
         places = Places(self._agent, self._ignore, self.elsewhere, until, found)
         try:
             await in_thread(partial(places.walk, self.with_destinations))
