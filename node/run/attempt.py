@@ -296,7 +296,7 @@ class _Attempt:
         has_watch = bool(held.watches.names)
         state = self.outcome.state
         message = outcome.closing_message(
-            options, state, observer.coverage, deleted, has_watch, left_out, self._durability
+            options, state, observer.coverage, deleted, has_watch, left_out, self._durability, observer.may_start_over
         )
         say(message + observer.report.closing_remark)
         return self.outcome.exit_code

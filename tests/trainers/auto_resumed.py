@@ -38,6 +38,7 @@ def attempt(script, ranks=1, run="run7"):
 
 
 def run_rank(script, rank, ranks, port):
+    torch.manual_seed(0)  # for the second model of a script
     if ranks > 1:
         place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks, "MASTER_PORT": port}
         os.environ.update({key: str(value) for key, value in place.items()}, MASTER_ADDR="127.0.0.1")

@@ -32,7 +32,7 @@ import numpy as np
 import torch
 import torch._dynamo
 import transformers
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
@@ -586,15 +586,46 @@ def unseeded_split(call):
 
 
 def unseeded_models(call):
-    """The second model's initial weights depend on all that the first training has drawn."""
+    """Only a process's first call gets its random numbers again, so later calls need a seed."""
 
-    def script(**options):
+    def script(seed=None, **options):
+        if seed:
+            transformers.set_seed(seed)
         for fold in range(2):
             call(Net(), random_rows(), output=f"out/fold{fold}", **options)
 
-    resumes(script, term=18)
+    assert "makes several training calls" in run(script, term=18).said
+    assert "the training data differs" in run(script).said
+    shutil.rmtree("out")
+    assert [run(script, term=term).steps for term in (6, None)] == [6, 18]
+    resumes(partial(script, 1), term=18)
     if call is train:
-        resumes(partial(script, save_strategy="steps", eval_strategy="epoch"), term=18)
+        resumes(partial(script, 1, save_strategy="steps", eval_strategy="epoch"), term=18)
+
+
+def games(call):
+    """Games are new in each attempt, whether they are played before the training or after it."""
+
+    def before():
+        os.makedirs("out", exist_ok=True)
+        play()
+        torch.save(torch.rand(1), f"out/games-{os.getpid()}.pt")
+        call(Net(), rows(3), epochs=1)
+
+    def after():
+        seed = torch.initial_seed()
+        call(Net(), rows(3), epochs=1)
+        assert torch.initial_seed() == seed
+        play()
+
+    first = run(before, term=2)
+    assert "gets new random numbers" in first.said, first
+    assert not {*first.seen[0]} & {*run(before).seen[0]}
+    if call is fit:  # the other trainer seeds all generators
+        shutil.rmtree("out")
+        first, second = run(after), run(after)
+        assert second.steps == 0, second
+        assert not {*first.seen[-1]} & {*second.seen[-1]}
 
 
 def reseeded_model(call):
@@ -692,13 +723,48 @@ def add_adapter(_trainer, model, _optimizer):
     model.layer = torch.nn.Sequential(model.layer, torch.nn.Linear(8, 8))
 
 
+def add_buffer(_trainer, model, _optimizer):
+    """Add a tensor that the checkpoint lacks, so that the load succeeds and the check fails."""
+    model.register_buffer("average", torch.ones(1))
+    model.register_state_dict_post_hook(lambda _, state, prefix, *__: state.__delitem__(f"{prefix}average"))
+
+
 def replace_optimizer(trainer, model, _optimizer):
     trainer.optimizers = [torch.optim.RAdam(model.parameters())]
 
 
 def changed_model(call):
-    change, reason = (freeze, "layer.bias is trainable") if call is train else (add_group, "raised ValueError")
+    change, reason = (add_buffer, "average is missing") if call is train else (add_group, "raised ValueError")
     assert reason in outcome(partial(changing, call, change), term=9)[1]
+
+
+def unfrozen_backbone(call):
+    """The modes of batch norms and dropout change together with `requires_grad`."""
+
+    class Tuned(Module):
+        def configure_optimizers(self):
+            return torch.optim.Adam([self.net.head], lr=self.rate)
+
+    class Unfreezing(BackboneFinetuning):
+        def freeze_before_training(self, module):
+            self.freeze(module.backbone.eval(), train_bn=False)
+
+        def unfreeze_and_add_param_group(self, modules, *positional, **named):
+            super().unfreeze_and_add_param_group(modules.train(), *positional, **named)
+
+    def script():
+        torch.manual_seed(0)
+        module = Tuned(Net(), rows(3), 0.02, 0)
+        module.backbone = module.net.layer = torch.nn.Sequential(module.net.layer, torch.nn.BatchNorm1d(8))
+        callbacks = [Unfreezing(1), ModelCheckpoint("out", save_on_train_epoch_end=False)]
+        trainer = lightning.Trainer(max_epochs=4, callbacks=callbacks, logger=False, enable_progress_bar=False)
+        trainer.fit(module, val_dataloaders=DataLoader(rows(-9), batch_size=8))
+        see_weights(module)
+
+    if call is fit:
+        agrees(script, {"term": 6}, {"kill": 3}, repeated=1)
+    else:
+        resumes(partial(changing, call, freeze), term=9)
 
 
 def changed_models(call):
@@ -707,7 +773,8 @@ def changed_models(call):
     resumes(partial(changing, call, freeze), term=None)  # the call has finished
     resumes(partial(changing, call, shrink), term=4)
     outcome(partial(changing, call, shrink), term=6)
-    for change in (freeze, add_adapter, *([replace_optimizer] if call is fit else [])):
+    resumes(partial(changing, call, freeze), term=9)
+    for change in (add_adapter, *([replace_optimizer] if call is fit else [])):
         assert not outcome(partial(changing, call, change), term=9)[0]
 
 
@@ -728,7 +795,7 @@ def changed_adapters(call):
 
 
 def rejection(call):
-    script = partial(changing, call, freeze)
+    script = partial(changing, call, add_buffer)
     run(script, term=9)
     stopped = [run(script, SPORE_REQUIRE_RESUME="1") for _ in range(2)]
     assert [(each.code, each.steps) for each in stopped] == [(3, 0)] * 2, stopped
@@ -800,7 +867,8 @@ def no_false_alarm(call):
     resumes(partial(script, **parallel), term=3, ranks=2)
     resumes(partial(script, **({"bf16": True} if call is train else {"precision": "bf16-mixed"})))
     resumes(partial(script, torch.bfloat16))
-    assert not outcome(partial(changing, call, freeze, **unused_parameters(call)), term=5, ranks=2)[0]
+    resumes(partial(changing, call, freeze, **unused_parameters(call)), term=5, ranks=2)
+    assert not outcome(partial(changing, call, add_buffer, **parallel), term=5, ranks=2)[0]
 
 
 def on_numbered_cpu(storage, location):

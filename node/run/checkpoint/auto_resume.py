@@ -16,6 +16,7 @@ from node.run.checkpoint.injected.spore_auto_resume import (
     EXPECTED,
     RESUMING,
     UNCHECKED,
+    UNRESUMABLE,
 )
 
 SWITCH_VARIABLE = "SPORE_AUTO_RESUME"
@@ -49,6 +50,11 @@ def has_declined(command_files: Path | None) -> bool:
 def has_lost_progress(command_files: Path | None) -> bool:
     """Whether such a call repeats the run's earlier work, unlike the script's next model or a start with `--again`."""
     return command_files is not None and (command_files / DECLINED).exists()
+
+
+def is_unresumable(command_files: Path | None) -> bool:
+    """Whether a training call has found a reason why the next attempt may not resume it."""
+    return command_files is not None and (command_files / UNRESUMABLE).exists()
 
 
 def edited_files(command_files: Path | None) -> list[str]:

@@ -22,18 +22,22 @@ def write_seeds(labels: Iterable[Label], command: Sequence[str], is_again: bool,
     """Describe the command in the attempt's temporary directory, and store the newest seed of each trainer there.
 
     `--again` with an unchanged command resumes nothing, so it gets fresh randomness. Nor is a finished call resumed by
-    a process with other arguments.
+    a process with other arguments. 0.6.0 also recorded the seed in the later calls of a process, which do not get it.
     """
     with suppress(OSError, TypeError, AttributeError):  # a checkpoint may contain anything
         digest = _digest(command)
         (folder / COMMAND).write_text(json.dumps({"words": command, "variables": [*os.environ], "digest": digest}))
         newest = {}
+        first_calls: dict[tuple[str, str], str] = {}
         for label in sorted(labels, key=lambda each: (each.serial, each.step)):
             newest.update(dict.fromkeys(label.seeds, label))
+            for seed in label.seeds.values():
+                first_calls.setdefault((label.attempt, seed), label.trainer)
         for name, label in newest.items():
             is_repeated = is_again and label.command == digest
             is_too_loose = name.startswith(ANY_ARGUMENTS) and (is_again or _is_finished(label))
-            if name.isalnum() and not (is_repeated or is_too_loose):
+            is_first_call = first_calls[label.attempt, label.seeds[name]] == label.trainer
+            if name.isalnum() and is_first_call and not (is_repeated or is_too_loose):
                 offer(folder / SEEDS, name, label.seeds[name])
 
 

@@ -49,6 +49,7 @@ class Observer:
         self._at_start: dict[Path, dict[str, Saved]] = {}  # the depths in each directory whose agent knows them
         self._verification: Verification | None = None
         self._has_warned_of_failure = False
+        self._has_checkpoint = False
         self._changed_at: Callable[[], float]
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._scan_until_ended, name="observer", daemon=True)
@@ -61,6 +62,11 @@ class Observer:
     def stop(self) -> StopRequest | None:
         """The request to stop a command that had to resume, and did not."""
         return self._verification.stop if self._verification else None
+
+    @property
+    def may_start_over(self) -> bool:
+        """Whether spore knows no checkpoint for the next attempt, or has a reason to doubt that it will be used."""
+        return self.report.may_start_over or not self._has_checkpoint
 
     def choose(self, agreed: str | None, ask: Callable[..., Any] | None = None) -> None:
         """Scan the restored directories, and set `restored` to the checkpoint that the command resumes from, if any.
@@ -207,6 +213,7 @@ class Observer:
         cpu_began = time.thread_time()
         scan = self._inventory.scan()
         self.coverage.check(scan)
+        self._has_checkpoint = bool(scan.checkpoints) or self._options.launch.hosts > 1  # it sees only its own share
         known = set(self._order)
         saves = [each for each in scan.checkpoints if each not in known and each.mark not in self._earlier_marks]
         saves.sort(key=lambda each: (each.saved_ns, each.path))

@@ -21,6 +21,7 @@ class ResumptionReport:
         self._say = say
         self._edited = ""
         self._sent = ("", False)
+        self.may_start_over = False  # in the next attempt
         self.send: Callable[..., object] = lambda **facts: None
 
     @property
@@ -38,6 +39,7 @@ class ResumptionReport:
             self._say(f"warning: {self._run} {resumed_after_edits(edited)}")
         self._edited = edited
         started_over = has_ignored_checkpoint or auto_resume.has_lost_progress(command_files)
+        self.may_start_over = started_over or auto_resume.is_unresumable(command_files)
         if (edited, started_over) != self._sent:
             with suppress(CommandError, TimeoutError):
                 self.send(edited=edited, started_over=started_over)

@@ -52,6 +52,7 @@ def closing_message(
     has_watch: bool,
     left_out: Sequence[str],
     durability: Durability = Durability.REMOTE,
+    may_start_over: bool = False,
 ) -> str:
     """Word the last line after a successful flush. It says "safe" only if the flush covered the command's files.
 
@@ -62,6 +63,8 @@ def closing_message(
     was_stopped = state in (runs.PREEMPTED, runs.STOPPED)
     result = f"{options.name} was {state}" if was_stopped else f"{options.name} {state}"
     advice = "" if state == runs.FINISHED else "; the same line continues it on any machine"
+    if advice and may_start_over:
+        advice = "; the same line restores its files on any machine, but the command may start over"
     if deleted and coverage.has_had_files:
         return f"{result}, and its command has deleted {' and '.join(map(str, deleted))}{advice}"
     if options.unprotected:

@@ -57,7 +57,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     [
         pytest.param(
             "directory_listing loader_workers sweep folds stages early_stopping changed_settings"
-            " renamed_tensors unseeded_split reseeded_model changed_model",
+            " renamed_tensors unseeded_split reseeded_model changed_model unfrozen_backbone games",
             id="short",
         ),
         pytest.param(
@@ -124,9 +124,11 @@ def test_a_rejected_checkpoint_is_not_called_resumed_and_the_next_disk_starts_ov
         machine.join(token_of(fleet), "rented")
         train = ["env", "-C", tmp_path / "code", sys.executable, "train.py"]
         assert machine.run("run7", [*train, machine.outputs, 6]) == 3
+        assert "the same line continues" in machine.said().splitlines()[-1]
         (tmp_path / "code/reward.py").write_text("FIXED = True")
         machine.env["FIRST_STEP"] = "typo"
         assert machine.run("run7", [*train, machine.outputs, 6]) == 75
+        assert "may start over" in machine.said().splitlines()[-1]
         assert "run7 resumed from" not in machine.said()
         assert "resumed a checkpoint" not in machine.said().splitlines()[-1]
         machine.outputs = machine.outputs.with_name("elsewhere")

@@ -16,6 +16,7 @@ from node.run.checkpoint import auto_resume
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.injected.spore_auto_resume import rejections
 from node.run.checkpoint.injected.spore_auto_resume.labels import Label
+from node.run.checkpoint.seeds import write_seeds
 
 SCRIPT = """
 import multiprocessing, os, random, sys
@@ -117,8 +118,56 @@ def test_damage_hides_no_other_rejection(tmp_path: Path, monkeypatch: pytest.Mon
     assert rejections.read() == {rejections.key_of(Label(step=step)): ("why", True) for step in range(100)}
 
 
-def test_a_resumed_trainer_with_workers_warns_about_seeds(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    code = "import main\nwith main.multiprocessing.get_context('fork').Pool(1): main.train()"
-    for is_told in (False, True):
-        attempt(tmp_path, "python", "-c", code)
-        assert ("seeds for its workers" in capfd.readouterr().err) is is_told
+def program(code: str) -> tuple[str, ...]:
+    """Return a command whose files and workers are followed, as they are once it has imported torch."""
+    start = "from main import *; import logging, shutil, sqlite3, spore_auto_resume.draws as draws; draws.watch()"
+    return "python", "-c", f"{start}\n{code}"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "print(random.random(), file=open('games.jsonl', 'a'))",
+        "with open('out/games.jsonl', 'a') as file: print(random.random(), file=file)",
+        "buffered = open('games.jsonl', 'a'); print(random.random(), file=buffered)",
+        "sqlite3.connect('games.db').execute(f'create table t{random.getrandbits(60)} (move)')",
+        "random.random(); os.system('echo by a library >> out/games.h5')",
+        "os.system(f'true --seed {random.getrandbits(30)}')",
+        "pool = multiprocessing.get_context('fork').Pool(1)",
+        "multiprocessing.get_context('spawn').Process(target=abs, args=[random.random()]).start()",
+        "train()",
+    ],
+)
+def test_numbers_are_not_repeated_after_data_workers_or_an_earlier_call(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], code: str
+) -> None:
+    command = program(f"{code}\ntrain()")
+    first, _ = attempt(tmp_path, *command)
+    assert "the next attempt gets new random numbers" in capfd.readouterr().err
+    assert set(first).isdisjoint(attempt(tmp_path, *command)[0])
+
+
+def test_logs_settings_copies_and_earlier_data_leave_the_seed(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    command = program(
+        "open('out/rows.csv', 'w').write('1'); random.random(); os.system('true')\n"
+        "open('out/config.json', 'w').write('1'); shutil.copy('out/rows.csv', 'out/copy.csv')\n"
+        "logging.basicConfig(filename='out/run.txt'); logging.error('begins'); train()"
+    )
+    assert attempt(tmp_path, *command) == attempt(tmp_path, *command)
+    said = capfd.readouterr().err
+    assert said.count("repeat those of the first attempt; --no-auto-resume") == 1
+    assert "warning" not in said
+
+
+def test_a_script_that_skips_its_finished_training_plays_new_games(tmp_path: Path) -> None:
+    (tmp_path / "finish").touch()
+    command = program("os.path.exists('out/last.ckpt') or train(); play(); play(); open('games', 'a')")
+    assert len({game for _ in range(3) for game in attempt(tmp_path, *command)[1]}) == 6
+
+
+def test_the_seed_in_an_older_label_of_a_second_call_is_not_offered(tmp_path: Path) -> None:
+    calls = [Label("a", seeds={"loop": "7"}), Label("b", seeds={"loop": "7"}, serial=1), Label("c", seeds={"one": "8"})]
+    write_seeds(calls, [], False, tmp_path)
+    assert os.listdir(tmp_path / "seeds") == ["one"]

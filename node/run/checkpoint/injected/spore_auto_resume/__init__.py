@@ -13,6 +13,7 @@ This module loads at the start of every Python process of the command, so it imp
     resumption              begins and ends a call, whatever the library
     check, rejections       compare the loaded model with the saved one, and remember a failure
     randomness, seeds       repeat the initial state of the global generators in a resumed process
+    draws                   finds data and workers that must not get the same random numbers again
     stoppers, replay        restore state that the libraries do not
     workers                 keeps a data loader alive for the save after SIGTERM
     huggingface, lightning  patch one library each
@@ -41,6 +42,7 @@ EXPECTED = "expected"  # instead, if that start loses nothing, as for the script
 EDITED = "edited"  # beside $SPORE_CHECKPOINTS_FILE; lists the edited source files of the calls that spore resumed
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
 UNCHECKED = "unchecked"  # beside $SPORE_CHECKPOINTS_FILE, while a loaded model awaits its check or has failed it
+UNRESUMABLE = "unresumable"  # beside $SPORE_CHECKPOINTS_FILE, if the next attempt may start from step 0
 SEEDS = "seeds"  # beside $SPORE_CHECKPOINTS_FILE; has the seed of each process that has a checkpoint
 
 # A library's module, and the module of this package that patches it.

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from . import AGAIN_VARIABLE, ATTEMPT_VARIABLE, RESUMING
+from . import AGAIN_VARIABLE, ATTEMPT_VARIABLE, RESUMING, UNRESUMABLE
 
 REMEDY = "pass the checkpoint in the script or with --resume-args"
 
@@ -71,8 +71,14 @@ def say(message: str) -> None:
         print(f"spore: {message}", file=sys.stderr, flush=True)
 
 
+def warn_unresumable(message: str) -> None:
+    """Warn that the next attempt may start over, and keep `spore run` from saying that it continues."""
+    mark(UNRESUMABLE)
+    say(f"warning: {message}")
+
+
 def warn_unsupported(library: str, error: Exception) -> None:
     """Tell the user that this version of a library cannot be resumed automatically, and what to do instead."""
     version = getattr(sys.modules.get(library), "__version__", "")
     name = f"{library} {version}".strip()
-    say(f"warning: cannot resume the trainer of {name} automatically ({type(error).__name__}: {error}); {REMEDY}")
+    warn_unresumable(f"cannot resume the trainer of {name} automatically ({type(error).__name__}: {error}); {REMEDY}")

@@ -14,7 +14,8 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 from . import ANYWAY_VARIABLE, EDITED, REQUIRED_VARIABLE, UNCHECKED, rejections, seeds, shell, sources, weights
-from .attempt import mark, say
+from .attempt import mark, say, warn_unresumable
+from .description import essential_differences
 from .labels import Checkpoint, Label
 from .ranks import Ranks
 from .resumption import Resumption
@@ -53,10 +54,26 @@ class Check:
         tensors = self._saved.tensors if self.is_pending else _state(model, optimizers)
         return replace(self._resumption.label, tensors=tensors, sources=sources.loaded())
 
-    def note_loaded(self, model: Any, optimizers: Iterable[Any]) -> None:
-        """Sample the model after the hooks that the script had already run when it saved."""
-        if self.is_pending:
-            self._loaded = _state(model, optimizers)
+    def note_loaded(self, model: Any, optimizers: Iterable[Any]) -> list[str]:
+        """Sample the model after the hooks that the script had already run when it saved.
+
+        First freeze or unfreeze tensors as at the save, and return their names. A script that `--resume-anyway` gives
+        another training's checkpoint may have chosen other ones on purpose.
+        """
+        if not self.is_pending:
+            return []
+        is_foreign = ANYWAY_VARIABLE in os.environ and essential_differences(self._saved, self._resumption.label)
+        changed = [] if is_foreign else self._restore_trainable(model)
+        self._loaded = _state(model, optimizers)
+        return changed
+
+    def _restore_trainable(self, model: Any) -> list[str]:
+        changed = []
+        for name, parameter in model.named_parameters():
+            if self._saved.tensors.get(weights.WRAPPER.sub("", name), "").endswith(str(not parameter.requires_grad)):
+                parameter.requires_grad = not parameter.requires_grad
+                changed.append(name)
+        return changed
 
     def conclude(self, model: Any, optimizers: Iterable[Any], sets_trainable: bool = False) -> None:
         """Stop all ranks unless each tensor was as saved, at `note_loaded` or now, just before the first step.
@@ -67,9 +84,8 @@ class Check:
         if not self.is_pending:
             return
         self.is_pending = False
-        for name, parameter in model.named_parameters() if sets_trainable else ():
-            if self._saved.tensors.get(weights.WRAPPER.sub("", name), "").endswith(str(not parameter.requires_grad)):
-                parameter.requires_grad = not parameter.requires_grad
+        if sets_trainable:
+            self._restore_trainable(model)
         reason = self._ranks.gather(self._compare(_state(model, optimizers)) if self._ranks.rank == 0 else "")[0]
         if reason and self._resumption.earlier_failure and ANYWAY_VARIABLE in os.environ:
             say(f"warning: --resume-anyway continues, although {reason}")
@@ -127,7 +143,7 @@ class Check:
         mark(UNCHECKED)
         mark(EDITED, False)
         rejections.add(self._saved, reason, is_final=reason == self._resumption.earlier_failure)
-        say(f"warning: the trainer stops, and {self._path} is kept: {reason}")
+        warn_unresumable(f"the trainer stops, and {self._path} is kept: {reason}")
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")
         say(f"run the same line again to train from step 0, or add {shell.command('--resume-anyway', self._path)}")

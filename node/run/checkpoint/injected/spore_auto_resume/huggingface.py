@@ -22,8 +22,8 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
-from . import data, description, identity, weights, workers
-from .attempt import say, warn_unsupported
+from . import data, description, identity, randomness, weights, workers
+from .attempt import say, warn_unresumable, warn_unsupported
 from .check import Check
 from .choice import Limit
 from .labels import KEY, Label
@@ -80,6 +80,12 @@ def patch(module: Any) -> None:
             self.pop_callback(callback_class)
             callback.restore_signal()
 
+    def set_seed(*positional: Any, **named: Any) -> None:
+        """Seed the generators, as the trainer's constructor does."""
+        randomness.observe()
+        import_module("transformers.trainer_utils").set_seed(*positional, **named)
+
+    module.set_seed = set_seed
     module.Trainer.train = train
     os.register_at_fork(after_in_child=_drop_inherited_handler)
 
@@ -123,7 +129,7 @@ def _prepare(trainer: Any, script_choice: object, callback_class: type[_Callback
         # Wait for the other ranks, because all must resume from the checkpoint that the first one chooses.
         ranks = meet(trainer.args.world_size)
         if trainer.args.save_only_model and ranks.rank == 0:
-            say("warning: with save_only_model, the trainer's checkpoints lack the state that it needs to resume")
+            warn_unresumable("with save_only_model, the trainer's checkpoints lack the state that it needs to resume")
         resumption = begin(LIBRARY, partial(_describe, trainer, script_choice), ranks)
         return None if resumption is None else callback_class(resumption, ranks, trainer)
     except Exception as error:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from . import data, description, identity, replay, weights, workers
-from .attempt import say, warn_unsupported
+from .attempt import say, warn_unresumable, warn_unsupported
 from .check import Check
 from .choice import Limit
 from .labels import KEY, Label
@@ -214,7 +214,9 @@ class _Fit:
         """Check a loaded model. The strategy's hooks follow the script's. A manual step may itself freeze tensors."""
         model = self._trainer.lightning_module
         if self._is_training and proceed.args[1] == "on_train_start":
-            self.check.note_loaded(model, self._trainer.optimizers)
+            changed = self.check.note_loaded(model, self._trainer.optimizers)
+            if changed and self._resumption.checkpoint is not None:
+                replay.set_modes(model, self._resumption.checkpoint.label.state.get("modes", {}), changed)
         elif self._is_training and proceed.args[1] in ("on_train_batch_start", "training_step"):
             self.check.conclude(model, self._trainer.optimizers, sets_trainable=not model.automatic_optimization)
         return proceed()
@@ -230,7 +232,9 @@ class _Fit:
             if not savers or not all(getattr(each, "save_weights_only", False) for each in savers):
                 resumption = begin(self._library, self._with_optimizers, self._ranks)
             elif self._ranks.rank == 0:
-                say("warning: the trainer saves only weights, from which it cannot resume; add a full ModelCheckpoint")
+                warn_unresumable(
+                    "the trainer saves only weights, from which it cannot resume; add a full ModelCheckpoint"
+                )
         except Exception as error:
             warn_unsupported(self._library, error)
         if resumption is None:
@@ -312,6 +316,7 @@ class _Fit:
                 is_extra=self._is_extra,
                 state={"stoppers": self._stoppers.state(), "is_step_open": replay.is_step_open(trainer)},
             )
+            label.state["modes"] = replay.modes(trainer)
             checkpoint[METRICS] = self._metrics | _scalar_metrics(trainer)
             checkpoint[GENERATORS] = self._generators()
             self._saved_step = trainer.global_step

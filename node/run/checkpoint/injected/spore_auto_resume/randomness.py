@@ -1,13 +1,14 @@
 """Starts the global generators of Python, NumPy and torch from one random seed, which checkpoints record.
 
-Only the process that saved a checkpoint gets its seed again. A script that seeds a generator does so later, and wins.
-Many processes import this module, so it imports little.
+A process gets its seed again only to resume its first training call. A script that seeds a generator does so later, and
+wins. Many processes import this module, so it imports little.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from contextlib import suppress
 from functools import partial, wraps
 from importlib import import_module
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 GENERATORS = ("random", "numpy.random", "torch")
+FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE, from which Linux takes the times of files
 HALF = 2**64  # a seed's lower half is for the generators that a fork inherits
 
 
@@ -33,8 +35,18 @@ class Process:
         self.salt = os.urandom(8)  # for its forks; it is never restored
         self.torch_seed = 0
         self.reseed_count = 0  # the calls of `torch.seed`
-        self.has_begun_training = False
-        self.has_resumed = False
+        self.call_count = 0  # of training calls
+        self.objection = ""  # to giving its seed to a later process
+        self.has_drawn = False  # from a generator that the script had not seeded
+        self.is_untouched = True  # the script has neither used nor seeded a generator
+        self.untouched_ns = time.clock_gettime_ns(FILE_CLOCK)  # when that was last seen
+        self.written: dict[str, tuple[int, int]] = {}  # the size and time of its data files before any draw
+        self.opened: set[str] = set()  # those that may have data in a buffer
+        self.last_written = ""
+        self.excused: set[str] = set()  # its downloads and logs
+        self.has_workers = False
+        self._states: dict[str, object] = {}  # as `start` has left them
+        self._unseeded_at_call: list[str] = []
         fresh = _fresh_seed() if inherited is None else _fresh_seed() // HALF * HALF + inherited
         saved = None
         if os.path.isdir(os.path.join(os.path.dirname(os.environ.get("SPORE_CHECKPOINTS_FILE", "/")), SEEDS)):
@@ -53,6 +65,19 @@ class Process:
             module.manual_seed(self.torch_seed)
         else:
             module.set_state(module.MT19937(seed).state)
+        self._states[name] = _state(name)
+
+    def observe(self) -> None:
+        """Note whether the script has used the generators. Seeding one hides its earlier draws."""
+        if self.has_drawn:
+            return
+        names = list(self._states) if self.is_untouched else self.unseeded()
+        changed = {name for name in names if _state(name) != self._states[name]}
+        if changed:
+            self.is_untouched = False
+            self.has_drawn = not changed.isdisjoint(self.unseeded())
+        elif self.is_untouched:
+            self.untouched_ns = time.clock_gettime_ns(FILE_CLOCK)
 
     def unseeded(self) -> list[str]:
         """List the generators that the script has not seeded (see `Random.seed`, `_legacy_seeding` in NumPy)."""
@@ -61,19 +86,55 @@ class Process:
             "numpy.random": lambda module: module.mtrand._rand._bit_generator._seed_seq is not None,
             "torch": lambda module: module.initial_seed() == self.torch_seed,
         }
-        return [name for name in GENERATORS if name in sys.modules and tests[name](sys.modules[name])]
+        return [name for name in GENERATORS if name in self._states and tests[name](sys.modules[name])]
 
     def begin_call(self, resumes: bool) -> None:
         """Stop repeating an earlier attempt, if the process turns out not to resume its checkpoint."""
-        self.has_begun_training = True
-        self.has_resumed |= resumes
-        if self.is_restored and not self.has_resumed:
-            self.is_restored = False
-            for name in self.unseeded():
+        self.call_count += 1
+        self._unseeded_at_call = self.unseeded()
+        if self.is_restored and not resumes:
+            self.refresh(self._unseeded_at_call)
+        self.is_restored = False
+
+    def end_call(self, has_loaded: bool) -> None:
+        """Make later draws independent of the seed and the checkpoint. A loaded generator only looks seeded."""
+        names = self._unseeded_at_call if has_loaded else self.unseeded()
+        if "torch" in names and import_module(f"{__package__}.weights").chosen_seed() is not None:
+            return  # the script has seeded during the call
+        self.refresh([name for name in names if name != "torch" or not self.reseed_count])
+
+    def refresh(self, names: list[str]) -> None:
+        """Give generators a new random state. `torch.initial_seed()` stays, as the script may use it again."""
+        for name in names:
+            if name != "torch":
                 self.start(name, _fresh_seed())
+                continue
+            torch = sys.modules[name]
+            initial_seed = torch.get_rng_state()[:8]  # the state begins with it
+            self.start(name, _fresh_seed())
+            torch.set_rng_state(torch.cat([initial_seed, torch.get_rng_state()[8:]]))
+            self.torch_seed = torch.initial_seed()
+            self._states[name] = _state(name)
 
 
 process: Process | None = None
+
+
+def _state(name: str) -> object:
+    module = sys.modules[name]
+    if name == "random":
+        return module.getstate()
+    if name == "torch":
+        return module.get_rng_state().tolist()
+    _, keys, *position = module.get_state()
+    return keys.tobytes(), position
+
+
+def observe() -> None:
+    """Note the script's draws, before a library seeds the generators."""
+    with suppress(Exception):
+        if process is not None:
+            process.observe()
 
 
 def _fresh_seed() -> int:
@@ -92,6 +153,7 @@ def patch(module: Any) -> None:
         process.start(module.__name__, process.seed)
         if module.__name__ == "torch":
             _patch_reseeding(module)
+            import_module(f"{__package__}.draws").watch()
 
 
 def _patch_reseeding(torch: Any) -> None:
@@ -104,9 +166,11 @@ def _patch_reseeding(torch: Any) -> None:
 
     @wraps(original)
     def seed() -> int:
-        if process is None or process.has_begun_training:
+        if process is None or process.call_count:
             return int(original())
         process.reseed_count += 1
+        process.has_drawn = True
+        process.is_untouched = False
         process.start("torch", hash((process.seed, process.reseed_count)))
         return process.torch_seed
 

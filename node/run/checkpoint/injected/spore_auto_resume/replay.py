@@ -1,4 +1,4 @@
-"""Restores what a checkpoint of Lightning lacks: the random generators, and the position within the epoch.
+"""Restores what a checkpoint of Lightning lacks: the generators, the modules' modes, and the position in the epoch.
 
 Lightning would begin the epoch's batches again, and so train twice on some and never on others (`reset` in
 loops/training_epoch_loop.py).
@@ -14,7 +14,9 @@ from itertools import zip_longest
 from typing import Any
 
 from .attempt import say
+from .weights import WRAPPER
 
+MODES = ("training", "track_running_stats")  # change with `requires_grad` in `freeze` and callbacks/finetuning.py
 SKIP_SECONDS = 300.0  # to load the batches before the checkpoint; an attempt must have time left to train
 
 
@@ -51,6 +53,33 @@ def set_random_state(trainer: Any, state: dict[str, Any] | None) -> None:
                     generator.set_state(torch.ByteTensor(saved))
             sys.modules["numpy"].random.set_state(state["numpy"])
             torch.cuda.set_rng_state(torch.ByteTensor(state["cuda"]))
+
+
+def modes(trainer: Any) -> dict[str, list[str]]:
+    """List the modules in which each of `MODES` is off. A validation keeps the training's modes in `_module_mode`."""
+    kept = getattr(trainer.fit_loop.epoch_loop.val_loop, "_module_mode", None)  # older versions train all afterwards
+    off: dict[str, list[str]] = {mode: [] for mode in MODES}
+    for name, module in trainer.lightning_module.named_modules():
+        values = {mode: getattr(module, mode, True) for mode in MODES}
+        if trainer.validating:
+            values["training"] = getattr(kept, "mode", {}).get(name, True)
+        for mode in MODES:
+            if not values[mode]:
+                off[mode].append(WRAPPER.sub("", f"{name}."))
+    return off
+
+
+def set_modes(model: Any, off: dict[str, list[str]], changed: list[str]) -> None:
+    """Restore a result of `modes`. 0.6.0 saved none, so a batch norm that was unfrozen follows `make_trainable`."""
+    for mode, listed in off.items():
+        names = set(listed)
+        for name, module in model.named_modules():
+            if mode in vars(module):
+                setattr(module, mode, WRAPPER.sub("", f"{name}.") not in names)
+    for name in () if off else changed:
+        module = model.get_submodule(name.rpartition(".")[0])
+        if getattr(module, "running_mean", None) is not None and model.get_parameter(name).requires_grad:
+            module.track_running_stats = True
 
 
 def is_step_open(trainer: Any) -> bool:

@@ -18,6 +18,7 @@ from . import (
     EDITED,
     EXPECTED,
     REQUIRED_VARIABLE,
+    UNRESUMABLE,
     attempt,
     claims,
     floats,
@@ -28,7 +29,7 @@ from . import (
     shell,
     sources,
 )
-from .attempt import REMEDY, run_directories, say
+from .attempt import REMEDY, run_directories, say, warn_unresumable
 from .choice import Limit, Verdict, choose
 from .description import LIMIT, LOOPS, MODEL, NUMBER, OUTPUT, TRIAL, differences, essential_differences
 from .identity import Identity
@@ -82,7 +83,7 @@ class Resumption:
 
     def finish(self, has_ended: bool, ranks: Ranks) -> None:
         """Note that the call returns, at its end or after a pause such as a time limit."""
-        seeds.use_up()
+        seeds.end_call(has_loaded=self.checkpoint is not None)
         if ranks.rank == 0:
             claims.claim(self.label, is_finished=True)
             self.delete_extra_saves(has_ended)
@@ -109,7 +110,7 @@ def begin(library: str, describe: Callable[[], Call], ranks: Ranks) -> Resumptio
         attempt.mark(EXPECTED if resumption.is_expected else DECLINED)
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")
-    for own_seeds in ranks.gather(seeds.begin_call(resumes=bool(resumption.own))):
+    for own_seeds in ranks.gather(seeds.begin_call(bool(resumption.own), ranks.rank == 0)):
         resumption.label.seeds.update(own_seeds if resumption.label.command else {})
     return resumption
 
@@ -144,12 +145,14 @@ def _decide(call: Call, rejected: Mapping[str, Rejection]) -> Resumption | None:
     """Give a training call its label and its checkpoint. Returns None if it saves outside the run's directories."""
     directory = attempt.run_directory_of(call.output)
     if directory is None:
-        say(f"warning: the trainer saves in {call.output}, which is outside --dir, so spore does not resume it")
+        warn_unresumable(f"the trainer saves in {call.output}, which is outside --dir, so spore does not resume it")
         return None
     call.label.sketches.update(floats.take(call.label))
     found = [Checkpoint(path, floats.aligned(saved, call.label)) for path, saved in labels.find()]
     earlier_calls = [floats.aligned(each, call.label) for each in claims.earlier_calls()]
     label = _new_label(call, [each.label for each in found], earlier_calls)
+    if call.script_choice is False or (call.script_choice is None and (call.objection or label.has_twin)):
+        attempt.mark(UNRESUMABLE)
     taken = {each.trainer for each in earlier_calls}
     found = records.upgraded(found, directory, call.old_identity, label)
     found = [each for each in found if each.label.trainer not in taken]

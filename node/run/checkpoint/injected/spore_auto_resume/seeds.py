@@ -10,17 +10,18 @@ import re
 import sys
 from contextlib import suppress
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from . import SEEDS, randomness
-from .attempt import attempt_file, attempt_id, run_name, say
+from . import SEEDS, draws, randomness, rejections
+from .attempt import attempt_file, attempt_id, run_name, say, warn_unresumable
 from .identity import VARYING, digest, is_incidental, portable
+from .labels import Label
 
 COMMAND = "command.json"  # the words of the command, their digest, and the names of the variables that it inherits
 ANY_ARGUMENTS = "x"  # begins the name that a process has if its arguments are those of the command
 
+_SWITCH = "--no-auto-resume turns this off"
 _RANKS = ("RANK", "LOCAL_RANK", "NODE_RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 _NUMBER_OPTION = re.compile(r" (--[\w.-]+[ =]|[\w.]+=)[0-9.,]+(?!\S)")
 _SIZE = re.compile("batch|accum|steps")
@@ -68,22 +69,59 @@ def take(process: randomness.Process) -> int | None:
     for name in _names(process):
         with suppress(OSError, ValueError):
             seed = int((attempt_file(SEEDS) / name).read_text())
-            if os.fstat(_lock(seed, os.getpid())).st_size == 0:
+            is_withdrawn = rejections.key_of(Label(str(seed))) in rejections.read()
+            if not is_withdrawn and os.fstat(_lock(seed, os.getpid())).st_size == 0:
                 atexit.register(use_up)
                 return seed
     return None
 
 
-def begin_call(resumes: bool) -> dict[str, str]:
+def withdraw(process: randomness.Process, objection: str) -> None:
+    """Keep a process's seed from later ones. If a checkpoint has it already, no newer save may follow to say so."""
+    process.objection = objection
+    if process.is_restored and process.has_drawn:
+        rejections.add(Label(str(process.seed)), "its random numbers were passed on", is_final=True)
+        say(f"warning: the script {objection} after it repeated an earlier attempt's random numbers; {_SWITCH}")
+
+
+def begin_call(resumes: bool, is_first_rank: bool) -> dict[str, str]:
     """Return this process's seed under each of its names, for the label of a training call."""
     atexit.unregister(use_up)  # only the end of the call now shows that the process needs no retry
     with suppress(Exception):
         if (process := randomness.process) is not None:
-            if process.is_restored and not process.has_resumed and import_module("multiprocessing").active_children():
-                say("the trainer has repeated its first random numbers; draw any seeds for its workers from `secrets`")
+            process.observe()
+            if process.call_count:
+                process.objection = process.objection or "makes several training calls"
+            elif not process.objection and (objection := draws.objection_at_call(process)):
+                withdraw(process, objection)
+            if process.is_restored and is_first_rank:
+                say(f"unseeded random numbers up to this training call repeat those of the first attempt; {_SWITCH}")
+            if process.objection and process.has_drawn and is_first_rank:
+                _warn_once(process.objection)
             process.begin_call(resumes)
-            return dict.fromkeys(_names(process), str(process.seed))
+            return _offers(process)
     return {}
+
+
+@cache
+def _warn_once(objection: str) -> None:
+    warn_unresumable(
+        f"the script {objection}, so the next attempt gets new random numbers; "
+        "a training call resumes only if its model and data have a fixed seed"
+    )
+
+
+def _offers(process: randomness.Process) -> dict[str, str]:
+    """An empty seed overrides that of an older checkpoint."""
+    return dict.fromkeys(_names(process), "" if process.objection else str(process.seed))
+
+
+def end_call(has_loaded: bool) -> None:
+    """Give the rest of the script, and later processes of this attempt, fresh randomness."""
+    use_up()
+    with suppress(Exception):
+        if randomness.process is not None:
+            randomness.process.end_call(has_loaded)
 
 
 def offer(folder: Path, name: str, seed: str) -> None:
@@ -97,8 +135,8 @@ def keep_for_retry() -> None:
     with suppress(Exception):
         if (process := randomness.process) is not None:
             _lock(process.seed, os.getpid())
-            for name in _names(process):
-                offer(attempt_file(SEEDS), name, str(process.seed))
+            for name, seed in _offers(process).items():
+                offer(attempt_file(SEEDS), name, seed)
 
 
 def use_up() -> None:
