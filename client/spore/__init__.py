@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name):
-        if name == "aio":
-            return import_module("spore.aio")
+        if name in ("aio", "databases", "shell"):  # other modules ask for the last two while `api` cannot be imported
+            return import_module(f"spore.{name}")
         if name == "__all__" or not name.startswith("_"):
             api = import_module("spore.api")
             if name == "__all__" or name in api.__all__:

@@ -14,11 +14,11 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypeVar, Union
 
+from spore import shell
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
 from spore.local_socket import SOCKET_NAME, address_of, attached, default_folder
 from spore.portable.errors import FileError
 from spore.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
-from spore.shell import command as shell_command
 from spore.values import JsonObject
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh install a node
@@ -222,7 +222,7 @@ def _unreachable(folder: Path, problem: OSError) -> SporeError:
     if isinstance(problem, PermissionError):
         return NotAllowed(
             f"this user may not use the agent at {folder}; run as the agent's user, or join its group "
-            f"(`{shell_command('sudo', 'usermod', '-aG', _group_of(folder))} $USER`) and log in again"
+            f"(`{shell.command('sudo', 'usermod', '-aG', _group_of(folder))} $USER`) and log in again"
         )
     if isinstance(problem, BlockingIOError):
         return Interrupted(f"the agent at {folder} accepts no more connections; see its log", code="agent_busy")
@@ -233,7 +233,7 @@ def _unreachable(folder: Path, problem: OSError) -> SporeError:
             f"the agent at {folder} is still starting; `spore status` shows its progress", code="agent_starting"
         )
     if os.path.exists(folder / "identity"):
-        start = shell_command("spore", "agent", folder)
+        start = shell.command("spore", "agent", folder)
         return NoAgent(f"no agent runs at {folder}; start it with spore.start() or `{start}`")
     return NoAgent(
         f"there is no node at {folder}; give its data directory with directory= or $SPORE_DIR, or create one with "
