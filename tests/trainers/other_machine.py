@@ -50,7 +50,7 @@ def computed_data(call, dtype=torch.float32, edit=0.0, fold=0, time=1.7e9):
 
 
 def drawn_by_gpu(call, seed=0, std=0.02, base=1.0):
-    """The CPU stands in for two GPUs, which draw other values from one seed."""
+    """The CPU simulates two GPUs, which draw other values from one seed."""
     torch.manual_seed(0)
     net = Net()
     torch.manual_seed(seed)

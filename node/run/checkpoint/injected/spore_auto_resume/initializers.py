@@ -34,7 +34,7 @@ class Draw(NamedTuple):
 
 _INITIALIZER = re.compile(r"init|reset_param|normal_|uniform_")
 _draws: dict[int, deque[tuple[Draw, Any]]] = {}
-_states: dict[object, Any] = {}  # of each device's generator and seed, at the last draw or new parameter
+_states: dict[object, Any] = {}  # by device and seed: the generator's state at the last draw or new parameter
 _counts: Counter[bool] = Counter()  # by `is_on_gpu`
 _active: list[object] = []  # a truncated normal draws again until all values fit, so only the outer call counts
 
