@@ -1,4 +1,4 @@
-"""An issuer stops dialing a destroyed machine. A script stands in for ssh."""
+"""An issuer stops dialing a destroyed machine. A script replaces ssh."""
 
 import asyncio
 from pathlib import Path
