@@ -201,8 +201,6 @@ class BatchJob:
         self.ending = ending
         self.results = RESULTS[seed % len(RESULTS)]
         self.notes = NOTES[seed % len(NOTES)]
-        if (self.results, self.notes) == ("files", "database"):  # a database is copied after the scan for new files
-            self.notes = choose(NOTES[:3])
         self.result_folder = self.top / choose(["", "a", "z"])
         self.note_folder = self.top / choose(["", "m"])
         self.pause = 0.05 if self.results == "files" or self.notes == "queue" else choose([0.002, 0.05])

@@ -12,7 +12,7 @@ import os
 import stat
 import time
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -158,18 +158,18 @@ class Capture:
         """
         path = database.path
         settings = self.settings
+        self.moment.postpone_database(path, self.pacing.is_tracked(path))
         if is_paced:
             why = self.databases.trouble(path) or PACED
             self.pacing.begin_copy(path, database.status.st_size, why, settings)
         began = time.monotonic()
         cpu_began = time.thread_time()
         try:
-            entry = self.databases.store(database, self.files.reusable_entry(path), settings.urgent, settings.stop)
+            retries = self.moment.follow_copies(path, self.live)
+            entry = self.databases.store(database, self.files.reusable_entry(path), settings, retries)
         except SnapshotError:
             raise Deferred(self.databases.trouble(path), settings.live_seconds) from None
-        for suffix in ("", "-wal"):
-            with suppress(OSError):
-                self.moment.note_read(path, os.lstat(name_of(path) + suffix, dir_fd=database.folder_fd).st_mtime_ns)
+        self.moment.read_sizes[path] = math.inf
         self.lags.databases[path].copied_hash = entry.text
         if is_paced and self.databases.is_followed(path):
             self.pacing.note_followed(path, entry.size, began, time.thread_time() - cpu_began, settings)

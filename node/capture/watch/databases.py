@@ -10,7 +10,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +24,7 @@ from node.capture.watch.access import Access
 from node.capture.watch.deltas import Hashes
 from node.capture.watch.parts import Parts
 from node.capture.watch.scan import NO_STAMP
+from node.capture.watch.settings import Settings
 from node.sqlite import locks
 from node.sqlite.header import HEADER_BYTES, stated_bytes
 from node.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_files
@@ -143,16 +144,16 @@ class Databases:
         is_recent = time.time() - status.st_mtime < RECENT_SECONDS
         return has_changed or (is_recent and WHOLE_BYTES_MAX < status.st_size <= COPIED_BYTES_MAX)
 
-    def store(self, database: Database, old: Entry | None, urgent: bool, stop: Callable[[], bool]) -> Entry:
+    def store(self, database: Database, old: Entry | None, settings: Settings, retries: Iterator[bool]) -> Entry:
         """Store the newest commit, reusing the parts of the entry `old`. Raises SnapshotError, OSError, StoreError.
 
-        A SnapshotError is remembered for `trouble`.
+        `retries` is advanced after each copy; see `Moment.follow_copies`. A SnapshotError is remembered for `trouble`.
         """
         self._opener.database = database
         earlier_failure = self._failures.pop(database.path, None)
         failing_since = time.monotonic() if earlier_failure is None else earlier_failure.since
         try:
-            return self._store_newest_commit(database, old, urgent, stop)
+            return self._store_newest_commit(database, old, settings, retries)
         except SnapshotError as error:
             self._failures[database.path] = _Failure(reason_of(error), failing_since)
             raise
@@ -180,7 +181,7 @@ class Databases:
         self._failures = {path: failure for path, failure in self._failures.items() if path in paths}
 
     def _store_newest_commit(
-        self, database: Database, old: Entry | None, urgent: bool, stop: Callable[[], bool]
+        self, database: Database, old: Entry | None, settings: Settings, retries: Iterator[bool]
     ) -> Entry:
         """Store a database from its private copy, which follows the commits. Raises NoPauseError if it cannot keep up.
 
@@ -197,15 +198,18 @@ class Databases:
             entry = entry._replace(stamp=NO_STAMP)  # so that the next scan reads the database again
         is_remote = may_be_remote(Path(files.path)) and not opened_here(Path(files.path))
         if is_remote or not locks.AVAILABLE:
-            return self._store_during_pause(files, entry, old, TICK_NS / SECOND_NS)
+            return self._store_during_pause(files, entry, old, TICK_NS / SECOND_NS, retries)
         copy = self._copies.pop(database.path, None) or self._new_copy(files.path)  # an exception discards it
-        outcome = copy.update(urgent, stop)
+        outcome = copy.update(settings.urgent, settings.stop)
+        while outcome is Outcome.DONE and next(retries):
+            copy.hashes(self._known_hashes(old))
+            outcome = copy.update(settings.urgent, settings.stop)
         if copy.source.size > WHOLE_BYTES_MAX:  # a smaller one is stored whole each time, so its copy is not kept
             deltas.add_and_evict(self._copies, database.path, copy, COPIES_MAX)
         if outcome is Outcome.OUTPACED:
             raise NoPauseError(NO_PAUSE)
         if outcome is Outcome.LOCKED:
-            return self._store_during_pause(files, entry, old, LOCAL_QUIET_SECONDS)
+            return self._store_during_pause(files, entry, old, LOCAL_QUIET_SECONDS, retries)
         return self._store_pages(copy.fd, copy.hashes(self._known_hashes(old)), entry, old)
 
     def _new_copy(self, path: str) -> DatabaseCopy:
@@ -214,7 +218,9 @@ class Databases:
 
         return DatabaseCopy(path, self._opener, self._parts.blobstore)
 
-    def _store_during_pause(self, files: DatabaseFiles, entry: Entry, old: Entry | None, quiet_seconds: float) -> Entry:
+    def _store_during_pause(
+        self, files: DatabaseFiles, entry: Entry, old: Entry | None, quiet_seconds: float, retries: Iterator[bool]
+    ) -> Entry:
         """Store a database from a plain copy of its files, which is consistent only if the writer pauses meanwhile.
 
         Raises NoPauseError if the database was written within `quiet_seconds`, or is written during the copy.
@@ -226,6 +232,7 @@ class Databases:
         temp_file = self._parts.blobstore.temp_file(sum(status.st_size for status in before.values()))
         try:
             copy_files(files, before, temp_file, wal_may_grow=True)
+            next(retries)  # the writer has paused, so one copy is enough
             with temp_file.open("rb") as file:
                 hashes = deltas.hashes_of(file.fileno(), temp_file.stat().st_size, self._known_hashes(old))
                 return self._store_pages(file.fileno(), hashes, entry, old)

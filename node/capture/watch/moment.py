@@ -3,6 +3,7 @@
 A program may append a result to one file, and then note in another that the item is done. The sizes of appended files
 are therefore taken together, and each file is stored only up to that size. The moment precedes the scan, so that the
 snapshot has the files which a log names. It is taken again if the update reads a file that was written after it.
+A database has only its newest commit, so the moment moves to its copy. A second scan then finds the earlier files.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from itertools import count
 from pathlib import Path
 
 from node.capture.watch import content
@@ -32,6 +34,7 @@ from storage.snapshots.stamps import stamp_of
 LOGS_MAX = 256  # closed logs that each update stats, because reopening one and appending to it causes no event
 AGREEMENT_SECONDS = 0.25  # to find an instant without an append; after that, the sizes are one pass of stats apart
 PAUSE_SECONDS = 0.001  # between those tries
+COPY_TRIES = 3  # to copy a database before its next commit; after that, the copy is a clock tick older than the moment
 
 
 class Moment:
@@ -41,6 +44,7 @@ class Moment:
         self._root = root
         self._listing = listing
         self._former = listing.index.continuous | listing.index.open_files  # the live files of the last attempt
+        self._is_taken = False
         self._paths: set[str] = set()
         self._stats: dict[str, os.stat_result] = {}
         self._time_ns = 0  # a file with an earlier ctime was written before the moment
@@ -51,6 +55,7 @@ class Moment:
         self.is_after_scan = False  # the update may therefore say that an item is done, and lack its file
         self.is_repeated = False  # the update scans again for such files, and leaves deletions to the next one
         self._is_outdated = False  # the update has a change from after the moment
+        self._copied_ns: dict[str, int] = {}  # the moment of each database that this update has copied
 
     @cached_property
     def _logs(self) -> deque[str]:
@@ -64,9 +69,11 @@ class Moment:
     def _has_other_clock(self) -> bool:
         return may_be_remote(Path(self._root))
 
-    def clear(self, is_repeated: bool = False) -> None:
-        """Forget the update, or the pass of it, that has ended."""
-        self.is_repeated = is_repeated
+    def clear(self) -> None:
+        """Forget the update that has ended."""
+        self.is_repeated = False
+        self._copied_ns = {}
+        self._is_taken = False
         self._stats = {}
         self._may_postpone = False
         self._postponed_before = self._postponed
@@ -77,13 +84,44 @@ class Moment:
     def begin(self, live: Collection[str], is_urgent: bool) -> None:
         """Take the moment of a new update. A snapshot that somebody waits for postpones no file."""
         self._take(live)
-        self._may_postpone = bool(self.is_repeated or self.unread()) and not (is_urgent or self._has_other_clock)
+        self._may_postpone = bool(self.unread()) and not (is_urgent or self._has_other_clock)
 
-    def renew(self, live: Collection[str]) -> None:
+    def repeat(self) -> None:
+        """Begin the second pass, which keeps the moment and adds the files from before it."""
+        self.is_repeated = True
+        self._may_postpone = not self._has_other_clock
+
+    def renew(self, live: Collection[str], databases: Iterable[str]) -> None:
         """Take the moment again if the update has a later change, or has found another live file."""
         if self._is_outdated or not self._paths.issuperset(live):
             self._take(live)
             self.is_after_scan = True
+            for path in databases:
+                self.read_sizes.pop(path, None)
+
+    def follow_copies(self, path: str, live: Collection[str]) -> Iterator[bool]:
+        """Move the moment past a database's last write. Advance this after each copy; it yields whether to copy again.
+
+        A copy is exact if it follows the moment and the last write precedes it. Any other is older than the moment.
+        """
+        deadline = time.monotonic() + AGREEMENT_SECONDS
+        for tries in count(1):
+            written_ns = self._last_commit_ns(path)
+            is_later = self._is_taken and self._may_be_later(written_ns)
+            if is_later:
+                while 0 <= written_ns - time.clock_gettime_ns(CLOCK_REALTIME_COARSE) < SECOND_NS // 10:
+                    time.sleep(PAUSE_SECONDS)  # until the files of that clock tick count as earlier
+                self._take(live)
+                self.is_after_scan = True
+            self._copied_ns[path] = self._time_ns
+            yield is_later and tries < COPY_TRIES and time.monotonic() < deadline and not self._has_other_clock
+
+    def _last_commit_ns(self, path: str) -> int:
+        return max((status.st_mtime_ns for status in self._stat([path, f"{path}-wal"]).values()), default=0)
+
+    def _may_be_later(self, written_ns: int) -> bool:
+        rounding_ns = tick_of(written_ns) - TICK_NS  # of a file system that counts whole seconds
+        return written_ns + rounding_ns >= self._time_ns
 
     def _take(self, live: Collection[str]) -> None:
         """Stat the `live` files and the recent logs until two passes agree, which proves that they had those sizes.
@@ -91,6 +129,7 @@ class Moment:
         The second pass runs backwards, so that the two stats of the busiest files are closest together. A moment in
         the clock tick of an append is avoided, because it does not show on which side the files of that tick are.
         """
+        self._is_taken = True
         self._is_outdated = False
         self._paths = {*live, *self._logs, *self._former}
         found = self._stat(self._paths)
@@ -147,23 +186,34 @@ class Moment:
         """
         path = file.path
         is_later = self._may_postpone and not self._is_outdated and file.status.st_ctime_ns >= self._time_ns
-        may_wait = self.is_repeated or not (old or path in self._postponed_before)
-        if not (is_later and may_wait) or resembles_save(path):
+        may_wait = self.is_repeated or not (old or path in self._postponed_before or resembles_save(path))
+        if not (is_later and may_wait):
             return
         is_appended = old is not None and old.size < file.status.st_size and content.has_content(file.fd, old)
         if not is_appended:
             self._postponed.add(path)
             raise Deferred(POSTPONED, 0.05)
 
+    def postpone_database(self, path: str, is_live: bool) -> None:
+        """Raise Deferred in the second pass, where a new copy could call an item done whose file the scan missed."""
+        if self.is_repeated and (is_live or self._last_commit_ns(path) >= self._time_ns):
+            raise Deferred(POSTPONED, 0.05)
+
+    def postpone_save(self, files: Iterable[os.stat_result]) -> None:
+        """Raise Deferred in the second pass for a save that is newer than the moment or than a database's copy."""
+        if self.is_repeated:
+            oldest_ns = min([self._time_ns, *self._copied_ns.values()])
+            if any(status.st_ctime_ns >= oldest_ns for status in files):
+                raise Deferred(POSTPONED, 0.05)
+
     def note_read(self, path: str, written_ns: int) -> None:
         """Note that the update has read a file in the state of the time `written_ns`."""
         self.read_sizes.setdefault(path, math.inf)
-        rounding_ns = tick_of(written_ns) - TICK_NS  # of a file system that counts whole seconds
-        self._is_outdated |= written_ns + rounding_ns >= self._time_ns
+        self._is_outdated |= self._may_be_later(written_ns)
 
     def note_tried(self, paths: Iterable[str]) -> None:
         """Note that another read of these files would fail again, or find no change."""
-        for path in paths:
+        for path in self._stats.keys() & paths:
             self.read_sizes.setdefault(path, self._stats[path].st_size)
 
     def note_tail(self, file: SourceFile) -> None:
@@ -178,7 +228,8 @@ class Moment:
             self.read_sizes[path] = math.inf
             return
         self.read_sizes[path] = size
-        if then is None or is_rewritten or size <= self._listing.size_of(path):
+        is_appended = file.status is then or size > self._listing.size_of(path)  # see `rewound`
+        if then is None or is_rewritten or not is_appended:
             self.note_read(path, time.time_ns() if file.has_writer else file.status.st_ctime_ns)
 
 

@@ -86,6 +86,7 @@ class RunReader(ChangeReader):
     def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
         """Also compare the directory with its predecessor. A framework that only its name suggests decides nothing."""
         save = self._finder.directory(path, changes.folders)
+        self._capture.moment.postpone_save(save.files.values())
         gate = self._capture.save_gate
         record = self._staging.unclosed
         is_one_save = resembles_save(path) or matches(self._settings.checkpoint_globs, path)
@@ -143,6 +144,7 @@ class RunReader(ChangeReader):
     def _read_save(self, save: Save) -> None:
         """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""
         gate = self._capture.save_gate
+        self._capture.moment.postpone_save(save.files.values())
         self._require_listed(parent_of(save.paths[0]))
         gate.require_closed(save, self._staging.unclosed)
         gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)
@@ -234,16 +236,16 @@ class RunReader(ChangeReader):
             return
         globs = self._settings.checkpoint_globs
         is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
-        moment.renew(capture.live)
+        moment.renew(capture.live, capture.lags.databases)
         self._find_continuous(is_checkpoint)
         dropped = set(self._pending_saves())
         for path in capture.live:
-            if not dropped.isdisjoint(("", *with_parents(path))):
+            if (is_checkpoint and moment.is_repeated) or not dropped.isdisjoint(("", *with_parents(path))):
                 moment.read_sizes.pop(path, None)
         deadline = self._deadline
         self._deadline = float("inf")
         for _ in range(TAIL_ROUNDS):
-            moment.renew(capture.live)
+            moment.renew(capture.live, capture.lags.databases)
             sizes = moment.unread() if is_checkpoint else capture.unread_tails()
             self._read_now({path for path, size in sizes.items() if not self._may_be_state(path, size)})
         self._deadline = deadline

@@ -16,7 +16,7 @@ from node.base.files.paths import parent_of, with_parents
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
-from node.capture.watch.deferral import QUEUED, UNCLOSED
+from node.capture.watch.deferral import POSTPONED, QUEUED, UNCLOSED
 from node.capture.watch.former_checkpoints import FormerCheckpoints
 from node.capture.watch.lost_parts import LostParts
 from node.capture.watch.parts import Parts
@@ -147,13 +147,20 @@ class Snapshotter:
         update = self._update
         moment = self.capture.moment
         unclosed = self._scan_and_read(hints, only_for_checkpoints, is_root_replaced)
-        must_end = update.saved or update.partial or update.trouble or self.capture.settings.urgent
+        must_end = update.partial or update.trouble or self.capture.settings.unstored
         if must_end or not moment.is_after_scan or not self.rechecks.has_unlisted_writes():
             return unclosed
         hints = self.rescans()
-        moment.clear(is_repeated=True)
+        moment.repeat()
+        pending_before = dict(update.pending)
         update.pending.clear()
-        return self._scan_and_read(hints, False, is_root_replaced)
+        unclosed = self._scan_and_read(hints, False, is_root_replaced)
+        for path in [path for path, why in update.pending.items() if why is POSTPONED]:
+            if path in pending_before:
+                update.pending[path] = pending_before[path]
+            elif self.capture.settings.urgent and pending_before.keys().isdisjoint(("", *with_parents(path))):
+                del update.pending[path]  # it was written after the request
+        return unclosed
 
     def _scan_and_read(self, hints: Hints, only_for_checkpoints: bool, is_root_replaced: bool) -> UnclosedFiles:
         """Find the changes and enter them into the listing. Return the unclosed files as they were last read.
@@ -167,7 +174,7 @@ class Snapshotter:
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
         update.checkpoints.update(work.checkpoints)
-        is_needed_now = settings.urgent or self.lost.numbers
+        is_needed_now = settings.urgent or self.lost.numbers or self.capture.moment.is_repeated
         wait_seconds = 0.0 if is_needed_now else self.capture.pacing.align(self.capture.unread_tails())
         if (only_for_checkpoints or wait_seconds) and not work.may_have_save(settings):
             self._defer_all(work, QUEUED, wait_seconds or 2.0)
@@ -205,7 +212,7 @@ class Snapshotter:
         update = self._update
         is_full = hints.get("", False)
         moment = self.capture.moment
-        if settings.is_attempt:
+        if settings.is_attempt and not moment.is_repeated:
             moment.begin(self.capture.live, settings.urgent)
         outdated_folders = self.rechecks.mark_outdated(is_full, settings.urgent, settings.stop)
         update.opened |= self.rechecks.opened  # so that these reads do not count as the command's

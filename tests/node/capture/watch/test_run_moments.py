@@ -3,7 +3,9 @@
 import os
 import random
 import shutil
+import sqlite3
 import time
+from contextlib import closing
 
 import pytest
 
@@ -228,6 +230,42 @@ def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note)
     done = [item for item in range(9) if f"z/{item}.queue" not in files or f"z/{item}.marker" in files]
     last = files["z/position"][0] if note == "counter" else max(done)
     assert f"a/{last}.png" in files
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+@pytest.mark.parametrize("mode", ["WAL", "DELETE"])
+@pytest.mark.parametrize("name", ["a/{}.png", "a/{}.pt", "a/items.log"])
+def test_a_database_has_the_same_items_as_the_files(run, monkeypatch, name, mode, is_urgent):
+    """Either may have the results, and the other the notes that they are done."""
+    items = []
+
+    def do_item():
+        path = name.format(len(items))
+        items.append(path)
+        write(run.top / path, LINE * len(items) if path == name else saved(1))
+        run.snapshotter.rechecks.note_event(path)
+        database.execute(f"PRAGMA user_version={len(items)}")
+
+    def with_item(step):
+        def wrapped(*arguments):
+            returned = step(*arguments)
+            do_item()
+            return returned
+
+        return wrapped
+
+    with closing(sqlite3.connect(run.top / "done.db", isolation_level=None)) as database:
+        database.execute(f"PRAGMA journal_mode={mode}")
+        do_item()
+        run.update()
+        for owner, step in ((run.snapshotter.scanner, "scan"), (run.snapshotter.capture.databases, "store")):
+            monkeypatch.setattr(owner, step, with_item(getattr(owner, step)))
+        do_item()
+        update = run.snapshot(settings=Settings(0, 0, 0, urgent=is_urgent, is_supervised=True, is_attempt=True))
+    files = run.files()
+    user_version = int.from_bytes(files.pop("done.db")[60:64])
+    assert user_version == (files[name].count(LINE) if name in files else len(files)) > 1
+    assert not (is_urgent and update.pending)
 
 
 def test_a_save_from_after_the_moment_keeps_its_small_file(run, monkeypatch):
