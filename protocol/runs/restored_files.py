@@ -38,7 +38,7 @@ def may_delete_saves(restored: set[str], wanted: set[str], lost: set[str], avail
 
 
 def last_copies(hashes: Mapping[str, str], stored: Iterable[str]) -> set[str]:
-    """Return the paths of the restored checkpoint files whose hashes are not stored. A later save may be worse."""
+    """Return the paths of the restored files whose hashes are not stored. A later save may be worse."""
     missing = {*hashes.values()}
     remaining = iter(stored)
     while missing and (found := next(remaining, None)) is not None:

@@ -44,6 +44,9 @@ class Aside:
         """Whether a file was equal to an entry at an earlier restore, and has not been touched since."""
         return False
 
+    def note_staged(self, path: str, staged: str) -> None:
+        """Note the file that is about to replace a path."""
+
     def may_overwrite(self, path: str) -> bool:
         """Whether a file or symlink still has the content that an earlier restore wrote."""
         return False
@@ -121,6 +124,8 @@ def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
         if entry.type == "d" and not os.access(f"{root}/{entry.path}", os.W_OK):
             set_mode(f"{root}/{entry.path}", 0o700)
     files = {entry.path for entry in plan.staged if entry.type != "d"}
+    for path in files:
+        aside.note_staged(path, f"{staged}/{plan.aliases.get(path, path)}")
     overwritten = {*filter(aside.may_overwrite, files)}  # a reader never finds these missing
     aside.move(path for path in plan.aside if path not in overwritten)
     # TensorBoard does not return to an event file once it has seen one with a later name.

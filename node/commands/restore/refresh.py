@@ -15,16 +15,22 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 
+from node.base.files.paths import with_parents
+from node.base.files.stability import is_database
 from node.base.host.atomic_files import replace_file
+from node.capture.watch.content import has_content
 from node.commands.restore.logs import EVENTS, disguised
 from node.commands.restore.plan import is_same
 from node.commands.restore.publication import Aside, writable
 from node.saves.checkpoints import checkpoints_in
 from node.saves.names import is_log
 from protocol.runs.restored_files import RestoredState, last_copies, may_delete
+from storage.errors import FileChangingError
+from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import SQLITE_LOGS
 from storage.portable.walk import ignore_error, walk
 from storage.snapshots.entries import Entry, InvalidSnapshotError, parse
+from storage.snapshots.listing import Listing
 from storage.snapshots.stamps import stamp_of
 
 RECORDS = "restored"
@@ -47,6 +53,7 @@ class Refresh(Aside):
         super().__init__(root)
         self._file = _records_in(data) / sha256(os.fsencode(root)).hexdigest()
         self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
+        self._last_copies: set[str] = set()  # written files that the store lacks, outside the directories of saves
         self.record = RestoreRecord()
         with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
             state, rows, written, saves = json.loads(self._file.read_bytes())
@@ -63,10 +70,14 @@ class Refresh(Aside):
             wanted = wanted._replace(time=max(wanted.time, record.state.time))  # --only leaves newer files in place
         else:
             record.written.clear()
+            self._last_copies.clear()
         record.state = wanted
 
-    def keep_lost_checkpoints(self, stored_hashes: Iterable[str]) -> None:
-        """Make each restored checkpoint count as the user's, as a whole, if the store lacks one of its files."""
+    def keep_last_copies(self, wanted: Listing, stored_hashes: Iterable[str]) -> None:
+        """Make each restored file that the store lacks count as the user's, because any name may be that of a save.
+
+        The rest of its checkpoint stays with it, as does the rest of a directory that is no longer `wanted`.
+        """
         record = self.record
         if not record.written:
             return
@@ -74,14 +85,24 @@ class Refresh(Aside):
         tops |= {found.path for found in checkpoints_in(Path(self._root))}
         owners = {}
         for path in record.written:
-            top = path
-            while top and top not in tops:
-                top = top.rpartition("/")[0]
-            if top in tops and not is_log(path):
-                owners[path] = top
+            saves = (top for top in ("", *with_parents(path)) if top in tops or (top and not wanted.get(top)))
+            owners[path] = path if is_log(path) else next(saves, path)
         hashes = {path: record.entries[path].text for path in owners if record.entries[path].type == "f"}
-        lost = {owners[path] for path in last_copies(hashes, stored_hashes)}
+        missing = last_copies(hashes, stored_hashes)
+        lost = {owners[path] for path in missing if owners[path] in tops or not self._is_still_live(path, wanted)}
+        self._last_copies = lost & missing
         record.written -= {path for path in owners if owners[path] in lost}
+
+    def _is_still_live(self, path: str, wanted: Listing) -> bool:
+        """Whether a database or a continuous file has not shrunk. Each restore would otherwise leave a copy of it."""
+        if wanted.size_of(path) < self.record.entries[path].size:
+            return False
+        return path in wanted.index.continuous or _test_file(f"{self._root}/{path}", is_database)
+
+    def note_staged(self, path: str, staged: str) -> None:
+        """A file is no last copy if its replacement starts with its content."""
+        if path in self._last_copies and _test_file(staged, lambda fd: has_content(fd, self.record.entries[path])):
+            self.record.written.add(path)
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)
@@ -147,6 +168,8 @@ class Refresh(Aside):
         for entry in entries:
             with suppress(OSError):
                 status = os.lstat(f"{self._root}/{entry.path}")
+                if entry.path in self._last_copies and entry.text != record.entries[entry.path].text:
+                    record.written.add(entry.path)  # a log that has grown in place
                 is_untouched = (status.st_size, status.st_mtime_ns) == (entry.size, entry.mtime_ns)
                 record.entries[entry.path] = entry._replace(stamp=stamp_of(status) if is_untouched else 0)
         rows = [entry for path, entry in record.entries.items() if os.path.lexists(f"{self._root}/{path}")]
@@ -156,6 +179,13 @@ class Refresh(Aside):
             self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
             content = json.dumps([record.state, rows, [*record.written], [*record.saves]])
             replace_file(self._file, content.encode())
+
+
+def _test_file(path: str, test: Callable[[int], bool]) -> bool:
+    """Apply a test to a file's descriptor. An unreadable or short file fails it."""
+    with suppress(OSError, FileChangingError), open(os.open(path, FILE_FLAGS), "rb") as file:
+        return test(file.fileno())
+    return False
 
 
 def _records_in(data: Path) -> Path:

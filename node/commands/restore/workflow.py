@@ -435,8 +435,8 @@ class _Job:
         available = [self._state(each) for each in kept_snapshots(self.directory, self.name) if each["available"]]
         refresh = Refresh(self.root, self.records)
         wanted = (entry.text for entry in listing.below() if row["available"])
-        refresh.keep_lost_checkpoints(
-            chain(wanted, stored_hashes(self.directory, self.name, refresh.record.state.time))
+        refresh.keep_last_copies(
+            listing, chain(wanted, stored_hashes(self.directory, self.name, refresh.record.state.time))
         )
         refresh.begin(self._state(row), available)
         return refresh

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -157,6 +159,34 @@ def test_the_copy_of_a_lost_snapshot_is_kept(run: Copied) -> None:
     run.refresh(snapshot="0", only=Selection(["state.json"]))
     run.indexes.pop()
     assert "checkpoint-2" in run.refresh().set_aside
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+@pytest.mark.parametrize("name", ["brain.xyz", "trees.txt", "gen{}.xyz", "round{}/brain"])
+def test_the_last_copy_of_a_save_is_kept_whatever_its_name(tmp_path: Path, name: str, is_stored: bool) -> None:
+    run = Copied(tmp_path)
+    first = write(run.top / name.format(1), "good")
+    run.refresh()
+    first.unlink()
+    write(run.top / name.format(2), "diverged")
+    run.facts[0] = {"available": is_stored}
+    aside = run.refresh().aside
+    assert (list(files_of(Path(aside)).values()) if aside else []) == [b"good"] * (not is_stored)
+    assert contents(run.back) == contents(run.top)
+
+
+def test_growing_files_do_not_pile_up_when_their_snapshots_are_gone(tmp_path: Path) -> None:
+    run = Copied(tmp_path)
+    for count in range(3):
+        for name in (LOG, "done.txt", "frames.dcd"):
+            write(run.top / name, "item" * (count + 1))
+        with closing(sqlite3.connect(run.top / "metrics")) as database:
+            database.execute(f"CREATE TABLE t{count}(loss)")
+        assert not run.refresh().set_aside
+        run.facts[count] = {"available": False}
+    run.facts.clear()
+    (run.top / LOG).unlink()
+    assert not run.refresh().set_aside
 
 
 def test_a_damaged_snapshot_deletes_nothing(run: Copied) -> None:
