@@ -165,7 +165,7 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[tuple[Save, st
             is_surplus = has_successor and kind is not None and versions[save.name] >= kind.versions
         why = NO_RULE if is_surplus else ""
         age_ms = view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
-        if not save.is_whole and (has_successor or not save.indexes) and age_ms > GRACE_MS and view.is_up_to_date():
+        if has_successor and age_ms > GRACE_MS and _was_never_finished(view, save):
             why = "it has been incomplete for a day"
         if has_successor and _has_expired(view, kind, age_ms):
             why = "it is older than expire_after"
@@ -175,6 +175,11 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[tuple[Save, st
             yield save, why
         newer_whole += save.is_whole
         versions[save.name] += save.is_whole
+
+
+def _was_never_finished(view: StreamView, save: Save) -> bool:
+    """Whether a save lacks a share that no backup can have. `spore adopt` may have found only some of its records."""
+    return not (save.is_announced or view.has_backups()) and view.is_up_to_date()
 
 
 def _has_expired(view: StreamView, kind: Kind | None, age_ms: int) -> bool:

@@ -8,13 +8,15 @@ from hypothesis import strategies as st
 
 from protocol import events as e
 from protocol import messages as m
-from protocol.fleet import Host, Kind, Routing
+from protocol.fleet import ExternalStorage, Host, Kind, Routing
+from protocol.holds import Cause
 from protocol.placement.lanes import LaneCandidates, filter_of, in_filter
 from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
 from protocol.retention import save_retention
 from protocol.shares.records import InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
 from protocol.streams import pruning
+from protocol.streams.holding import declared, protection
 from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, on_disk_text
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NOW, Bench, digest, fleet, holding, sent, store_of
@@ -180,6 +182,34 @@ def test_retention_keeps_whole_saves_across_attempts():
     history.bench.compares("gamma", "delta")
     assert history.pruned() == ["step-4", "step-3", "best"]
     assert len(history.bench.catalog.below("spore-part", 100)) == 6
+
+
+@pytest.mark.parametrize(
+    ("adopted", "has_backup", "has_successor"),
+    [
+        pytest.param(slice(0, 4, 2), False, False, id="parts of the newest save"),
+        pytest.param(slice(1, 4, 2), False, True, id="all indexes"),
+        pytest.param(slice(2), True, True, id="one share"),
+    ],
+)
+def test_a_partly_adopted_save_does_not_expire(adopted, has_backup, has_successor):
+    backups = (ExternalStorage("s3://bucket", "", "live"),) * has_backup
+    history = History(2, fleet(routing=Routing(allowed_external_storage=backups)))
+    records = [*share_of(JOB, f"{RUN}/step-1"), *share_of(second(), f"{RUN}/step-1", 3)]
+    history.bench.has(*records[adopted])
+    if has_successor:
+        history.add("step-2")
+    history.bench.tick(2 * pruning.GRACE_MS)
+    history.bench.compares("gamma", "delta")
+    assert "step-1" in history.pruned()
+
+
+def test_a_hold_keeps_a_partly_adopted_save():
+    history = History(1)
+    part, index = share_of(JOB, f"{RUN}/step-1")
+    post(history.bench.has(part, index), declared(protection(index, Cause.SHRANK, NOW)))
+    history.add("step-2")
+    assert history.pruned() == ["step-2", "step-1"]
 
 
 def test_saves_on_an_absent_disk_are_not_displaced_by_saves_without_copies():
