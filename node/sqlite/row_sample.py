@@ -214,7 +214,8 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
             old_rowids = [rowid for rowid, _ in earlier.rows if rowid is not None]
         reused_rowids = _rowids_reused_after_shrinking(table, old_rowids)
         candidates = _candidate_rows(table, earlier.columns, old_rowids, scan)
-        return _has_rows_of(earlier, candidates, reused_rowids)
+        has_several_rows = bool(list(table.read(0, "LIMIT 1 OFFSET 1")))
+        return _has_rows_of(earlier, candidates, reused_rowids, has_several_rows)
 
 
 def _sampled_table(connection: sqlite3.Connection, earlier: Sample) -> _Table | None:
@@ -252,7 +253,9 @@ def _rowids_reused_after_shrinking(table: _Table, old_rowids: Collection[int]) -
     return {rowid for rowid in old_rowids if table.has_rowid("=", rowid)}
 
 
-def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused_rowids: Collection[int | None]) -> bool:
+def _has_rows_of(
+    earlier: Sample, rows: Iterable[Values], reused_rowids: Collection[int | None], has_several_rows: bool
+) -> bool:
     """Return whether `rows` has more of the sampled rows than a recreated database would have by chance.
 
     Short rows such as (game, ply, move) recur by chance, and two databases may begin alike. So one of these must hold:
@@ -260,20 +263,26 @@ def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused_rowids: Collect
     - A row with a distinctive value is found, other than the first rows.
     - All first rows, or all last rows, are found.
     - Apart from the first rows, more rows are found than have been replaced at one of `reused_rowids`.
+
+    Any one row may recur, such as a game that is played twice. It suffices only if it is all that the table has left,
+    or if the table was tiny, like one of counters that are updated beside a constant.
     """
     wanted = {row_hash for _, row_hash in earlier.rows}
     ends = _ends_of(earlier)
     first_rows = ends[0] if ends else set()
     at_reused_rowids = {row_hash for rowid, row_hash in earlier.rows if rowid in reused_rowids}
+    found_min = 2 if has_several_rows and len(wanted) > END_ROWS else 1
     found: set[str] = set()
+    has_distinctive_row = False
     for values in rows:
         row_hash = _row_hash(values)
         if row_hash not in wanted:
             continue
         found.add(row_hash)
-        if row_hash not in first_rows and any(map(_is_distinctive, values)):
-            return True
-        if any(end <= found for end in ends):
+        has_distinctive_row |= row_hash not in first_rows and any(map(_is_distinctive, values))
+        if len(found) < found_min:
+            continue
+        if has_distinctive_row or any(end <= found for end in ends):
             return True
         replaced = at_reused_rowids - found
         if len(found - first_rows) > len(replaced):

@@ -61,7 +61,7 @@ HIDDEN = "CREATE TABLE games(rowid TEXT, _rowid_ TEXT, oid TEXT, moves BLOB)"
     "statements",
     [
         ("VACUUM",),
-        ("DELETE FROM games WHERE random() % 2", "VACUUM"),
+        ("DELETE FROM games WHERE unicode(hex(moves)) % 2", "VACUUM"),
         ("DELETE FROM games WHERE moves < (SELECT moves FROM games ORDER BY moves LIMIT 1 OFFSET 200)", "VACUUM"),
         ("ALTER TABLE games ADD COLUMN score INTEGER DEFAULT 7",),
         ("ALTER TABLE games RENAME TO played",),
@@ -86,6 +86,14 @@ def test_a_recreated_database_is_not_recognized(tmp_path: Path, table: str) -> N
     assert noted is not None
     for rows in (0, 3, 5000):
         assert not continues(made(tmp_path / "a", table, rows=rows, seed=2), noted)
+
+
+@pytest.mark.parametrize("table", [TABLE, NUMBERED, KEYED])
+@pytest.mark.parametrize("rows", [3, 399, 1000])
+def test_one_repeated_row_does_not_hide_a_reset(tmp_path: Path, table: str, rows: int) -> None:
+    repeated = f"INSERT INTO games(moves) VALUES (x'{'ff' * 20}')"
+    noted = sample(changed(made(tmp_path / "a", table, rows=399), repeated))
+    assert not continues(changed(made(tmp_path / "b", table, rows=rows, seed=2), repeated), noted)
 
 
 def test_rows_with_little_content_can_match_by_chance(tmp_path: Path) -> None:
