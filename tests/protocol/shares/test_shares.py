@@ -209,6 +209,7 @@ def test_a_hold_keeps_a_partly_adopted_save():
     part, index = share_of(JOB, f"{RUN}/step-1")
     post(history.bench.has(part, index), declared(protection(index, Cause.SHRANK, NOW)))
     history.add("step-2")
+    history.bench.tick(pruning.GRACE_MS)
     assert history.pruned() == ["step-2", "step-1"]
 
 
