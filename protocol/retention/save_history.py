@@ -77,11 +77,7 @@ class SaveHistory:
         self.whole = [save for save in saves if save.is_whole]
         self._series = by_series(self.whole)
         self.points = {save.key: point_of(save, save.records[-1]) for save in self.whole}
-        holds = view.retirements.holds_below(run)
-        self._holds = [hold for hold in holds if _key_of(hold) in self.points]
-        # A held save was whole once, so a disk or a backup that is not adopted yet may have the rest.
-        self._partly_adopted = {_key_of(hold) for hold in holds if saves and hold.is_active(self._now_ms)}
-        self._partly_adopted -= self.points.keys()
+        self._holds = [hold for hold in view.retirements.holds_below(run) if _key_of(hold) in self.points]
         self._protected = self._protections()
         self._aged, self._last = self._aged_points(), self._last_checkpoints()
         starts = []
@@ -113,7 +109,7 @@ class SaveHistory:
         contents &= self._last
         last = (save for save in self.whole if checkpoint_of(save) in contents)
         aging = [save for save in last if wants_age_rule(save.terms.keep_last)]
-        return {*self.kept(), *self._partly_adopted, *(save.key for save in aging)}
+        return {*self.kept(), *(save.key for save in aging)}
 
     def decisions(self) -> list[Declare]:
         """Return the events that record new protections and release surplus ones."""

@@ -9,14 +9,12 @@ from hypothesis import strategies as st
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import ExternalStorage, Host, Kind, Routing
-from protocol.holds import Cause
 from protocol.placement.lanes import LaneCandidates, filter_of, in_filter
 from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
 from protocol.retention import save_retention
 from protocol.shares.records import InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
 from protocol.streams import pruning
-from protocol.streams.holding import declared, protection
 from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, on_disk_text
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NOW, Bench, digest, fleet, holding, sent, store_of
@@ -202,15 +200,6 @@ def test_a_partly_adopted_save_does_not_expire(adopted, has_backup, has_successo
     history.bench.tick(2 * pruning.GRACE_MS)
     history.bench.compares("gamma", "delta")
     assert "step-1" in history.pruned()
-
-
-def test_a_hold_keeps_a_partly_adopted_save():
-    history = History(1)
-    part, index = share_of(JOB, f"{RUN}/step-1")
-    post(history.bench.has(part, index), declared(protection(index, Cause.SHRANK, NOW)))
-    history.add("step-2")
-    history.bench.tick(pruning.GRACE_MS)
-    assert history.pruned() == ["step-2", "step-1"]
 
 
 def test_saves_on_an_absent_disk_are_not_displaced_by_saves_without_copies():
