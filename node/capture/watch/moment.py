@@ -13,7 +13,7 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from itertools import count
@@ -22,6 +22,7 @@ from pathlib import Path
 from node.capture.watch import content
 from node.capture.watch.deferral import POSTPONED, Deferred
 from node.capture.watch.file_store import SECOND_NS, SourceFile
+from node.capture.watch.saves import COUNTER_BYTES_MAX
 from node.saves.names import is_log
 from node.saves.save_names import resembles_save
 from storage.blobstore.leases import OpenState
@@ -86,8 +87,14 @@ class Moment:
         self._take(live)
         self._may_postpone = bool(self.unread()) and not (is_urgent or self._has_other_clock)
 
-    def repeat(self) -> None:
-        """Begin the second pass, which keeps the moment and adds the files from before it."""
+    def repeat(self, live: Collection[str], has_busy_file: bool) -> None:
+        """Begin the second pass, which adds the files from before the moment.
+
+        The moment stays at a database's copy, unless a file is rewritten so often that only a short pass can read it.
+        """
+        if has_busy_file or not self._copied_ns:
+            self.read_sizes = {}
+            self._take(live)
         self.is_repeated = True
         self._may_postpone = not self._has_other_clock
 
@@ -199,11 +206,11 @@ class Moment:
         if self.is_repeated and (is_live or self._last_commit_ns(path) >= self._time_ns):
             raise Deferred(POSTPONED, 0.05)
 
-    def postpone_save(self, files: Iterable[os.stat_result]) -> None:
+    def postpone_save(self, files: Mapping[str, os.stat_result]) -> None:
         """Raise Deferred in the second pass for a save that is newer than the moment or than a database's copy."""
-        if self.is_repeated:
-            oldest_ns = min([self._time_ns, *self._copied_ns.values()])
-            if any(status.st_ctime_ns >= oldest_ns for status in files):
+        for path, status in files.items() if self.is_repeated else ():
+            is_counter = status.st_size <= COUNTER_BYTES_MAX and not resembles_save(path)
+            if not is_counter and status.st_ctime_ns >= min([self._time_ns, *self._copied_ns.values()]):
                 raise Deferred(POSTPONED, 0.05)
 
     def note_read(self, path: str, written_ns: int) -> None:

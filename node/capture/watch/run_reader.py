@@ -86,7 +86,7 @@ class RunReader(ChangeReader):
     def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
         """Also compare the directory with its predecessor. A framework that only its name suggests decides nothing."""
         save = self._finder.directory(path, changes.folders)
-        self._capture.moment.postpone_save(save.files.values())
+        self._capture.moment.postpone_save(save.files)
         gate = self._capture.save_gate
         record = self._staging.unclosed
         is_one_save = resembles_save(path) or matches(self._settings.checkpoint_globs, path)
@@ -144,7 +144,7 @@ class RunReader(ChangeReader):
     def _read_save(self, save: Save) -> None:
         """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""
         gate = self._capture.save_gate
-        self._capture.moment.postpone_save(save.files.values())
+        self._capture.moment.postpone_save(save.files)
         self._require_listed(parent_of(save.paths[0]))
         gate.require_closed(save, self._staging.unclosed)
         gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)

@@ -16,7 +16,7 @@ from node.base.files.paths import parent_of, with_parents
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
-from node.capture.watch.deferral import POSTPONED, QUEUED, UNCLOSED
+from node.capture.watch.deferral import CHANGING, POSTPONED, QUEUED, UNCLOSED
 from node.capture.watch.former_checkpoints import FormerCheckpoints
 from node.capture.watch.lost_parts import LostParts
 from node.capture.watch.parts import Parts
@@ -151,7 +151,7 @@ class Snapshotter:
         if must_end or not moment.is_after_scan or not self.rechecks.has_unlisted_writes():
             return unclosed
         hints = self.rescans()
-        moment.repeat()
+        moment.repeat(self.capture.live, has_busy_file=CHANGING in update.pending.values())
         pending_before = dict(update.pending)
         update.pending.clear()
         unclosed = self._scan_and_read(hints, False, is_root_replaced)

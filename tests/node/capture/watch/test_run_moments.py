@@ -16,6 +16,7 @@ from node.commands.restore.interrupted import interrupted_save
 from node.saves.checkpoints import checkpoints_in
 from node.saves.unclosed import PAUSE_SECONDS, Mark
 from protocol.runs.local_files import Attempt
+from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.disks.trees import write
 from tests.support.programs.checkpoints import saved
@@ -266,6 +267,30 @@ def test_a_database_has_the_same_items_as_the_files(run, monkeypatch, name, mode
     user_version = int.from_bytes(files.pop("done.db")[60:64])
     assert user_version == (files[name].count(LINE) if name in files else len(files)) > 1
     assert not (is_urgent and update.pending)
+
+
+def test_a_counter_that_changes_during_the_first_pass_is_read_by_the_second(run, monkeypatch):
+    run.saved_earlier("position")
+    write(run.top / "position", NEW)
+    capture = run.snapshotter.capture
+
+    def before(step, item):
+        def wrapped(*arguments, **options):
+            if not (run.top / f"{item}.png").exists():
+                write(run.top / f"{item}.png", NEW)
+                run.snapshotter.rechecks.note_event(f"{item}.png")
+                write(run.top / "position", NEW * item)
+                written_ns = time.time_ns()
+                while time.clock_gettime_ns(CLOCK_REALTIME_COARSE) <= written_ns:
+                    time.sleep(0.001)
+            return step(*arguments, **options)
+
+        return wrapped
+
+    monkeypatch.setattr(capture, "read", before(capture.read, 2))
+    monkeypatch.setattr(capture.moment, "repeat", before(capture.moment.repeat, 3))
+    run.update()
+    assert len(run.files()["position"]) == 3 * len(NEW)
 
 
 def test_a_save_from_after_the_moment_keeps_its_small_file(run, monkeypatch):
