@@ -31,7 +31,7 @@ VALUES: dict[str, Any] = {
     "image": "spore",
     "holders": {"count": 2},
     "sidecar": {"env": {"SPORE_FLUSH_SECONDS": 20}},
-    "runs": {"run7": RUN | {"command": ["python", "train.py", 7, "/outputs"]}},
+    "runs": {"run7": RUN | {"command": ["python", "train.py", "7", "/outputs"]}},
 }
 HOLDERS = ("spore-0", "spore-1")
 Spec = dict[str, Any]
@@ -93,11 +93,31 @@ def test_a_pod_waits_until_its_files_are_safe(manifests: str) -> None:
     assert {"name": "SPORE_SAFE_WAIT", "value": "24h"} in trainer["env"]
 
 
-def test_a_large_integer_reaches_the_trainer_without_an_exponent() -> None:
-    run = RUN | {"command": ["train", 1_000_000, 0.5, "1.0", True], "env": {"SEED": 20261231}}
-    (trainer,) = pod_of(helm("template", "spore", values=VALUES | {"runs": {"run7": run}}).stdout, "Job")["containers"]
-    assert trainer["args"] == ["train", "1000000", "0.5", "1.0", "true"]
+def test_a_value_reaches_the_trainer_as_it_was_written_or_is_refused() -> None:
+    def render(*options: str, **run: Any) -> subprocess.CompletedProcess[str]:
+        return helm("template", "spore", *options, values=VALUES | {"runs": {"run7": RUN | run}})
+
+    done = render("--set", "runs.run7.env.SEED=20261231", command=["train", "1000000", "1.0", "no"])
+    (trainer,) = pod_of(done.stdout, "Job")["containers"]
+    assert trainer["args"] == ["train", "1000000", "1.0", "no"]
     assert {"name": "SEED", "value": "20261231"} in trainer["env"]
+    assert "runs.run7.command[1] in quotes" in render(command=["train", 1.0]).stderr
+    assert "runs.run7.env[AMP] in quotes" in render(command="train", env={"AMP": False}).stderr
+
+
+def test_each_run_gets_a_valid_job_name_and_label() -> None:
+    names = ["lr_1", "lr-1", "LR_1", "sweep/lr=0._1_", "x" * 70]
+    done = helm("template", "spore", values=VALUES | {"runs": dict.fromkeys(names, VALUES["runs"]["run7"])})
+    jobs = [each["metadata"] for each in yaml.safe_load_all(done.stdout) if each["kind"] == "Job"]
+    assert len({job["name"] for job in jobs}) == len(names)
+    for job in jobs:
+        assert re.fullmatch(r"[a-z0-9][a-z0-9-]{0,61}[a-z0-9]", job["name"])
+        assert re.fullmatch(r"[^\W_][\w.-]{0,61}[^\W_]", job["labels"]["app.kubernetes.io/part-of"])
+
+
+def test_the_trainer_has_a_user_name(manifests: str) -> None:
+    (trainer,) = pod_of(manifests, "Job")["containers"]
+    assert {"name": "USER", "value": "spore"} in trainer["env"]
 
 
 class Kubelet:

@@ -24,7 +24,7 @@ holders:
   tolerations: []
 
 # One Job for each entry. The key is the run's name. An upgrade that changes a run's pod replaces its Job, and the run
-# continues from its newest checkpoint.
+# continues from its newest checkpoint. In `command` and `env`, put numbers and words such as `no` in quotes.
 runs: {}
 #  run7:
 #    image: registry.example.com/trainer   # must contain spore: see BASE in deploy/spot/Dockerfile

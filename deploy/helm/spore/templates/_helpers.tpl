@@ -36,11 +36,21 @@ capabilities: {drop: [ALL]}
 {{ if and (kindIs "float64" .) (eq (ceil .) (floor .)) }}{{ printf "%.0f" . }}{{ else if not (kindIs "invalid" .) }}{{ . }}{{ end }}
 {{- end }}
 
+{{/* A template cannot tell 1.0 from 1, or `no` from `false`: https://github.com/helm/helm/issues/8978 */}}
+{{- define "spore.requireQuoted" -}}
+{{- range $key, $value := .values }}
+{{- if has (kindOf $value) (list "float64" "bool") }}
+{{- fail (printf "put %s[%v] in quotes, or use --set-string: Helm turns 1.0 into 1, and `no` into `false`" $.path $key) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Python's getpass.getuser() needs USER if the image's /etc/passwd lacks the pod's user. */}}
 {{- define "spore.env" -}}
 - {name: SPORE_DIR, value: /var/lib/spore/node}
 - name: SPORE_NODE
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
-{{- range $name, $value := merge (dict) (. | default dict) (dict "HOME" "/tmp") }}
+{{- range $name, $value := merge (dict) (. | default dict) (dict "HOME" "/tmp" "USER" "spore") }}
 - {name: {{ quote $name }}, value: {{ include "spore.text" $value | quote }}}
 {{- end }}
 {{- end }}
