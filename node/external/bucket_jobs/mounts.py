@@ -30,10 +30,10 @@ from node.external.bucket_jobs.unfinished_files import UnfinishedFiles, unfinish
 from node.external.bucket_jobs.upload_dir import FileSource
 from node.external.mirror.endpoint.access import Access, is_ours, is_within
 from node.external.mirror.endpoint.channel import Head, reason
-from node.external.mirror.endpoint.folder import ABSENT, Folder, descend
+from node.external.mirror.endpoint.folder import ABSENT, Folder, ancestors, descend
 from node.external.mirror.endpoint.mount_point import MountedFile
 from node.external.mirror.endpoint.sender import CHANGED, NEW, Outcome
-from node.external.mirror.endpoint.source_file import SourceFile
+from node.external.mirror.endpoint.source_file import BEING_WRITTEN, BUSY, SourceFile
 from node.external.objectstore.bucket import Bucket
 from node.external.objectstore.comparison import is_same
 from node.external.objectstore.copies import preserve
@@ -47,6 +47,7 @@ BATCH_FILES_MAX = 2_000  # bounds the work that is repeated after an interruptio
 THREADS = 8
 REPLACED = "another writer has replaced its object; `spore mirror --task` downloads that version"
 A_LINK = "it is a symlink, which a bucket cannot store"
+WAITING = "it waits for an earlier file in or below its directory, whose upload failed"
 NOT_DELETED = (
     "deleted files stay in the bucket, so rotated checkpoints return on the next machine and can fill its disk; "
     "delete their objects too, or use `spore run`, which follows a rotation"
@@ -87,7 +88,8 @@ class MountPass:
     def push(self, unfinished: UnfinishedFiles) -> None:
         pending = {name: file.etag for name, file in self._files.items() if file.written}
         unfinished.store(self._bucket, self._scan["writer"], pending)
-        self._upload({name: file for name, file in self._files.items() if file.touched})
+        left = self.outcome.left
+        self._upload({name: file for name, file in self._files.items() if file.touched and name not in left})
         pending = {name: etag for name, etag in pending.items() if self._files[name].touched}
         unfinished.store(self._bucket, self._scan["writer"], pending)
 
@@ -136,13 +138,15 @@ class MountPass:
         return left
 
     def _upload(self, files: Files) -> None:
+        left: dict[str, str] = {}
         for batch in _batches(files):
-            stored = self._directory.upload(self._bucket, batch, self.outcome.left)
+            stored = self._directory.upload(self._bucket, batch, left)
             self._directory.record(stored, False)
             for name, file in stored.items():
                 self._files[name] = file._replace(touched=False)
                 if file.etag != batch[name].etag:
                     self.outcome.changes[name] = CHANGED if batch[name].etag else NEW, file.size
+        self.outcome.left.update(left)
 
 
 def too_large(bucket: Bucket, room_bytes: int) -> str:
@@ -152,11 +156,16 @@ def too_large(bucket: Bucket, room_bytes: int) -> str:
     )
 
 
+def _rank(file: MountedFile) -> tuple[int, int]:
+    """Return a file's position among the uploads. A marker often has the same time as its data, and is smaller."""
+    return file.closed_ns, -file.size if file.closed_ns else 0
+
+
 def _batches(files: Files) -> Iterator[dict[str, MountedFile]]:
     """Split the files into batches, oldest first."""
     batch: dict[str, MountedFile] = {}
     size = 0
-    for name in sorted(files, key=lambda name: files[name].mtime_ns):
+    for name in sorted(files, key=lambda name: (_rank(files[name]), files[name].mtime_ns)):
         batch[name] = files[name]
         size += files[name].size
         if size >= BATCH_BYTES_MAX or len(batch) == BATCH_FILES_MAX:
@@ -178,23 +187,38 @@ def objects_in(bucket: Bucket) -> Iterator[tuple[str, Info]]:
 def upload_files(bucket: Bucket, path_of: Callable[[str], str], files: Files, left: dict[str, str]) -> Files:
     """Upload closed files, and return them with their new ETags. No symlink in a path is followed.
 
-    Small files wait for the large ones before them, so that a marker does not overtake its checkpoint.
+    Only files of equal rank are uploaded together, so that a marker does not overtake its data. `left` has the failures
+    of the earlier batches.
     """
     stored = {}
+    incomplete: set[str] = set()  # directories that lack a closed file
+
+    def skip(name: str, why: str) -> None:
+        left[name] = why
+        if why not in (BEING_WRITTEN, BUSY):
+            incomplete.update(("", *ancestors(name)))
 
     def attempt(name: str) -> None:
+        file = files[name]
         above, base = os.path.split(path_of(name))
         try:
             with Folder(descend(None, above)) as folder, SourceFile(folder, base, growing=False) as opened:
-                stored[name] = files[name]._replace(etag=_store(bucket, name, opened, files[name]))
+                if file.may_be_marker and opened.entry.mtime_ns > file.mtime_ns:
+                    left[name] = BEING_WRITTEN  # it may now name a save that the scan did not see
+                elif file.may_be_marker and os.path.dirname(name) in incomplete:
+                    left[name] = WAITING
+                else:
+                    stored[name] = file._replace(etag=_store(bucket, name, opened, file))
         except (BucketUnavailableError, BucketUnusableError):
             raise
         except (BucketError, TransferError, OSError) as error:
             if getattr(error, "errno", None) not in ABSENT:
-                left[name] = reason(error)
+                skip(name, reason(error))
 
+    for name, why in left.items():
+        skip(name, why)
     with ThreadPoolExecutor(THREADS, "mount") as threads:
-        for is_large, names in groupby(files, lambda name: files[name].size > WHOLE_BYTES_MAX):
+        for (_, is_large), names in groupby(files, lambda n: (_rank(files[n]), files[n].size > WHOLE_BYTES_MAX)):
             apply = map if is_large else threads.map
             list(apply(attempt, names))
     return stored

@@ -8,6 +8,7 @@ answers.
 from __future__ import annotations
 
 import os
+import time
 from contextlib import ExitStack
 from typing import Any, Mapping, NamedTuple, Sequence
 
@@ -20,11 +21,13 @@ from node.external.mirror.endpoint.index import Row, SyncIndex, read_index
 from node.external.mirror.endpoint.moves import short_hash
 from node.external.mirror.endpoint.receiver import Receiver
 from node.external.mirror.endpoint.sender import Sender, SyncOptions
+from node.external.mirror.endpoint.source_file import BEING_WRITTEN
 from node.external.mirror.endpoint.state import existing_states, identity_of
 from node.external.mirror.endpoint.tree import FILE, LINK, Entry, Tree
 
 WHO = "mount"  # takes the place of a login in the owner, so that any machine can continue the mount
 OBJECT = "object"  # the `mark` of a row whose digest is an ETag
+MARKER_BYTES_MAX = 4096  # holds a step, a path or a checksum; a larger file is never postponed to another pass
 
 
 class MountedFile(NamedTuple):
@@ -34,6 +37,11 @@ class MountedFile(NamedTuple):
     etag: str = ""  # of the object that it was last equal to
     written: bool = True  # its size or mtime has changed since then
     touched: bool = True  # its content may have changed
+    closed_ns: int = 0  # its position in the order of uploads; 0 if it needs none
+
+    @property
+    def may_be_marker(self) -> bool:
+        return self.closed_ns != 0 and self.size <= MARKER_BYTES_MAX
 
 
 class MountPoint:
@@ -85,18 +93,22 @@ class MountPoint:
         files = {}
         with ExitStack() as stack:
             self._place.enter(stack)
+            began_ns = time.time_ns()
             self.tree.scan()
+            left = self.tree.left.copy()
             for name, entry in self.tree.entries.items():
                 status = self._place.folder.status(name) if entry.kind == FILE else None
                 if status:
                     files[name] = self._described(name, status, has_log=not entry.mark)
+                    if files[name].may_be_marker and began_ns < status.st_ctime_ns <= time.time_ns():
+                        left[name] = BEING_WRITTEN  # the scan may have missed the files before it
         rows = self._place.index.rows
         deleted = {name: row.digest for name, row in rows.items() if name not in files and row.mark == OBJECT}
         return {
             "files": {name: file for name, file in files.items() if everything or file.touched},
             "deleted": deleted if everything else {},
             "has_deleted": deleted != {},
-            "left": self.tree.left.copy(),
+            "left": left,
             "links": [name for name, entry in self.tree.entries.items() if entry.kind == LINK],
             "count": len(files),
             "room": max(0, self.access.room_bytes(self.path)),
@@ -105,13 +117,18 @@ class MountPoint:
 
     def _described(self, name: str, status: os.stat_result, has_log: bool) -> MountedFile:
         stamp = self._place.stamp(status)
-        file = MountedFile(status.st_size, status.st_mtime_ns, stamp * is_settled(status))
+        # `cp -p` makes the mtime too early, and `chmod` the ctime too late. Data may be early, and a marker late.
+        closed_ns = status.st_ctime_ns
+        if status.st_size > MARKER_BYTES_MAX:
+            closed_ns = min(closed_ns, status.st_mtime_ns)
+        file = MountedFile(status.st_size, status.st_mtime_ns, stamp * is_settled(status), closed_ns=closed_ns)
         row = self._place.index.rows.get(name)
         if row is None:
             return file
         etag = row.digest if row.mark == OBJECT else ""
-        written = has_log or not row.fits(status)
-        return file._replace(etag=etag, written=written, touched=written or (bool(etag) and row.stamp != stamp))
+        if has_log or not row.fits(status):
+            return file._replace(etag=etag)
+        return file._replace(etag=etag, written=False, touched=bool(etag) and row.stamp != stamp, closed_ns=0)
 
     def record(self, files: Mapping[str, Sequence[Any]], downloaded: bool) -> Head:
         """Record that files were equal to objects, and name them. A downloaded one must still have its stat."""
