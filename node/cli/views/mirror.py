@@ -4,12 +4,14 @@ from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.base.render.text import Fields, ago, counted, in_bytes, plain, print_json, print_table
 from node.commands.workflows.errors import row_code
 from node.commands.workflows.mirror_output import place_of, previous_versions, remarks, summed
+from node.external.mirror.endpoint.unknown_paths import UNKNOWN_ORIGIN
 from protocol.errors import Code
 
 
 def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
     """Print each destination's result. Raises CommandError if one is not in sync (in a dry run: cannot be synced)."""
-    failed = [row for row in rows if row["state"] != "equal"]
+    # Paths of unknown origin are usually a job's outputs, and must not stop the script that starts the next job.
+    failed = [row for row in rows if row["state"] != "equal" and not row["why"].endswith(UNKNOWN_ORIGIN)]
     if dry:
         rows = [row | {"state": "behind"} if row["changes"] else row for row in rows]
     if as_json:

@@ -149,6 +149,7 @@ class DestinationSync:
             idle, left = 0 if paths else idle + 1, self.outcome.left
             if reconciling:
                 paths.update(sender.drifted())
+                everything |= bool(self._unknown_paths)  # the user may have deleted them
             if reconciling or (paths and self._options.whole) or (idle in (1, 4, 16) and not self._paused):
                 paths.update(left)
             if paths or everything:
@@ -165,7 +166,7 @@ class DestinationSync:
         self._began = time.monotonic(), self._moved_bytes()
         outcome = sender.batch(paths)
         if self._options.delete:
-            self._unknown_paths = sender.unknown_paths
+            self._unknown_paths = [path for path in sender.unknown_paths if path not in self.tree.entries]
         left = {path: why for path, why in self.outcome.left.items() if paths is not None and path not in paths}
         self.outcome = Outcome(self.outcome.changes, self.outcome.kept | outcome.kept, left | outcome.left)
         if outcome.changes and not self._options.dry:
@@ -200,6 +201,8 @@ class DestinationSync:
         elif state == "equal" and self._options.mirror and _has_only_placeholders(self.tree):
             remedy = "pass --exclude '!*' to copy them"
             state, why = "behind", Reason(Code.IGNORED, f"all files of the source are ignored; {remedy}")
+        elif state == "equal" and (unknown := self._unknown_paths):
+            state, why = "behind", Reason(Code.CONFLICT, f"{unknown[0]}: {UNKNOWN_ORIGIN}")
         return {
             "source": self.tree.path,
             "host": self.address.host,

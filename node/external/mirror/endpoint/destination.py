@@ -182,13 +182,15 @@ class Destination:
                 )
             if only_host_differs:
                 self._inherit(short_hash(owner))
+        is_lost = not self.index.exists if recorded_owner else was_mirrored
         if self.options.dry:
-            self.is_index_lost = was_mirrored and not recorded_owner
+            self.is_index_lost = is_lost
             return
         if not self.only:
             set_attribute(self.folder.descriptor, OWNER_ATTRIBUTE, os.fsencode(self.owner))
-            if not recorded_owner and (was_mirrored or self._may_lose_state_unnoticed()):
+            if is_lost or (not recorded_owner and self._may_lose_state_unnoticed()):
                 write_entry(self.state_path, INDEX_LOST, "1")
+        self.index.create(self.state)
         write_entry(self.state_path, OWNER, self.owner)
         self.is_index_lost = read_entry(self.state_path, INDEX_LOST) != ""
 

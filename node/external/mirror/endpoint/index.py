@@ -60,6 +60,15 @@ class SyncIndex:
                     self._apply(json.loads(line))
             self._read_bytes = file.tell()
 
+    @property
+    def exists(self) -> bool:
+        return self._first.endswith(b"}\n")
+
+    def create(self, state: int) -> None:
+        """Write the file if it is missing or has no header. A running receiver thus restores a deleted index."""
+        if not (self.exists and os.access(NAME, os.F_OK, dir_fd=state)):
+            self._compact(state)
+
     def announce(self, state: int, coming: Mapping[str, list[str]]) -> None:
         if coming:
             self._append(state, {"coming": coming})
@@ -90,8 +99,7 @@ class SyncIndex:
             self._written_rows += 1
 
     def _append(self, state: int, line: Mapping[str, Any]) -> None:
-        if not self._first:
-            self._compact(state)
+        self.create(state)
         with open(os.open(NAME, _WRITING | os.O_APPEND, 0o600, dir_fd=state), "ab") as file:
             file.write(b"\n" + json.dumps(line, separators=(",", ":")).encode())
             self._read_bytes = file.tell()

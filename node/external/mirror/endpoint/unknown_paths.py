@@ -1,6 +1,6 @@
 """Finds the paths that a mirror may have sent before its index was lost, as when a pod's volume outlives its home.
 
-Such a path may also be a job's output, so the mirror warns about it. It neither deletes the path nor fails.
+Such a path may also be a job's output, so the mirror names it and is `behind`, but neither deletes it nor fails.
 """
 
 from __future__ import annotations

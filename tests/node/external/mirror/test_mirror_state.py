@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from node.cli.views.mirror import finish
 from node.commands.workflows.mirror_output import remarks
 from node.external.mirror import destination
 from node.external.mirror.endpoint.access import STATE, WRITE, Access, login_access
@@ -217,7 +218,7 @@ def test_a_mount_point_that_lost_its_index_names_the_paths_that_may_be_stale(
     write(volume, {"later output": b"1"})
     for _ in range(2):
         sync = mirrored(here, volume)
-        assert sync.facts()["state"] == "equal"
+        assert sync.facts()["state"] == "behind"
         assert unknown_in(sync) == ["lib/b", "old"]
     (volume / "lib/b").unlink()
     rules = Rules(str(here), ["old/"])
@@ -225,6 +226,17 @@ def test_a_mount_point_that_lost_its_index_names_the_paths_that_may_be_stale(
     tree.entering = rules.enter
     assert unknown_in(mirrored(tree, volume)) == []
     assert read(volume)["old/c"] == b"3"
+
+
+@pytest.mark.parametrize("command", ["rm -r ./*", "rm ledger", ": > ledger"])
+def test_a_mirror_is_not_equal_beside_a_stale_file(here: Path, there: Path, command: str, capsys) -> None:
+    subprocess.run(["sh", "-c", command], cwd=state_of(there), check=True)
+    (here / "lib/b").unlink()
+    for _ in range(2):
+        finish([mirrored(here, there).facts()], dry=False, as_json=False)
+        assert "  behind: " in capsys.readouterr().out
+    (there / "lib/b").unlink()
+    assert mirrored(here, there).facts()["state"] == "equal"
 
 
 def test_a_lost_index_is_noticed_by_a_dry_run_and_after_a_send(here: Path, there: Path) -> None:
