@@ -344,7 +344,7 @@ class NodeCore:
             self.ctx.clock.observe(entry.record.hlc, reached_ms)
             self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)
             self._restore(entry)
-        self.temporary_names.boot()
+        self.temporary_names.boot(event)
         self.sweep.boot()
         self.eviction.boot()
         self.root_peers.boot()

@@ -31,12 +31,14 @@ class BackupLost:
 class Boot:
     """The first event, with the unreleased WAL entries and the highest timestamp that this node is known to have used.
 
-    `backups` lists the pending versions that an earlier run verified in a bucket.
+    `backups` lists the pending versions that an earlier run verified in a bucket. `acknowledged` has the stored
+    items of `TemporaryNames.acknowledged`.
     """
 
     pending: tuple[Entry, ...]
     last_hlc: int
     backups: tuple[BackupVerified, ...] = ()
+    acknowledged: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

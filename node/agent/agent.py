@@ -16,6 +16,7 @@ from random import SystemRandom
 
 from node.agent import erasure, guest_access, periodic, trash
 from node.agent.absent_content import AbsentContent
+from node.agent.acknowledged_names import AcknowledgedNames
 from node.agent.alert_monitor import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
@@ -151,6 +152,7 @@ class Agent(Examined):
         self.alerts = Alerts(self, self.run_monitor, self.absent_content, self.health)
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
+        self.acknowledged = AcknowledgedNames(self)
         self.tunnels = Tunnels(self)
         self.ssh_tunnels = SshTunnels(self, lambda: self._told)
         self.tunnel_routes = tunnel_routes(fleet, stored_tunnel(directory))
@@ -167,7 +169,8 @@ class Agent(Examined):
         self.stage = Stage.CORE
         await self.load_revocations()
         state = await self.in_thread(self.space.state)
-        self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
+        backups = self.external.buckets.verified(self._recovered)
+        self.post(e.Boot(self._recovered, self.manifest.last_hlc(), backups, self.acknowledged.load()))
         periodic.report_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
         self.committer.prepare = self.executor.record_retired
@@ -175,6 +178,7 @@ class Agent(Examined):
         self.spawn(self.persist(self.catalog.write_catalog), permanent="periodic: write_catalog")
         self.spawn(self.committer.run(), permanent="the group committer")
         self.spawn(self._watch_store(), permanent="the store monitor")
+        self.acknowledged.store_in_background()
         self.scrubber = Scrubber(self)
         self.spawn(self.scrubber.run(), permanent="the scrubber")
         for work in periodic.PERMANENT_TASKS:

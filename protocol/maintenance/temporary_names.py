@@ -5,10 +5,11 @@ The name itself is no evidence. It is deleted if all of these hold:
 - The watcher saw the rename, the final name has the same kind, and no file has taken the old path since.
 - This agent recorded the name's first version at most `NEW_MS` before the rename, and wrote all of its versions.
 - Each version and snapshot is empty, or a durable one of the final name has its digest or, for a database, its rows.
-- The name is not pinned, broadcast or held, and this agent has not acknowledged it to a user.
+- The name is not pinned, broadcast or held, and this node has not acknowledged it to a user.
 
 A restart loses those observations. A first version therefore states its file's identity, and until it is `NEW_MS` old,
 the next agent takes it as a rename if that file is at exactly one other path. The tombstone spares users' files.
+The agent stores `acknowledged` before it answers a user, and passes it to the next `Boot`.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from protocol.clock import SCANNED_MAX, age_ms
+from protocol.clock import COUNTER_BITS, SCANNED_MAX, age_ms
 from protocol.composites import artifact_name, is_index, parent_of, position_of
 from protocol.effects import CompareRows
-from protocol.events import Acknowledged, Renamed, RowsContained
+from protocol.events import Acknowledged, Boot, Renamed, RowsContained
 from protocol.gossip.capabilities import STREAMS, Capabilities
 from protocol.names import is_composite, kind_in, publishable
 from protocol.replication.acceptance import Acceptance
@@ -37,6 +38,8 @@ NEW_MS = 600_000  # an export checks its file for seconds or minutes; other prog
 VACANT_MS = 4_000  # a rotation has begun to write the old path again by then, so its readers never miss the file
 WAIT_MS_MAX = 6 * 3_600_000  # for the final name to become durable: 40 GB at 15 Mbit/s
 NAMES_MAX = 50_000  # new names, and renames, that are remembered: about 20 MB; the oldest are forgotten
+ACKNOWLEDGED_MAX = 100  # names that are stored one by one, because each `wait` rewrites them: about 10 kB
+ALL_NAMES = ""
 CHECKS_PER_TICK = 200  # 20 ms of work
 
 
@@ -72,9 +75,13 @@ class TemporaryNames:
         self._renames: OrderedDict[str, Rename] = OrderedDict()  # by the old name, in the order of their next check
         self._inherited: OrderedDict[str, Record] = OrderedDict()  # recent first versions from before the start
         self._booted_hlc: Hlc = 0
+        self.acknowledged: dict[str, Hlc] = {}  # when each name, or `ALL_NAMES`, was acknowledged
 
-    def boot(self) -> None:
+    def boot(self, event: Boot) -> None:
         self._booted_hlc = self.ctx.clock.last
+        # After an upgrade or the loss of the manifest, any earlier name may have been acknowledged.
+        self.acknowledged = {ALL_NAMES: max(self._booted_hlc, self.ctx.now_ms << COUNTER_BITS)}
+        self.acknowledged.update(event.acknowledged)
 
     def on_swept(self, record: Record) -> None:
         """Remember a new name whose rename this agent may not have seen."""
@@ -91,6 +98,9 @@ class TemporaryNames:
         ctx = self.ctx
         if not publishable(first.name, ctx.node, is_per_node_file(ctx, first.name)):
             return  # its kind has changed
+        oldest = standing(ctx.versions(first.name))[-1]  # an empty version may precede it
+        if first.name in self.acknowledged or oldest.hlc <= self.acknowledged[ALL_NAMES]:
+            return
         visible = (place for place in ctx.places(first.digest) if not (place.private or place.published))
         paths = [place.path for place in visible if (NEW_FILE, identity_of(place)) in first.meta]
         old_path = ctx.fleet.path_of(first.name, ctx.node, ctx.node)
@@ -100,7 +110,6 @@ class TemporaryNames:
         if final is not None and final.hlc > first.hlc and first.name not in self._renames:
             self.on_renamed(Renamed(first.name, final.name))
         if rename := self._renames.get(first.name):
-            oldest = standing(ctx.versions(first.name))[-1]  # an empty version may precede it
             rename.creation = Creation(oldest.hlc, ctx.now_ms, first.digest)
 
     def on_accepted(self, record: Record) -> None:
@@ -124,11 +133,22 @@ class TemporaryNames:
             self._renames.popitem(last=False)
 
     def on_acknowledged(self, event: Acknowledged) -> None:
-        """Stop treating names as new once a user relies on them. An earlier rename still takes effect."""
-        names = {event.name} if event.name else {*self._created, *self._inherited}
-        for name in sorted(names.difference(self._renames)):
-            self._created.pop(name, None)
-            self._inherited.pop(name, None)
+        """Stop treating names as new once a user relies on them. `ALL_NAMES` excludes those already renamed."""
+        if event.name == ALL_NAMES:
+            for name in sorted(self._created.keys() - self._renames.keys()):
+                del self._created[name]
+            self._acknowledge_until(self.ctx.clock.last)
+            return
+        self._created.pop(event.name, None)
+        self._renames.pop(event.name, None)
+        if any(NEW_FILE in dict(version.meta) for version in self.ctx.versions(event.name)):
+            self.acknowledged.setdefault(event.name, self.ctx.clock.last)
+        if len(self.acknowledged) > ACKNOWLEDGED_MAX:
+            self._acknowledge_until(sorted(self.acknowledged.values())[ACKNOWLEDGED_MAX // 2])
+
+    def _acknowledge_until(self, until: Hlc) -> None:
+        later = {name: hlc for name, hlc in self.acknowledged.items() if hlc > until}
+        self.acknowledged = {ALL_NAMES: until} | later
 
     def on_rows_contained(self, event: RowsContained) -> None:
         rename = self._renames.get(event.name)

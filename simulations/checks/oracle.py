@@ -109,6 +109,7 @@ class Oracle(retention.History):
         self.unpublished: set[tuple[StoreId, RecordKey]] = set()  # writing this version's file failed
         self.evicted: set[tuple[NodeId, Digest]] = set()  # after the node had asked the holders
         self.renamed: dict[str, str] = {}  # the final name of each file that a user has renamed
+        self.awaited_names: set[tuple[NodeId, str]] = set()  # `spore wait` on this node has confirmed the name
         self._received: set[RecordKey] = set()  # committed by a node other than the origin, at any time
         self._ever_committed: dict[NodeId, set[RecordKey]] = {}  # also before a restore or a replacement
         self._retracted_ms: dict[tuple[NodeId, StoreId, Digest], int] = {}  # when a node committed a retraction
@@ -246,6 +247,8 @@ class Oracle(retention.History):
 
     def _deleting_temporary(self, tombstone: Record) -> None:
         """Check that a user renamed this file, and that the final name has made each deleted version durable."""
+        if (tombstone.origin, tombstone.name) in self.awaited_names:
+            self.violation(f"{tombstone.name} was deleted as temporary after it was acknowledged", Failure.LOSS)
         finals = self.by_name.get(self.renamed.get(tombstone.name, ""), {}).values()
         durable = {final.digest for final in finals if self.kept(final) >= self.needed(final)}
         for version in self.by_name[tombstone.name].values():

@@ -287,6 +287,7 @@ class LocalDisk:
     wal: dict[RecordKey, Entry] = field(default_factory=dict)
     released: dict[RecordKey, None] = field(default_factory=dict)  # releases that are not written yet
     known: bool = True  # False after the manifest was rebuilt and has lost its history
+    acknowledged: tuple[tuple[str, int], ...] = ()  # see `Boot`
 
     def image(self) -> tuple[Tables, int, dict[RecordKey, Entry]]:
         """Return a snapshot of the manifest, the boot count and the WAL."""

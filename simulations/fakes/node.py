@@ -170,7 +170,7 @@ class SimNode:
             SimSpeculativeReceiver(self),
         )
         backups = self.uploader.boot([entry.record for entry in pending])
-        self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups))
+        self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups, self.disk.acknowledged))
         self._poll_space()
         self.watcher.start()
         if self.is_recent:

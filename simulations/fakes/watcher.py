@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
-from protocol.events import Put, Renamed, ReplicaFoldersKnown, RootKnown, Vacated, Withdrawn
+from protocol.events import Acknowledged, Put, Renamed, ReplicaFoldersKnown, RootKnown, Vacated, Withdrawn
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of, rescued_path
+from protocol.replication.removals import standing
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import NO_DIGEST, Digest, Place
 from simulations.engine.disks import SimFile, folder_digest
@@ -95,6 +96,18 @@ class SimWatcher:
         self.node.store.link(place.path, rescued_path(place.digest, place.path))
         self.node.store.remove(place.path)
         self._check_path(place.path)
+
+    def user_waits(self, path: str) -> None:
+        """Acknowledge a file's name as `spore wait` does, if the agent has ingested it."""
+        node = self.node
+        kind = node.env.fleet.kind_of_path(path)
+        assert kind is not None
+        name = self._name(path, kind)
+        if node.core is not None and node.is_recent and standing(node.core.ctx.versions(name)):
+            names = node.core.temporary_names
+            node.handle(Acknowledged(name))
+            node.disk.acknowledged = tuple(names.acknowledged.items())
+            node.env.oracle.awaited_names.add((node.name, name))
 
     def user_renames(self, path: str, final: str) -> None:
         node = self.node

@@ -17,6 +17,7 @@ from protocol.values import RENAMED_MARK
 from simulations.fakes.node import SimNode
 from simulations.workloads.clients import Clients
 
+AWAITED_EVERY = 3  # one of this many programs runs `spore wait` after each step
 STEP_MS_MAX = 6_000  # between a program's steps: shorter or longer than ingestion, and than the wait after a rename
 
 
@@ -44,6 +45,12 @@ class Cleanups:
         for step in self.random.choice(([write, rename], [write, write, rename], [write, rename, write])):
             self.env.schedule.after(delay_ms, step)
             delay_ms += self.random.randint(1, STEP_MS_MAX)
+            if number % AWAITED_EVERY == 0:
+                self.env.schedule.after(delay_ms - 1, self._wait, node, path)
+
+    def _wait(self, node: SimNode, path: str) -> None:
+        if node.up:
+            node.watcher.user_waits(path)
 
     def _write(self, node: SimNode, path: str) -> None:
         if not node.gone and self.clients.may_destroy(node, path):

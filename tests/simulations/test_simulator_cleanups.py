@@ -30,3 +30,8 @@ def test_the_oracle_reports_an_eviction_without_enough_copies(monkeypatch: pytes
 def test_the_oracle_reports_a_temporary_name_that_is_deleted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TemporaryNames, "on_renamed", lambda self, event: self.delete(event.name, *MARKS))
     assert any("without a durable final name" in each for each in run_case(CASE).violations)
+
+
+def test_the_oracle_reports_the_deletion_of_an_acknowledged_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TemporaryNames, "on_acknowledged", lambda self, event: None)
+    assert any("after it was acknowledged" in each for each in run_case(CASE).violations)

@@ -141,19 +141,22 @@ def test_only_the_temporary_names_of_renamed_files_go_to_the_trash() -> None:
 def test_a_rename_around_a_crash_of_the_agent_is_followed() -> None:
     with running({"a": TRAINER, "c": {"role": "selfplay"}}, SECTIONS, min_copies=1) as fleet:
         folder = fleet.nodes["c"].root / "training"
-        for name in ("history", "history", "copied", "linked", "seen", "unseen"):
+        written(fleet, "c", "training/safe.npz", b"confirmed by safe")
+        fleet.spore("c", "safe")
+        for name in ("history", "history", "copied", "linked", "seen", "unseen", "awaited"):
             content = os.urandom(100_000)
             written(fleet, "c", f"training/{name}.npz", content)
             holds(fleet, "a", f"training/{name}.npz", content)
         shutil.copy2(folder / "copied.npz", folder / "copied-2.npz")
         (folder / "copied.npz").unlink()
         os.link(folder / "linked.npz", folder / "linked-2.npz")
-        for name in ("history", "seen"):
+        fleet.spore("c", "wait", "npz/training/awaited.npz", "--copies", "1")
+        for name in ("safe", "awaited", "history", "seen"):
             (folder / f"{name}.npz").rename(folder / f"{name}-2.npz")
         durable(fleet, "c", "npz/training/seen-2.npz")
         fleet.kill("c")
         (folder / "unseen.npz").rename(folder / "unseen-2.npz")
         started(fleet, "c")
         fleet.until(lambda: not names_in(fleet, "a", "training/*seen.npz"), "the temporary names are gone")
-        kept = {f"{name}{end}.npz" for name in ("history", "copied", "linked") for end in ("", "-2")}
+        kept = {f"{name}{end}.npz" for name in ("safe", "awaited", "history", "copied", "linked") for end in ("", "-2")}
         assert names_in(fleet, "a", "training/*") == {*kept, "seen-2.npz", "unseen-2.npz"}

@@ -90,7 +90,6 @@ class Oracle:
         self._acknowledged: dict[tuple[str, str], Version] = {}  # the newest for each name and writer
         self._optional: set[str] = set()  # names that the cluster may have or lack
         self._deleted: set[str] = set()
-        self._renamed: dict[str, str] = {}  # the next name of each renamed file
         self._unordered: set[Version] = set()
         self._reads: set[tuple[str, str]] = set()
         self._adopted: set[str] = set()  # fingerprints
@@ -118,17 +117,6 @@ class Oracle:
         """Record that `spore rm` succeeded. The workload never writes such a name again."""
         with self._lock:
             self._deleted.add(name)
-
-    def renamed(self, old: str, new: str) -> None:
-        """Record that a user renamed a new file. The cluster may then keep its content under the new name only."""
-        with self._lock:
-            self._renamed[old] = new
-
-    def _names_of(self, version: Version) -> list[str]:
-        names = [version.name]
-        while names[-1] in self._renamed:
-            names.append(self._renamed[names[-1]])
-        return names
 
     def possibly_deleted(self, name: str) -> None:
         """Record a `spore rm` that may or may not take effect."""
@@ -206,9 +194,6 @@ class Oracle:
             return [violation for violation in found if violation]
 
     def _judge_version(self, version: Version, seen: Observation) -> Violation | None:
-        names = self._names_of(version)
-        if names[-1] in self._deleted | self._optional:  # the user has removed the renamed file
-            return None
         history = [other for other in self._versions if other.name == version.name]
         own = [other for other in history if other.writer == version.writer]
         current = {other.fingerprint for other in own if other.serial >= version.serial}
@@ -216,7 +201,7 @@ class Oracle:
         fetched = {
             fingerprint
             for name, fingerprint in seen.fetched.items()
-            if base_name(name) in names and ("~" not in name or may_conflict)
+            if base_name(name) == version.name and ("~" not in name or may_conflict)
         }
         holders = sorted(machine for machine, disk in seen.disks.items() if not current.isdisjoint(disk))
         if fetched.isdisjoint(current):

@@ -134,9 +134,7 @@ class User:
         if batches := self._batches():
             old = self._random.choice(batches)
             new = self._new_path("data", ".npz")
-            old_name = self._files[old].name
             self._rename(old, new)
-            self._oracle.renamed(old_name, self._files[new].name)
 
     def rename_run(self) -> None:
         """Rename the run directory. Training continues in the renamed directory."""

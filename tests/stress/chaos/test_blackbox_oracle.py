@@ -239,11 +239,5 @@ def test_a_trainer_resumes_from_a_whole_save(restarted: RunHistory, read: str, e
     assert [violation.rule for violation in restarted.judge_resumed(read, step=1)] == expected
 
 
-def test_a_renamed_file_needs_its_content_and_copies_under_one_of_its_names(oracle: Oracle) -> None:
-    final = "model/models/final.pth"
-    assert judged(oracle, {final: "third"}) == [Rule.LOST]
-    oracle.renamed(NAME, final)
-    assert judged(oracle, {final: "third"}) == []
-    assert judged(oracle, {final: "third"}, copies=1) == [Rule.UNDER_REPLICATED]
-    assert judged(oracle, {final: "first"}) == [Rule.STALE]
-    assert judged(oracle, {}) == [Rule.LOST]
+def test_an_acknowledged_file_needs_its_own_name(oracle: Oracle) -> None:
+    assert judged(oracle, {"model/models/renamed.pth": "third"}) == [Rule.LOST]

@@ -75,7 +75,7 @@ class SafetyHandler:
         if own != record:
             answer = await wait_for_version(self.agent, own, copies, domains, until_ms)
         _require_ingested(record, late)
-        self.agent.post(e.Acknowledged(called(record.name)))
+        await self.agent.acknowledged.add(called(record.name))
         return answer
 
     async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
@@ -84,7 +84,9 @@ class SafetyHandler:
         _require_ingested(record, late)
         own = self.agent.core.acceptance.own_pending(record.name)
         left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
-        return await wait_for_backup(self.agent, own or self.agent.live.written_here(record), left_seconds)
+        answer = await wait_for_backup(self.agent, own or self.agent.live.written_here(record), left_seconds)
+        await self.agent.acknowledged.add(called(record.name))
+        return answer
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
         """Ingest an artifact's file. Return its newest version, and why a later write is pending. Raises ApiError."""
@@ -178,7 +180,7 @@ class SafetyHandler:
         required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}
         verdict = inspection.verdict(group=members, required_backups=required)
         if verdict.safe and not brief:
-            agent.post(e.Acknowledged(""))
+            await agent.acknowledged.add("")
         left = {(group.folder, group.example, group.files) for group in verdict.unprotected}
         groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
         ctx = agent.core.ctx
