@@ -116,7 +116,7 @@ def _is_data(path: str) -> bool:
     """Judge a file by the part of its path that the script has chosen."""
     if path.startswith(f"{attempt_file('')}/") or os.path.isdir(path):
         return False
-    for directory in (*run_directories(), os.getcwd()):
+    for directory in (*map(str, run_directories()), os.getcwd()):
         if path.startswith(f"{directory}/"):
             return not _NOT_DATA.search(os.path.relpath(path, directory))
     is_temporary = any(frame.f_globals.get("__name__") == "tempfile" for frame in callers())
