@@ -31,7 +31,7 @@ VALUES: dict[str, Any] = {
     "image": "spore",
     "holders": {"count": 2},
     "sidecar": {"env": {"SPORE_FLUSH_SECONDS": 20}},
-    "runs": {"run7": RUN | {"command": ["python", "train.py", "7", "/outputs"]}},
+    "runs": {"run7": RUN | {"command": ["python", "train.py", 7, "/outputs"]}},
 }
 HOLDERS = ("spore-0", "spore-1")
 Spec = dict[str, Any]
@@ -97,12 +97,12 @@ def test_a_value_reaches_the_trainer_as_it_was_written_or_is_refused() -> None:
     def render(*options: str, **run: Any) -> subprocess.CompletedProcess[str]:
         return helm("template", "spore", *options, values=VALUES | {"runs": {"run7": RUN | run}})
 
-    done = render("--set", "runs.run7.env.SEED=20261231", command=["train", "1000000", "1.0", "no"])
+    done = render("--set", "runs.run7.env.SEED=20261231", command=["train", 1_000_000, 0.5, "1.0", True])
     (trainer,) = pod_of(done.stdout, "Job")["containers"]
-    assert trainer["args"] == ["train", "1000000", "1.0", "no"]
+    assert trainer["args"] == ["train", "1000000", "0.5", "1.0", "true"]
     assert {"name": "SEED", "value": "20261231"} in trainer["env"]
     assert "runs.run7.command[1] in quotes" in render(command=["train", 1.0]).stderr
-    assert "runs.run7.env[AMP] in quotes" in render(command="train", env={"AMP": False}).stderr
+    assert "runs.run7.env[SHARE] in quotes" in render(command="train", env={"SHARE": 1.0}).stderr
 
 
 def test_each_run_gets_a_valid_job_name_and_label() -> None:

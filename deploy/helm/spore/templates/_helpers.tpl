@@ -36,11 +36,14 @@ capabilities: {drop: [ALL]}
 {{ if and (kindIs "float64" .) (eq (ceil .) (floor .)) }}{{ printf "%.0f" . }}{{ else if not (kindIs "invalid" .) }}{{ . }}{{ end }}
 {{- end }}
 
-{{/* A template cannot tell 1.0 from 1, or `no` from `false`: https://github.com/helm/helm/issues/8978 */}}
+{{/*
+A template cannot tell 1.0 from 1 (https://github.com/helm/helm/issues/8978), and trainers read one as "all" and the
+other as a count. Other unquoted values keep working, as in 0.6.0.
+*/}}
 {{- define "spore.requireQuoted" -}}
 {{- range $key, $value := .values }}
-{{- if has (kindOf $value) (list "float64" "bool") }}
-{{- fail (printf "put %s[%v] in quotes, or use --set-string: Helm turns 1.0 into 1, and `no` into `false`" $.path $key) }}
+{{- if and (kindIs "float64" $value) (eq (toString $value) "1") }}
+{{- fail (printf "put %s[%v] in quotes, or use --set-string: Helm turns 1.0 into 1" $.path $key) }}
 {{- end }}
 {{- end }}
 {{- end }}
