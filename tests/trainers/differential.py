@@ -626,6 +626,7 @@ def games(call):
         first, second = run(after), run(after)
         assert second.steps == 0, second
         assert not {*first.seen[-1]} & {*second.seen[-1]}
+        assert not {*first.seen[-1]} & {*run(play).seen[-1]}  # a script may skip its finished training
 
 
 def reseeded_model(call):

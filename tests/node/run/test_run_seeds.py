@@ -171,3 +171,27 @@ def test_the_seed_in_an_older_label_of_a_second_call_is_not_offered(tmp_path: Pa
     calls = [Label("a", seeds={"loop": "7"}), Label("b", seeds={"loop": "7"}, serial=1), Label("c", seeds={"one": "8"})]
     write_seeds(calls, [], False, tmp_path)
     assert os.listdir(tmp_path / "seeds") == ["one"]
+
+
+def test_the_import_of_rich_is_no_draw_and_hides_none(tmp_path: Path) -> None:
+    for before, repeats in (("pass", True), ("random.random()", False)):
+        project = tmp_path / str(repeats)
+        (project / "rich").mkdir(parents=True)
+        (project / "rich/__init__.py").touch()
+        (project / "rich/style.py").write_text(f"import random; {before}; random.getrandbits(24)")
+        command = program("import rich.style; open('out/rows.csv', 'w').write('1'); train()")
+        assert (attempt(project, *command) == attempt(project, *command)) == repeats
+
+
+def test_a_query_of_git_or_the_gpu_is_no_worker(tmp_path: Path) -> None:
+    command = program("random.random(); os.system('git log -1'); os.system('nvidia-smi -i 0'); train()")
+    assert attempt(tmp_path, *command) == attempt(tmp_path, *command)
+
+
+def test_threads_can_build_tuples_while_others_open_files(tmp_path: Path) -> None:
+    code = (
+        "from concurrent.futures import ThreadPoolExecutor; sys.setswitchinterval(1e-6)\n"
+        "shard = lambda number: tuple(open(f'out/{number}-{part}', 'w').close() for part in range(3))\n"
+        "print('game', len(list(ThreadPoolExecutor(8).map(shard, range(300)))))"
+    )
+    assert attempt(tmp_path, *program(code))[1] == ["300"]

@@ -50,6 +50,7 @@ PATCHES = {
     "random": "randomness",
     "numpy.random": "randomness",
     "torch": "randomness",
+    "rich.style": "randomness",
     "torch.nn.init": "initializers",
     "torch.utils.data._utils.signal_handling": "workers",
     "transformers.trainer": "huggingface",

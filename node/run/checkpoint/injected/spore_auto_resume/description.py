@@ -136,6 +136,8 @@ def _is_configuration(kind: type) -> bool:
 def text(value: object) -> str:
     """Describe a value. Only numbers stay readable, because a string may be a secret and checkpoints get published."""
     plain = _plain(value)
+    if isinstance(value, str):  # a version may look like a float
+        return f"#{digest(plain)}"
     is_readable = value is None or isinstance(value, (int, float))
     return floats.note_setting(str(plain) if is_readable else f"#{digest(plain)}", plain)
 

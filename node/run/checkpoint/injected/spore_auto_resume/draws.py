@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
+from itertools import chain, compress
+from operator import is_
 from typing import Any
 
 from . import randomness, sources
@@ -33,6 +35,7 @@ _NOT_DATA = re.compile(
 )
 # The functions of libraries that write no new data.
 _COPIER = re.compile(r"download|urlretrieve|extract|copyfile|load_dataset|_pretrained")
+_QUERY = re.compile(r"b?\W*(/bin/sh', '-c', ')?(git|nvidia-smi)\b[^;&|]*")  # whose numbers are no seeds
 _POOL = re.compile(r"/(joblib|ray|torch/multiprocessing)/")
 
 
@@ -55,8 +58,8 @@ def _note(process: randomness.Process, event: str, arguments: tuple[Any, ...]) -
     objection = ""
     if event in ("os.system", "subprocess.Popen"):
         words, variables = (arguments[0], None) if event == "os.system" else (arguments[1], arguments[3])
-        may_get_seed = variables or re.search(r"\b[0-9]+\b", str(words))  # unlike `git describe`
-        objection = WORKERS if may_get_seed and _is_users_call() else ""
+        may_get_seed = variables or re.search(r"\b[0-9]+\b", str(words))  # unlike `pip freeze`
+        objection = WORKERS if may_get_seed and not _QUERY.fullmatch(str(words)) and _is_users_call() else ""
     elif event == "os.fork" or next(callers()).f_code.co_name == "_launch":  # multiprocessing/popen_spawn_posix.py
         objection = WORKERS if _is_users_call() else ""
         process.has_workers |= bool(objection)
@@ -90,10 +93,22 @@ def _observe_close(process: randomness.Process, path: str) -> None:
     Its `FileIO` exists already, but has no name yet. `close` calls its `flush`, which otherwise does nothing.
     """
     for generation in range(3) if gc.isenabled() else ():  # or the youngest would have all objects
-        for each in gc.get_objects(generation):
-            if type(each) is io.FileIO and not vars(each):
+        for each in _raw_files(generation):
+            if not vars(each):
                 vars(each)["flush"] = partial(_observe, process, path)
                 return
+
+
+def _raw_files(generation: int) -> list[Any]:
+    """List a generation's `FileIO` objects in one call that runs no Python code, and thus no other thread.
+
+    A thread that finishes a tuple gets a SystemError while `objects` refers to it (`_PyTuple_Resize` in CPython).
+    """
+    objects: list[Any] = []
+    collect = map(objects.extend, map(gc.get_objects, [generation]))
+    select = compress(objects, map(partial(is_, io.FileIO), map(type, objects)))
+    release = map(list.clear, [objects])
+    return list(filter(None, chain(collect, select, release)))
 
 
 def _is_users_call() -> bool:

@@ -30,6 +30,7 @@ TENSOR_SUMS = 31
 DATA_SUMS = 251
 PENDING_MAX = 1 << 20  # values of a dataset that are in memory at once
 SCALES_MAX = 256  # further columns share one scale, as each takes half a millisecond
+FRACTIONS_END = 2**24  # in float32; a larger value with a fraction is a float64, whose errors are far below 1
 
 _DECIMAL = re.compile(r"(?<![^\s'=\[])-?[0-9]+\.[0-9]+(?:e[-+][0-9]+)?(?![^\s'\]\\])")
 _COMPUTED = re.compile(r"[1-9](\.?[0-9]){6}")  # has more digits than people type
@@ -67,8 +68,8 @@ class Sketch:
         self.exact.update(is_finite.tobytes() + numpy.nan_to_num(values[~is_finite]).tobytes())
         values = numpy.where(is_finite, values, 0.0)
         self._epsilon = max(self._epsilon, half_epsilon(values))
-        if (values == values.round()).all():  # such as ids or times
-            self._integers.update((values + 0.0).tobytes())  # the addition drops the sign of -0
+        if (values == values.round()).all() or abs(values).min() > FRACTIONS_END:  # such as ids or times
+            self._integers.update((values.round() + 0.0).tobytes())  # the addition drops the sign of -0
             self._integer_count += len(values)
         return values
 
@@ -149,7 +150,8 @@ def take(label: Label) -> dict[str, dict[str, Any]]:
 
 def _is_same_decimal(saved: str, current: str) -> bool:
     is_computed = _COMPUTED.search(f"{saved} {current}")
-    return math.isclose(float(saved), float(current), rel_tol=ERROR_MAX if is_computed else 0)
+    is_close = math.isclose(float(saved), float(current), rel_tol=ERROR_MAX if is_computed else 0)
+    return is_close and abs(float(saved) - float(current)) < 1  # the times of one day share their first five digits
 
 
 def _is_close(saved: dict[str, Any], current: dict[str, Any]) -> bool:

@@ -18,7 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from . import data, description, identity, replay, weights, workers
+from . import data, description, identity, randomness, replay, weights, workers
 from .attempt import say, warn_unresumable, warn_unsupported
 from .check import Check
 from .choice import Limit
@@ -53,6 +53,7 @@ def patch(module: Any) -> None:
     _route(module._TrainingEpochLoop, "on_run_start", _Fit.begin_epoch)
     _route(module._TrainingEpochLoop, "on_advance_end", _Fit.end_step)
     _route(module._FitLoop, "on_advance_end", _Fit.end_epoch)
+    module.isolate_rng = partial(randomness.isolated, module.isolate_rng)
     original = module.Trainer._run
 
     @wraps(original)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from importlib import import_module
 
@@ -17,6 +17,7 @@ from . import SEEDS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import Any
 
 GENERATORS = ("random", "numpy.random", "torch")
@@ -79,6 +80,14 @@ class Process:
         elif self.is_untouched:
             self.untouched_ns = time.clock_gettime_ns(FILE_CLOCK)
 
+    def excuse_rich(self) -> None:
+        """Do not count the one number that rich/style.py draws at its import. Both trainers' libraries import it."""
+        expected = sys.modules["random"].Random()
+        expected.setstate(self._states["random"])
+        expected.getrandbits(24)
+        if expected.getstate() == _state("random"):
+            self._states["random"] = expected.getstate()
+
     def unseeded(self) -> list[str]:
         """List the generators that the script has not seeded (see `Random.seed`, `_legacy_seeding` in NumPy)."""
         tests: dict[str, Any] = {
@@ -137,6 +146,17 @@ def observe() -> None:
             process.observe()
 
 
+@contextmanager
+def isolated(isolate: Any, *positional: Any, **named: Any) -> Iterator[None]:
+    """Enter Lightning's `isolate_rng`. It ends with `random.setstate`, which `unseeded` would take for a seeding."""
+    attributes = vars(sys.modules["random"]._inst)
+    was_seeded = "gauss_next" in attributes
+    with isolate(*positional, **named):
+        yield
+    if not was_seeded:
+        attributes.pop("gauss_next", None)
+
+
 def _fresh_seed() -> int:
     return int.from_bytes(os.urandom(16), "big")
 
@@ -150,6 +170,9 @@ def patch(module: Any) -> None:
         if process is None:
             current = getattr(sys.modules.get("multiprocessing.process"), "_current_process", None)
             process = Process(getattr(current, "name", "MainProcess"))
+        if module.__name__ == "rich.style":
+            process.excuse_rich()
+            return
         process.start(module.__name__, process.seed)
         if module.__name__ == "torch":
             _patch_reseeding(module)
