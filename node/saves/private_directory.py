@@ -26,6 +26,8 @@ LABEL_CHARACTERS_MAX = 60  # a character takes up to four of a name's 255 bytes
 MODE = 0o755  # the agent may belong to another user; each directory of set-aside files has the mode 0700
 SERVED = "directory"  # a file with the relative path of the directory that the private one belongs to
 RUN_LABEL = "run"  # a file that names the run which last used that directory
+LABEL_PREFIX = "user.spore."  # of the extended attribute that repeats such a file
+ALIVE = "alive"  # an attribute would change the ctime of the run's directory, for which `tar` fails
 _NAME = re.compile(r".*-[0-9a-f]{12}", re.DOTALL)
 _PRIVATE_NODE = re.compile(r"/runs/[^/]+-[0-9a-f]{8}$")  # below the data directory; see `spore run --to`
 

@@ -61,7 +61,7 @@ class FileCheck:
         self._ignore = ignore
         self.elsewhere: Sequence[str] = ()  # the directories that other nodes of this machine have verified
         self.with_destinations = False  # also walk the destinations of the user's SSH mirrors
-        self.near: Sequence[str] | None = None  # also look for other runs near these directories and this node's runs
+        self.near = ""  # if set, also look for other runs near this directory and this node's runs
         self._asked_ns = time.time_ns()
         self.pending: dict[str, Reason] = {}  # files whose ingestion has not finished
         self._surveyed: list[Group] = []  # files that will not become artifacts
@@ -150,9 +150,9 @@ class FileCheck:
         from node.agent.safety.places import Places
 
         found = {}
-        if self.near is not None:
+        if self.near:
             own = [each.path for each in self._agent.watches.registry.registrations if each.is_attempt]
-            found = await in_thread(partial(runs_near, [*self.near, *own], self._agent.directory))
+            found = await in_thread(partial(runs_near, self.near, own, self._agent.directory))
         places = Places(self._agent, self._ignore, self.elsewhere, until, found)
         try:
             await in_thread(partial(places.walk, self.with_destinations))

@@ -407,7 +407,7 @@ ROUTES: Mapping[str, Route] = {
             # The caller asks this machine's other nodes too, and those that said yes have `verified` these directories.
             "elsewhere": Argument(list, None),
             "destinations": _FLAG,  # with `elsewhere`: also check the destinations of SSH mirrors
-            "near": _WORD,  # also check the runs that are recorded in this absolute directory or its parents
+            "near": _WORD,  # also check the runs that are recorded around this absolute path; not for other users
         },
         takes_user=True,
     ),

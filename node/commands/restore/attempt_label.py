@@ -18,12 +18,11 @@ from typing import Any
 from node.base.host.process_status import START_TICKS, stat_fields
 from node.commands.restore.labels import read_label, write_label
 from node.saves.attempts import repeating
-from node.saves.private_directory import private_directory
+from node.saves.private_directory import ALIVE, private_directory
 from protocol.composites import Position
 from protocol.runs.local_files import Attempt, Directory, Lineage
 
 LABEL = "attempt"
-ALIVE = "alive"  # an attribute would change the ctime of the run's directory, for which `tar` fails
 ALIVE_SECONDS = 0.5  # each time is a request to a file server
 LAST_WRITE_NS = 10**9  # a killed attempt may have written for this long after its last sign of life
 

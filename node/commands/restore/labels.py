@@ -12,16 +12,15 @@ from pathlib import Path
 
 from node.base.host.atomic_files import replace_file
 from node.saves.formats import DamagedError, read_whole
-from node.saves.private_directory import private_directory
+from node.saves.private_directory import LABEL_PREFIX, private_directory
 
-PREFIX = "user.spore."
 NO_ATTRIBUTE = (OSError, AttributeError)  # Python has the calls for extended attributes only on Linux
 
 
 def read_label(folder: Path, data: Path, name: str) -> bytes:
     """Return a directory's label, or b"". `data` is the agent's data directory."""
     with suppress(*NO_ATTRIBUTE):
-        return os.getxattr(folder, PREFIX + name)
+        return os.getxattr(folder, LABEL_PREFIX + name)
     with suppress(DamagedError):
         return read_whole(private_directory(folder, data) / name)
     return b""
@@ -34,7 +33,7 @@ def write_label(folder: Path, data: Path, name: str, value: bytes) -> None:
         with suppress(OSError):
             replace_file(private / name, value, mode=0o644)
     try:
-        os.setxattr(folder, PREFIX + name, value)
+        os.setxattr(folder, LABEL_PREFIX + name, value)
     except NO_ATTRIBUTE:
         with suppress(*NO_ATTRIBUTE):
-            os.removexattr(folder, PREFIX + name)  # an outdated attribute would hide the copy
+            os.removexattr(folder, LABEL_PREFIX + name)  # an outdated attribute would hide the copy

@@ -170,7 +170,7 @@ class SafetyHandler:
             await refresh(agent, seconds=deadline_seconds / 10)  # the uploads need most of the time
         inspection = Inspection(agent, patterns, group, brief)
         if near or elsewhere is None:  # a caller that asks several nodes has only one of them look
-            inspection.files.near = [near or "/"]
+            inspection.files.near = near if near and not user else "/"
         verified = elsewhere and _patterns("elsewhere", elsewhere)
         if user and verified:  # the agent must not walk directories that another user names
             verified = [path for path in verified if path in agent.watches.registry.places]
