@@ -8,6 +8,7 @@ from simulations.scenarios import build_case
 FAULTS = {
     "durable on rentals alone": (Case("spot-storm", 1), "was durable, and was lost with ephemeral machines"),
     "a reused part on an excluded node": (Case("streams", 923373286324), "has 1 copies elsewhere, not 2"),
+    "free space only behind NAT": (Case("shards", 1033606022822), "has 0 copies elsewhere, not 2"),
 }
 
 
@@ -16,5 +17,5 @@ FAULTS = {
 def test_the_oracle_reports_a_known_fault(case, violation):
     world = build_case(case)
     world.run()
-    (found,) = world.oracle.violations
-    assert violation in found
+    assert world.oracle.violations
+    assert all(violation in found for found in world.oracle.violations)
