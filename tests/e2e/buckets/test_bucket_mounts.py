@@ -99,7 +99,7 @@ def test_a_node_mounts_a_bucket_after_the_printed_command(tmp_path: Path, monkey
             assert store.contents(url) == saved
             file.write(b"two")
         store.sdk.delete_object(Bucket="saves", Key=".hydra/config.yaml")
-        assert "bucket" in fleet.spore("gpu", "safe", "--outside").stdout.rpartition("/")[2]
+        assert "bucket" in fleet.spore("gpu", "safe", "--outside").stdout.splitlines()[0].rpartition("/")[2]
         assert store.contents(url) == saved
         store.write(f"{url}/last.pt", b"six")
         assert not fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
