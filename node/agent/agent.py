@@ -14,40 +14,41 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from node.agent import erasure, guest_access, periodic, trash
-from node.agent.absent_content import AbsentContent
-from node.agent.acknowledged_names import AcknowledgedNames
-from node.agent.alert_monitor import Alerts
-from node.agent.catalog import CatalogKeeper
-from node.agent.copied_root import RootHashing, revalidate_copied_root
-from node.agent.database_lags import DatabaseLags
 from node.agent.dbsearch.queries import answer
-from node.agent.deleted_replicas import find_deleted
+from node.agent.delivery.deleted_replicas import find_deleted
 from node.agent.delivery.monitor import DeliveryMonitor
 from node.agent.effects import EffectExecutor
 from node.agent.enrollment.enrollment import Enrollment
 from node.agent.enrollment.membership import membership_in
 from node.agent.enrollment.ssh_tunnels import SshTunnels
 from node.agent.enrollment.token_role import stored_role
-from node.agent.health import Health
-from node.agent.late_finish import Confirm, LateFinishes
-from node.agent.leftovers import Leftovers
-from node.agent.local_problems import Examined
-from node.agent.metrics import Metrics
-from node.agent.only_copies import STATUS_PAGES_MAX, only_copies
-from node.agent.rate_limits import Limits
-from node.agent.recloning import note_checkout
-from node.agent.replica_folders import ReplicaFolders
-from node.agent.root_import import RootImport
-from node.agent.run_monitor import RunMonitor
-from node.agent.run_obstacles import Obstacles
-from node.agent.runs import RunLeases
+from node.agent.health.alert_monitor import Alerts
+from node.agent.health.database_lags import DatabaseLags
+from node.agent.health.health import Health
+from node.agent.health.local_problems import Examined
+from node.agent.health.metrics import Metrics
+from node.agent.health.only_copies import STATUS_PAGES_MAX, only_copies
+from node.agent.health.unreadable_files import UnreadableFiles
+from node.agent.maintenance import erasure, periodic, trash
+from node.agent.maintenance.replica_folders import ReplicaFolders
+from node.agent.maintenance.scrubber import Scrubber
+from node.agent.recovery.absent_content import AbsentContent
+from node.agent.recovery.acknowledged_names import AcknowledgedNames
+from node.agent.recovery.catalog import CatalogKeeper
+from node.agent.recovery.copied_root import RootHashing, revalidate_copied_root
+from node.agent.recovery.leftovers import Leftovers
+from node.agent.recovery.recloning import note_checkout
+from node.agent.recovery.root_import import RootImport
+from node.agent.recovery.survivors import Survivors
+from node.agent.runs.late_finish import Confirm, LateFinishes
+from node.agent.runs.leases import RunLeases
+from node.agent.runs.monitor import RunMonitor
+from node.agent.runs.obstacles import Obstacles
 from node.agent.safety.nodes import note_node
-from node.agent.scrubber import Scrubber
-from node.agent.speculative_upload import SpeculativeUploader
-from node.agent.survivors import Survivors
-from node.agent.transport_setup import TransportSetup
-from node.agent.unreadable_files import UnreadableFiles
+from node.agent.transfers import guest_access
+from node.agent.transfers.rate_limits import Limits
+from node.agent.transfers.speculative_upload import SpeculativeUploader
+from node.agent.transfers.transport_setup import TransportSetup
 from node.base.host.cloud_detection import detect
 from node.base.ipc.address import LAPTOP_MARK
 from node.capture.context.context import ReportSink, Stage

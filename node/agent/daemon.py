@@ -1,6 +1,6 @@
 """The `spore agent` process: takes the lock, sets up logging and signals, notifies systemd, and runs an `Agent`.
 
-It exits with 0 if all data was replicated at shutdown (see `node.agent.shutdown`), with 1 if not (the log says why),
+It exits with 0 if all data was replicated at shutdown (see `lifecycle.shutdown`), with 1 if not (the log says why),
 and with 2 if the node cannot start as configured. After an internal fault, the agent restarts itself.
 """
 
@@ -22,17 +22,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from node.agent import supervisor
 from node.agent.agent import Agent
 from node.agent.api.server import ApiServer, SocketBindError
 from node.agent.api.service import Service
 from node.agent.dashboard.launcher import DashboardLauncher
-from node.agent.preemption_response import PreemptionMonitor
-from node.agent.recloning import awaited_checkout
+from node.agent.lifecycle import supervisor
+from node.agent.lifecycle.preemption_response import PreemptionMonitor
+from node.agent.lifecycle.shutdown import FinalFlush
+from node.agent.lifecycle.startup import Phases
+from node.agent.recovery.recloning import awaited_checkout
 from node.agent.safety import group
 from node.agent.safety.repair import confirm_late
-from node.agent.shutdown import FinalFlush
-from node.agent.startup import Phases
 from node.base.host.atomic_files import open_lock
 from node.base.host.log_file import rotate_log
 from node.base.host.priority import raise_priority

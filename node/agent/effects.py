@@ -16,8 +16,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from node.agent import shared_root
-from node.agent.snapshot_sync import SnapshotSyncDriver
+from node.agent.maintenance import shared_root
+from node.agent.transfers.snapshot_sync import SnapshotSyncDriver
 from node.agent.verifier.holding import check_held
 from node.capture.live.renamed import compare_rows
 from node.capture.live.replicas import Replicas

@@ -1,4 +1,4 @@
-"""Copies metadata tables page by page to a simulated node that is far behind, as `node.agent.snapshot_sync` does."""
+"""Copies metadata tables to a simulated node that is far behind, as `node.agent.transfers.snapshot_sync` does."""
 
 from __future__ import annotations
 

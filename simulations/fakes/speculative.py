@@ -1,6 +1,6 @@
 """Speculative uploads between simulated nodes: sending and receiving chunks of files that are still growing.
 
-This models `node.agent.speculative_upload`, `node.peers.content.speculative_sender` and
+This models `node.agent.transfers.speculative_upload`, `node.peers.content.speculative_sender` and
 `storage.blobstore.speculative`, with one chunk per request. All decisions come from the real
 `protocol.replication.speculative`.
 """

@@ -98,7 +98,7 @@ def settings() -> Table:
 
 
 def metrics() -> Table:
-    from node.agent.metrics import GAUGES
+    from node.agent.health.metrics import GAUGES
 
     return dict.fromkeys(GAUGES, True)
 
@@ -106,7 +106,7 @@ def metrics() -> Table:
 RELEASED_IMPORTS = {
     "node.cli.app": "node.cli.commands",
     "node.base.ipc.routes import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
-    "node.agent.metrics": "node.metrics",
+    "node.agent.health.metrics": "node.metrics",
 }
 
 

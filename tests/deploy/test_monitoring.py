@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from node.agent.metrics import GAUGES, PROBLEM, RUN_GAUGES, UNDELIVERED
+from node.agent.health.metrics import GAUGES, PROBLEM, RUN_GAUGES, UNDELIVERED
 from node.config import parse_fleet
 from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT

@@ -104,9 +104,11 @@ LAYERS = {
         backup
     """,
     "node/agent": """
-        enrollment dbsearch preemption alerts
+        enrollment dbsearch preemption alerts transfers delivery
+        recovery runs
+        health
         *
-        api
+        api lifecycle
         dashboard
         daemon
     """,
@@ -133,7 +135,7 @@ ONLY = {
     "msgpack": "protocol/wire/codec.py",
     "cryptography": "node/peers/pki/certificates.py",
     "yaml": "node/config/__init__.py node/config/editing.py",
-    "prometheus_client": "node/agent/metrics.py",
+    "prometheus_client": "node/agent/health/metrics.py",
     "zstandard": "node/peers/content/byte_planes.py",
     "jeepney": "node/base/host/logind.py",
     "cronsim": "node/config/cron.py",

@@ -140,7 +140,7 @@ def test_the_required_psutil_needs_only_the_process_entries_of_proc() -> None:
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
 def test_process_metrics_can_be_read_when_proc_shows_only_processes() -> None:
     """The unit's `ProcSubset=pid` mounts /proc this way."""
-    read = "import node.agent.metrics, psutil; p = psutil.Process(); print(p.memory_info().rss, p.cpu_times())"
+    read = "import node.agent.health.metrics, psutil; p = psutil.Process(); print(p.memory_info().rss, p.cpu_times())"
     script = 'mount -t proc -o subset=pid proc /proc && test ! -e /proc/stat && exec "$0" -c "$1"'
     enclosed = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", script, sys.executable, read]
     done = subprocess.run(enclosed, capture_output=True, text=True, check=False, timeout=60, cwd=ROOT)

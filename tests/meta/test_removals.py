@@ -36,7 +36,7 @@ ALLOWED = {
         storage/blobstore/volume_links.py:1 node/external/objectstore/directory.py:2
     """,
     "call `Removal`": """
-        storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/leftovers.py:2
+        storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/recovery/leftovers.py:2
         node/capture/streams/writer.py:2
     """,
     "remove the probe of a mount": "node/external/objectstore/volumes.py:1",
@@ -61,12 +61,12 @@ ALLOWED = {
         node/peers/transports/scratch.py:2 node/capture/watch/database_copy.py:1
     """,
     "remove the agent's own state": """
-        storage/blobstore/claims.py:2 storage/wal/log.py:2 storage/wal/recovery.py:1 node/agent/catalog.py:1
-        node/agent/root_import.py:1 node/agent/api/server.py:2 node/external/backup/scheduler.py:1
+        storage/blobstore/claims.py:2 storage/wal/log.py:2 storage/wal/recovery.py:1 node/agent/recovery/catalog.py:1
+        node/agent/recovery/root_import.py:1 node/agent/api/server.py:2 node/external/backup/scheduler.py:1
         node/external/backup/verified_cache.py:1 node/capture/directories/replica_notes.py:1
         node/agent/enrollment/installed_config.py:1 node/saves/attempts.py:1 node/saves/unclosed.py:1
         node/capture/streams/note_files.py:3 storage/blobstore/own_removals.py:2
-        node/agent/recloning.py:1 storage/checkouts.py:1
+        node/agent/recovery/recloning.py:1 storage/checkouts.py:1
     """,
 }
 

@@ -6,7 +6,7 @@ from mutant import Mutant, caught_by
 
 HEADING = "The reader"
 
-_CATALOG, _STORE, _KEEPER = "node/reader/catalog.py", "node/reader/store.py", "node/agent/catalog.py"
+_CATALOG, _STORE, _KEEPER = "node/reader/catalog.py", "node/reader/store.py", "node/agent/recovery/catalog.py"
 _TESTS, _AGENTS = "tests/node/reader/test_catalog.py", "tests/e2e/recovery/test_root_catalog.py"
 
 READER_MUTANTS: tuple[Mutant, ...] = (

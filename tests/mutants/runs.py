@@ -51,7 +51,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "stops the agent before the trainer's last save",
-        "node/agent/runs.py",
+        "node/agent/runs/leases.py",
         "if self.preempted or undecided else self._stopping)",
         "if self.preempted else ())",
         E2E + "stays_for_the_last_save",

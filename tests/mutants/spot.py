@@ -45,6 +45,6 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/daemon.py",
         "        if self.telling.acquire(timeout=TELL_SECONDS) and not self.told:",
         "        if not self.told:",
-        "-x tests/node/agent/test_last_seconds.py",
+        "-x tests/node/agent/lifecycle/test_last_seconds.py",
     ),
 )

@@ -101,7 +101,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes unknown content for a leftover",
-        "node/agent/leftovers.py",
+        "node/agent/recovery/leftovers.py",
         "if path in handled:",
         "if True:",
         "-x tests/e2e/recovery/test_leftovers.py",

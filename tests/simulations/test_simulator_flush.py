@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from node.agent.shutdown import EXIT_SHARE, OVERTIME_SECONDS
+from node.agent.lifecycle.shutdown import EXIT_SHARE, OVERTIME_SECONDS
 from protocol.events import Flush
 from protocol.fleet import Fleet, Host, Kind
 from simulations.fakes.uplinks import Uplinks

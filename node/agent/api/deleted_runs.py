@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.api import responses as r
 from node.agent.api.snapshots import described
-from node.agent.trash import selects
+from node.agent.maintenance.trash import selects
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.context import procedures
 from node.capture.streams.writer import StreamError, ask_all

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from node.agent.run_alerts import attention_of
+from node.agent.runs.messages import attention_of
 from protocol.runs.health import Attempt, RunHealth
 
 if TYPE_CHECKING:

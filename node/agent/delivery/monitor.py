@@ -15,8 +15,8 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from node.agent.deleted_replicas import withdraw_deleted
 from node.agent.delivery.causes import NOT_WRITTEN, download_of, explain
+from node.agent.delivery.deleted_replicas import withdraw_deleted
 from node.agent.delivery.expected import PAGE, Expected, candidate_names, expected_of, subject_of
 from node.agent.delivery.extra import ExtraFiles
 from node.agent.delivery.on_disk import Found, find

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from node.agent.trash import glob_matches
+from node.agent.maintenance.trash import glob_matches
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.base.render.text import Fields

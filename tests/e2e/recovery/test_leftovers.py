@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from node.agent.leftovers import ARRIVALS
+from node.agent.recovery.leftovers import ARRIVALS
 from node.reader.catalog import encode_line, file_entry
 from tests.support.clusters.agents import GENEROUS_SECONDS, logged, running
 from tests.support.disks.trees import write

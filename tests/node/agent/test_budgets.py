@@ -7,8 +7,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from node.agent import catalog, replica_folders
 from node.agent.delivery import monitor
+from node.agent.maintenance import replica_folders
+from node.agent.recovery import catalog
 from node.base.files import budget
 from node.capture.live import replicas
 from node.commands.workflows.doctor.checks import _delivery

@@ -9,10 +9,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.agent import shared_root
 from node.agent.effects import EffectExecutor
+from node.agent.lifecycle.preemption_response import PreemptionMonitor
+from node.agent.maintenance import shared_root
 from node.agent.preemption.notice import PreemptionNotice
-from node.agent.preemption_response import PreemptionMonitor
 from node.agent.safety.group import ask_members
 from node.capture.directories.archive import SnapshotParts, UnreadableError
 from node.capture.streams import registry

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from node.agent import periodic
 from node.agent.agent import Agent
 from node.agent.api.service import Service
 from node.agent.daemon import _logger, unexpected
+from node.agent.maintenance import periodic
 from node.capture.context import context
 from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME, load_fleet

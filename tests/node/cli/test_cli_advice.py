@@ -8,8 +8,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.agent.admission_status import rejection_reason
 from node.agent.api.handlers.watch import WatchHandler
+from node.agent.enrollment.admission_status import rejection_reason
 from node.base.ipc.errors import ApiError
 from protocol.errors import Code
 from protocol.runs.reports import WHY_BYTES_MAX

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from node.agent.run_alerts import attention_of
+from node.agent.runs.messages import attention_of
 from protocol import events as e
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.removed_nodes import revoked_name

@@ -3,7 +3,7 @@
 import ast
 from collections.abc import Iterator
 
-from node.agent import metrics
+from node.agent.health import metrics
 from tests.tools.reference.markdown import page, table
 from tests.tools.reference.source import source
 
@@ -16,16 +16,19 @@ The agent writes one line per event to standard error: the UTC time, the level, 
 names are [stable](stability.md), and messages are not. `spore events` shows the latest 1,000."""
 
 
+METRICS_SOURCE = "node/agent/health/metrics.py"
+
+
 def generate() -> str:
     parts = ["## Metrics", METRICS, table(("metric", "meaning", "advice"), _metrics())]
     parts += ["## Log events", EVENTS, *_events()]
-    return page("Metrics and log events", "`node/agent/metrics.py` and `protocol/log_events.py`", parts)
+    return page("Metrics and log events", "`node/agent/health/metrics.py` and `protocol/log_events.py`", parts)
 
 
 def _metrics() -> Iterator[tuple[str, str, str]]:
-    file = source("node/agent/metrics.py")
+    file = source(METRICS_SOURCE)
     for key in file.value("GAUGES").keys:
-        yield f"`{key.value}`", metrics.GAUGES[key.value], _required_comment("node/agent/metrics.py", key)
+        yield f"`{key.value}`", metrics.GAUGES[key.value], _required_comment(METRICS_SOURCE, key)
     name, meaning = metrics.PROBLEM
     yield f"`{name}{{code,about,severity}}`", meaning, file.comment(file.definition("PROBLEM"))
     name, meaning = metrics.LAG
@@ -33,7 +36,11 @@ def _metrics() -> Iterator[tuple[str, str, str]]:
     name, meaning = metrics.UNDELIVERED
     yield f"`{name}{{name,state,code}}`", meaning, file.comment(file.definition("UNDELIVERED"))
     for key in file.value("RUN_GAUGES").keys:
-        yield f"`{key.value}{{run}}`", metrics.RUN_GAUGES[key.value], _required_comment("node/agent/metrics.py", key)
+        yield (
+            f"`{key.value}{{run}}`",
+            metrics.RUN_GAUGES[key.value],
+            _required_comment(METRICS_SOURCE, key),
+        )
 
 
 def _events() -> Iterator[str]:

@@ -7,12 +7,12 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from node.agent import trash
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.lookup import not_found
 from node.agent.api.snapshots import newest_record
 from node.agent.dbsearch.queries import QueryFailedError
+from node.agent.maintenance import trash
 from node.base.ipc.errors import ApiError
 from node.capture.context import procedures
 from node.capture.streams.writer import ask_all

@@ -16,7 +16,7 @@ from node.agent.api.downloads import Downloads
 from node.agent.api.handlers.erasure import ErasureHandler, confirm
 from node.agent.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
 from node.agent.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
-from node.agent.trash import ask_each, glob_matches, is_glob
+from node.agent.maintenance.trash import ask_each, glob_matches, is_glob
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.folder_names import record_names
 from node.capture.context import procedures

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from node.agent import trash
 from node.agent.agent import Agent
 from node.agent.api.downloads import Blocks, Downloads, begun
 from node.agent.api.handlers.put import PutHandler
 from node.agent.api.handlers.trash import adopt_content, verified
 from node.agent.api.lookup import ask_core
 from node.agent.api.retired_rows import retired_rows, with_its_step
+from node.agent.maintenance import trash
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.context import procedures
 from node.reader.backups.ssh_index import noted

@@ -9,7 +9,7 @@ from itertools import islice
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.snapshots import newest_snapshot
-from node.agent.only_copies import only_copies
+from node.agent.health.only_copies import only_copies
 from node.base.ipc.address import CLUSTER_RISKS_MAX
 from protocol import shell
 from protocol.catalog import HOLDERS_MAX

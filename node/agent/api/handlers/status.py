@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, cast
 
-from node.agent.admission_status import rejection_reason
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.handlers.conflict import ConflictHandler
@@ -16,7 +15,8 @@ from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.handlers.progress import transfer_row
 from node.agent.api.handlers.transport import TransportHandler
 from node.agent.api.handlers.unprotected import NOT_SCANNED, UnprotectedHandler
-from node.agent.space_advice import space_advice
+from node.agent.enrollment.admission_status import rejection_reason
+from node.agent.health.space_advice import space_advice
 from node.base.host.release import release_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.config import few_issuers

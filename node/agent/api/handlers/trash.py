@@ -10,14 +10,14 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
-from node.agent import trash
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.deleted_runs import DeletedRuns
 from node.agent.api.handlers.put import PutHandler
 from node.agent.api.responses import version_of
 from node.agent.dbsearch.queries import QueryFailedError
-from node.agent.trash import Found
+from node.agent.maintenance import trash
+from node.agent.maintenance.trash import Found
 from node.base.ipc.address import INLINE_BYTES_MAX
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.folder_names import record_names

@@ -9,7 +9,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.agent import preemption_response as preemption
+from node.agent.lifecycle import preemption_response as preemption
 from node.agent.preemption import monitor
 from node.agent.preemption.aws import Aws
 from node.agent.preemption.azure import Azure

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from node.agent import before_shutdown
+from node.agent.lifecycle import before_shutdown
+from node.agent.lifecycle.preemption_response import PreemptionMonitor
 from node.agent.preemption.system import SystemShutdown
-from node.agent.preemption_response import PreemptionMonitor
 from node.commands.workflows.shutdown_delay import DROP_IN, TEXT
 from node.commands.workflows.systemd_unit import VPNS
 from tests.support.paths import ROOT

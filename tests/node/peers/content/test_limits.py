@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.agent.rate_limits import Limits
+from node.agent.transfers.rate_limits import Limits
 from node.base.ipc.errors import ApiError
 from node.cli.cmd.limit import _node_and_rate
 from protocol.fleet import Bandwidth, Fleet, Host, Routing

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from node.agent.speculative_upload import SpeculativeUploader, is_switched_on
+from node.agent.transfers.speculative_upload import SpeculativeUploader, is_switched_on
 from node.capture.root.incoming_puts import PUT_BYTES_MIN, IncomingPut
 from node.capture.root.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from node.config.errors import ConfigError
@@ -466,8 +466,8 @@ def test_the_switch_accepts_common_spellings() -> None:
 def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.agent.speculative_upload.IDLE_SECONDS", 0)
-    monkeypatch.setattr("node.agent.speculative_upload.POLL_SHARE", 0)
+    monkeypatch.setattr("node.agent.transfers.speculative_upload.IDLE_SECONDS", 0)
+    monkeypatch.setattr("node.agent.transfers.speculative_upload.POLL_SHARE", 0)
     blobstore, ingestor = Bench(tmp_path).blobstore, SimpleNamespace(writing=asyncio.Event(), watcher=None)
     core = cores.Bench().boot().core
     context: Any = SimpleNamespace(

@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from node.agent.space_advice import space_advice
+from node.agent.health.space_advice import space_advice
 from node.base.host.tcp import LOOPBACK
 from node.base.host.tuning import release_free_memory
 from node.capture.context.polling import next_poll

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.agent.startup import Phases
+from node.agent.lifecycle.startup import Phases
 from node.base.ipc.client import patient
 from node.base.ipc.errors import AgentStartingError, NoAgentError
 from node.base.ipc.startup import NAME, NOTE_BYTES, Starting, starting_at

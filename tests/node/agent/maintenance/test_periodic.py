@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.agent import periodic
+from node.agent.maintenance import periodic
 from protocol.names import held_path
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from storage.blobstore.quotas import QuotaLayer

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.agent.catalog import STREAM_RECORDS, CatalogKeeper
-from node.agent.copied_root import RootHashing
+from node.agent.recovery.catalog import STREAM_RECORDS, CatalogKeeper
+from node.agent.recovery.copied_root import RootHashing
 from node.reader.catalog import Journal, read_journal
 from node.reader.store import Reader
 from node.reader.unnamed_records import unnamed_records

@@ -8,9 +8,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from node.agent import run_index
 from node.agent.api.handlers.runs import RunsHandler
-from node.agent.run_monitor import RunMonitor
+from node.agent.runs import index as run_index
+from node.agent.runs.monitor import RunMonitor
 from protocol import events as e
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.runs.health import RECENT_MS, Protection, health_of
@@ -146,7 +146,7 @@ def test_other_tasks_run_during_a_listing_and_an_end_meanwhile_is_not_hidden(lis
         await task
 
     monkeypatch.setattr(run_index, "TURN_SECONDS", 0.0)
-    monkeypatch.setattr("node.agent.run_monitor.TIME_SHARE", 10**9)
+    monkeypatch.setattr("node.agent.runs.monitor.TIME_SHARE", 10**9)
     monitor = RunMonitor(MagicMock(), MagicMock(), MagicMock(), MagicMock())
     monitor.index = listing.index
     asyncio.run(end_during_listing())

@@ -15,7 +15,7 @@ from protocol.runs.health import Protection, RunHealth
 
 if TYPE_CHECKING:
     from node.agent.delivery.monitor import DeliveryMonitor
-    from node.agent.health import Health
+    from node.agent.health.health import Health
     from node.capture.context.context import AgentContext
 
 # Investigate if it exceeds a minute for any `name`. Run `spore risk`.

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from node.agent.absent_content import AbsentContent
-from node.agent.admission_status import rejection_reason
-from node.agent.database_lags import DatabaseLags
 from node.agent.delivery.causes import command_for
 from node.agent.delivery.monitor import DeliveryMonitor
+from node.agent.enrollment.admission_status import rejection_reason
 from node.agent.enrollment.configuration import DIFFERS
 from node.agent.enrollment.enrollment import Enrollment
-from node.agent.unreadable_files import UnreadableFiles
+from node.agent.health.database_lags import DatabaseLags
+from node.agent.health.unreadable_files import UnreadableFiles
+from node.agent.recovery.absent_content import AbsentContent
 from node.capture.context.context import AgentContext
 from node.capture.root.unprotected import EXTERNAL_LINK, NO_KIND
 from node.capture.watch.service import Watches

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.agent.recloning import OCCUPIED_SECONDS, awaited_checkout, note_checkout
+from node.agent.recovery.recloning import OCCUPIED_SECONDS, awaited_checkout, note_checkout
 from node.base.host.atomic_files import make_node_folder
 from node.commands.restore.publication import private_folder
 from storage.blobstore.store import open_store

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.agent.space_advice import space_advice
+from node.agent.health.space_advice import space_advice
 from protocol.fleet import Kind
 from protocol.values import Batch, Rows
 from storage.manifest.manifest import Manifest

@@ -11,9 +11,9 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from node.agent.api.handlers import runs as run_handlers
-from node.agent.run_monitor import RunMonitor, _Followed
-from node.agent.runs import RunLeases
-from node.agent.shutdown import FinalFlush
+from node.agent.lifecycle.shutdown import FinalFlush
+from node.agent.runs.leases import RunLeases
+from node.agent.runs.monitor import RunMonitor, _Followed
 from node.base.host.batching import BATCH_SECONDS, until_batch
 from node.capture.context.polling import poll_time
 from node.capture.streams import retiring

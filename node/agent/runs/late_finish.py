@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
-from node.agent.runs import RunLeases, Tenure
+from node.agent.runs.leases import RunLeases, Tenure
 from node.base.host.atomic_files import replace_file
 from node.base.ipc.errors import ApiError
 from node.base.ipc.runs import DIRECTORY, FINISHED, INTERRUPTED, RUNNING, UNSAFE

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from node.agent.absent_content import AbsentContent
 from node.agent.alerts.delivery import deliver
 from node.agent.alerts.payload import notice_of_test, payload_of
 from node.agent.alerts.settings import AlertSettingsError, Settings, load_settings
-from node.agent.health import Health
+from node.agent.health.health import Health
+from node.agent.recovery.absent_content import AbsentContent
 from node.base.ipc.errors import ApiError
 from node.capture.context import procedures
 from node.capture.context.polling import next_poll
@@ -31,7 +31,7 @@ from protocol.run_states import RUNNING
 from protocol.values import Record
 
 if TYPE_CHECKING:
-    from node.agent.run_monitor import RunMonitor
+    from node.agent.runs.monitor import RunMonitor
     from node.base.ipc.json_types.nodes import AlertList, AlertRow, AlertSenderRow
     from node.capture.context.context import AgentContext
 

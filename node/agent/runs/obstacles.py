@@ -6,7 +6,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING
 
-from node.agent.admission_status import rejection_reason
+from node.agent.enrollment.admission_status import rejection_reason
 from node.base.ipc.address import default_folder
 from node.base.render.text import in_bytes, in_time
 from protocol import shell
@@ -17,7 +17,7 @@ from protocol.runs.progress import MOVING, Progress, why_share_is_blocked, why_w
 from protocol.runs.reports import Report
 
 if TYPE_CHECKING:
-    from node.agent.rate_limits import Limits
+    from node.agent.transfers.rate_limits import Limits
     from node.capture.context.context import AgentContext
     from node.capture.watch.service import Watches
     from node.capture.watch.watch import Watch

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
-from node.agent.before_shutdown import send_last_writes
+from node.agent.lifecycle.before_shutdown import send_last_writes
 from node.agent.preemption.monitor import NoticePoller, notice_seconds, sources_for
 from node.agent.preemption.notice import PreemptionNotice
 from node.agent.preemption.schedule import ShutdownSchedule

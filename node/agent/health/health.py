@@ -10,14 +10,14 @@ from dataclasses import replace
 from heapq import nsmallest
 from typing import TYPE_CHECKING
 
-from node.agent.local_problems import FINDERS, Examined, Readings
-from node.agent.run_alerts import problem_of
-from node.agent.space_advice import shortage_of
+from node.agent.health.local_problems import FINDERS, Examined, Readings
+from node.agent.health.space_advice import shortage_of
+from node.agent.runs.messages import problem_of
 from protocol.alerts import cluster, reports
 from protocol.alerts.values import Event, Problem, printable, shortened
 
 if TYPE_CHECKING:
-    from node.agent.run_monitor import RunMonitor
+    from node.agent.runs.monitor import RunMonitor
     from node.base.ipc.json_types.nodes import ProblemRow
 
 FOUND_MAX = 5  # per finder; `status` and `risk` list all files

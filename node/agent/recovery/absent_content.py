@@ -22,7 +22,7 @@ from protocol.values import Batch, Digest, Place, StoreId
 from storage.manifest.manifest import ManifestFailedError
 
 if TYPE_CHECKING:
-    from node.agent.survivors import Survivors
+    from node.agent.recovery.survivors import Survivors
     from node.base.ipc.json_types.commands import AdoptionRow
     from node.capture.context.context import AgentContext
 

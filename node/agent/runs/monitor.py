@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from node.agent.run_alerts import alerts_about
-from node.agent.run_index import RunIndex
+from node.agent.runs.index import RunIndex
+from node.agent.runs.messages import alerts_about
 from node.base.ipc.errors import ApiError
 from node.capture.context import procedures
 from node.capture.context.polling import next_poll
@@ -31,8 +31,8 @@ from protocol.streams.output import is_output
 from protocol.values import Batch, Record, text_in
 
 if TYPE_CHECKING:
-    from node.agent.run_obstacles import Obstacles
-    from node.agent.runs import RunLeases
+    from node.agent.runs.leases import RunLeases
+    from node.agent.runs.obstacles import Obstacles
     from node.capture.context.context import AgentContext
 
 POLL_SECONDS = 1.0
