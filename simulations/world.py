@@ -24,6 +24,7 @@ from simulations.checks.failures import Failure
 from simulations.checks.losses import judge_storm
 from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
+from simulations.checks.rules import records
 from simulations.engine.disks import LocalDisk, StoreDisk
 from simulations.engine.links import Links
 from simulations.engine.manifest import MemoryCatalog
@@ -96,6 +97,7 @@ class World:
         self.seed = seed
         self.schedule = Schedule()
         self.oracle = Oracle(self.schedule, fleet)
+        self.oracle.on_record = lambda record: records.recording(self.oracle, record)
         bites: dict[str, int] = {}
         chance = Random(f"{seed}/network")
         links = Links(seed, chance, options.equal_latency_ms)

@@ -35,6 +35,7 @@ from protocol.names import OWN_FOLDER, private_facts, rescued_path
 from protocol.scope import GuestScope
 from protocol.swim.view import NOTHING, Base
 from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
+from simulations.checks.rules import answers, deletions, records, traffic, writes
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.manifest import MemoryCatalog, Tables
 from simulations.engine.meters import Meter
@@ -132,7 +133,7 @@ class SimNode:
         blobstore.on_full = lambda: env.optimizations.short_of_space(self.name)
         blobstore.seconds = lambda: self.clock_ms() / 1000
         if self.version is CURRENT:
-            blobstore.on_replace = lambda path, there, record: env.oracle.replacing(name, path, there, record)
+            blobstore.on_replace = lambda path, there, record: writes.replacing(env.oracle, name, path, there, record)
             blobstore.is_for_replicas = lambda path: self.core.ctx.fleet.is_for_replicas(path)  # noqa: PLW0108
         blobstore.recorded = lambda path, inode: (path, inode) in self.watcher.claims.recorded
         return blobstore
@@ -404,18 +405,18 @@ class SimNode:
 
     def _durable(self, effect: f.Log | f.Commit) -> None:
         if isinstance(effect, f.Log):
-            self.env.oracle.logging(self.name, effect.entry.record)
+            records.logging(self.env.oracle, self.name, effect.entry.record)
             self.uploader.accepted(effect.entry.record)
         self.committer.add(effect)
 
     def _release(self, effect: f.Release) -> None:
         for record in effect.records:
-            self.env.oracle.released(self.name, record)
+            deletions.released(self.env.oracle, self.name, record)
         self.committer.release(effect.records)
 
     def send(self, effect: f.Send) -> None:
         message = effect.message
-        self.env.oracle.sending(self.name, effect.peer, message)
+        traffic.sending(self.env.oracle, self.name, effect.peer, message)
         frame = self.env.network.send(self.name, effect.peer, message)
         self.meter.messages[type(message).__name__] += bool(frame)
         self.meter.control_bytes += len(frame)
@@ -445,15 +446,15 @@ class SimNode:
             self.later(index * 3, self.send, f.Send(peer, message))
 
     def _reserve(self, effect: f.Reserve) -> None:
-        self.env.oracle.reserving(
-            self.name, effect.peer, self._reported_space, [p.record.digest for p in effect.parcels]
+        writes.reserving(
+            self.env.oracle, self.name, effect.peer, self._reported_space, [p.record.digest for p in effect.parcels]
         )
         delay = between(self.random, 0, RESERVE_MS)
         self.later(delay, self._reserved, effect.peer, effect.transfer, effect.parcels)
 
     def _reserved(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> None:
         missing, refused = self.blobstore.reserve(peer, transfer, parcels)
-        self.env.oracle.reserved(self.name, self.store.used_bytes(), self.blobstore.cap_bytes(), refused)
+        writes.reserved(self.env.oracle, self.name, self.store.used_bytes(), self.blobstore.cap_bytes(), refused)
         if peer != self.name and not all(refused):
             self.expected[peer, transfer] = None
         self.handle(Reserved(peer, transfer, missing, refused))
@@ -464,7 +465,7 @@ class SimNode:
         self.blobstore.unreserve(effect.peer, effect.transfer)
 
     def _publish(self, effect: f.Publish) -> None:
-        self.env.oracle.publishing(self.name, effect)
+        writes.publishing(self.env.oracle, self.name, effect)
         self.later(between(self.random, 1, PUBLISH_MS), self._rename, effect)
 
     def _rename(self, effect: f.Publish) -> None:
@@ -485,7 +486,7 @@ class SimNode:
         self.handle(Published(op, tuple(done), tuple(failed), tuple(work.moved)))
 
     def _unlink(self, effect: f.Unlink) -> None:
-        self.env.oracle.unlinking(self.name, effect.places)
+        deletions.unlinking(self.env.oracle, self.name, effect.places)
         if self.is_recent:
             self.trash.unlinking(effect)
         self.blobstore.unlink(effect.places)
@@ -537,7 +538,7 @@ class SimNode:
             self.handle(Timer(timer.token))
 
     def _answer(self, effect: f.Answer) -> None:
-        self.env.oracle.answered(self.name, effect)
+        answers.answered(self.env.oracle, self.name, effect)
 
     def _scan(self, effect: f.Scan) -> None:
         self.later(between(self.random, 1, 20), self._scanned, effect)
@@ -552,7 +553,7 @@ class SimNode:
 
     def _exit(self, effect: f.Exit) -> None:
         self.count_hit("left")
-        self.env.oracle.left(self.name, effect.unsafe)
+        answers.left(self.env.oracle, self.name, effect.unsafe)
         self.later(0, self._end, False, True)
 
     # --- disk state ---

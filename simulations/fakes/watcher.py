@@ -18,6 +18,7 @@ from protocol.names import folder_name, held_path, is_folder_path, kind_in, name
 from protocol.replication.removals import standing
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import NO_DIGEST, Digest, Place
+from simulations.checks.rules import records
 from simulations.engine.disks import SimFile, folder_digest
 from simulations.engine.rng import between
 
@@ -279,7 +280,7 @@ class SimWatcher:
         if not known:
             self.node.count_hit("found_without_history")
         elif not file.users:
-            self.node.env.oracle.published_file_found(self.node.name, name, file.digest)
+            records.published_file_found(self.node.env.oracle, self.node.name, name, file.digest)
         source = self._source(file, place, fleet.copy_max_bytes(kind, self.node.name))
         self.node.count_hit(f"accepted_{type(source).__name__.lower()}")
         self._keep_last_save(path, file)

@@ -10,6 +10,7 @@ from protocol.events import Drain, Notice
 from protocol.values import Record
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
+from simulations.checks.rules import deletions
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
@@ -47,7 +48,7 @@ class Shutdowns:
             self.oracle.closed.setdefault(node.name, {})["is drained"] = None
             for record in stored:
                 is_destroyed = self.oracle.destroyed_since(record.digest, asked_ms, ())
-                is_unnoticed = bool(self.oracle.unnoticed_losses(node.name, record.digest))
+                is_unnoticed = bool(deletions.unnoticed_losses(self.oracle, node.name, record.digest))
                 needed = not (self.oracle.superseded(record) or is_destroyed or is_unnoticed)
                 if needed and not self.oracle.elsewhere(record.digest, node.store):
                     self.oracle.violation(

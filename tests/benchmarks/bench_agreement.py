@@ -144,7 +144,7 @@ def spread(large: bool) -> None:
 
 
 def _depths(world: World) -> dict[tuple[str, RecordKey], int]:
-    return {(node, key): hop for key, hops in world.oracle._hop.items() for node, hop in hops.items()}
+    return {(node, key): hop for key, hops in world.oracle.hops_to.items() for node, hop in hops.items()}
 
 
 def loss(large: bool) -> None:

@@ -20,6 +20,7 @@ from protocol.events import (
 )
 from simulations import run
 from simulations.checks.oracle import Request
+from simulations.checks.rules import answers
 from simulations.scenarios import Case, build, build_case
 from simulations.world import World
 
@@ -111,7 +112,7 @@ def test_a_root_may_vanish_in_the_instant_in_which_a_put_is_answered() -> None:
 
     def answer_a_put() -> None:
         request = oracle.ask(Request(node.name, "put", record.name, record.digest, 0, 10_000))
-        oracle.answered(node.name, Answer(request, record=record))
+        answers.answered(oracle, node.name, Answer(request, record=record))
 
     del node.disk.wal[record.key]  # only the file backs the answer
     node.lose_root()

@@ -1,0 +1,52 @@
+"""Rules for what a node may accept and write to its root."""
+
+from __future__ import annotations
+
+from protocol.effects import Publish
+from protocol.names import is_composite
+from protocol.values import (
+    Digest,
+    NodeId,
+    Record,
+)
+from simulations.checks import retention
+from simulations.checks.failures import Failure
+from simulations.checks.oracle import Oracle
+from simulations.engine.disks import SimFile
+
+
+def replacing(oracle: Oracle, node: NodeId, path: str, there: SimFile, record: Record) -> None:
+    """Check that writing a replica does not overwrite a file that a user wrote and that must be kept."""
+    if not retention.may_replace(oracle, node, there, record):
+        oracle.violation(
+            f"{node} replaced its user's own file {path} with {record.name} of {record.origin}", Failure.HARM
+        )
+
+
+def reserving(
+    oracle: Oracle, node: NodeId, peer: NodeId, space: tuple[bool, bool] | None, digests: list[Digest]
+) -> None:
+    fetching = [r.digest for r in oracle.requests.values() if r.node == node and r.what == "get"]
+    is_replication = peer != node and any(digest not in fetching for digest in digests)
+    if is_replication and not (space and space[0]):
+        oracle.violation(f"{node} accepts data from {peer} although its disk is at its cap", Failure.HARM)
+    for reason in oracle.closed.get(node, ()) if peer != node else ():
+        oracle.violation(f"{node} {reason} and accepts data from {peer}")
+    if is_replication and oracle.fleet.host(node).excluded:
+        oracle.violation(f"{node} is excluded from sync and accepts data from {peer}")
+
+
+def reserved(oracle: Oracle, node: NodeId, used_bytes: int, cap_bytes: int, refused: tuple[str, ...]) -> None:
+    if not all(refused) and used_bytes > cap_bytes:
+        oracle.violation(f"{node} reserved space up to {used_bytes} bytes, over its cap of {cap_bytes}", Failure.HARM)
+
+
+def publishing(oracle: Oracle, node: NodeId, effect: Publish) -> None:
+    for item in effect.items:
+        is_own = item.record.origin == node or item.record.key in oracle.disks[node].wal
+        is_own |= item.source is not None and not item.source.published  # its user's file has the same content
+        is_own_private_file = is_own and not (item.path or item.beside)
+        if oracle.fleet.host(node).excluded and not is_own_private_file:
+            oracle.violation(f"{node} is excluded from sync and publishes {item.record.name}")
+        if is_composite(item.record.name) and (item.path or item.beside):
+            oracle.violation(f"{node} publishes {item.record.name} at {item.path or item.beside}")
