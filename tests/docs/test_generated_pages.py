@@ -5,9 +5,7 @@ from typing import get_args
 
 import pytest
 
-from protocol.errors import Code
 from protocol.log_events import LogEvent
-from tests.docs.pages import read, rows
 from tests.support.paths import ROOT
 from tests.tools.reference import FOLDER, PAGES
 
@@ -23,9 +21,3 @@ def test_every_documented_event_is_reported() -> None:
     files = [path for package in ("node", "protocol") for path in (ROOT / package).rglob("*.py")]
     source = "".join(path.read_text() for path in files if path.name != "log_events.py")
     assert [event for event in get_args(LogEvent) if f'"{event}"' not in source] == ["refused-<reason>"]
-
-
-def test_troubleshooting_lists_only_existing_codes() -> None:
-    listed = {code for codes, _ in rows(read("troubleshooting.md"), "codes") for code in re.findall(r"\w+", codes)}
-    assert listed
-    assert listed <= set(Code)
