@@ -1,6 +1,5 @@
 """The generated pages are current, and the names on them are those that the product and the manual use."""
 
-import re
 from typing import get_args
 
 import pytest
