@@ -62,9 +62,9 @@ def closing_message(
     """
     was_stopped = state in (runs.PREEMPTED, runs.STOPPED)
     result = f"{options.name} was {state}" if was_stopped else f"{options.name} {state}"
-    advice = "" if state == runs.FINISHED else "; the same line continues it on any machine"
+    advice = "" if state == runs.FINISHED else "; the same line restores its files on any machine"
     if advice and may_start_over:
-        advice = "; the same line restores its files on any machine, but the command may start over"
+        advice += ", but the command may start over"
     if deleted and coverage.has_had_files:
         return f"{result}, and its command has deleted {' and '.join(map(str, deleted))}{advice}"
     if options.unprotected:

@@ -124,7 +124,7 @@ def test_a_rejected_checkpoint_is_not_called_resumed_and_the_next_disk_starts_ov
         machine.join(token_of(fleet), "rented")
         train = ["env", "-C", tmp_path / "code", sys.executable, "train.py"]
         assert machine.run("run7", [*train, machine.outputs, 6]) == 3
-        assert "the same line continues" in machine.said().splitlines()[-1]
+        assert machine.said().splitlines()[-1].endswith("the same line restores its files on any machine")
         (tmp_path / "code/reward.py").write_text("FIXED = True")
         machine.env["FIRST_STEP"] = "typo"
         assert machine.run("run7", [*train, machine.outputs, 6]) == 75

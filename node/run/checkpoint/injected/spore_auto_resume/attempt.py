@@ -72,7 +72,7 @@ def say(message: str) -> None:
 
 
 def warn_unresumable(message: str) -> None:
-    """Warn that the next attempt may start over, and keep `spore run` from saying that it continues."""
+    """Warn that the next attempt may start over, and have `spore run` repeat that in its last line."""
     mark(UNRESUMABLE)
     say(f"warning: {message}")
 
