@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import sys
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import numpy
 import pytest
 
 from node.run.checkpoint.injected.spore_auto_resume import data, description, floats
 from node.run.checkpoint.injected.spore_auto_resume.labels import Label
+from tests.support.known_faults import known_fault
 
 
 def label_of(value: object) -> Label:
@@ -17,7 +23,12 @@ def label_of(value: object) -> Label:
 @pytest.mark.parametrize(
     ("before", "after", "is_same"),
     [
-        (0.130660474300, 0.130660489201, True),
+        (0.13066047430038452, 0.13066048920154572, True),
+        (0.3921568 / 3, 0.3921569 / 3, True),
+        (numpy.float32([0.13066047, 2.5]), numpy.float32([0.13066049, 2.5]), True),
+        (20240101.1, 20240101.2, False),
+        (240101.4, 240101.5, False),
+        (2401.12345, 2401.12346, False),
         (206855.8125, 206855.828125, True),
         (1700000000.125, 1700086400.125, False),
         (2460000.5, 2460030.5, False),
@@ -26,12 +37,44 @@ def label_of(value: object) -> Label:
     ],
 )
 def test_times_and_versions_are_not_rounding_errors(before: object, after: object, is_same: bool) -> None:
-    saved = label_of(before)
-    call = label_of(after)
-    assert (floats.aligned(saved, call).essentials == call.essentials) == is_same
+    for wrap in (lambda value: value, lambda value: [value, 1 / 3], lambda value: {"data": value}):
+        saved = label_of(wrap(before))
+        call = label_of(wrap(after))
+        assert (floats.aligned(saved, call).essentials == call.essentials) == is_same
+
+
+@pytest.mark.parametrize(("values", "is_same"), [(["20240101.1", "20240101.2"], False), ([1 / 3, 1 - 2 / 3], True)])
+def test_the_command_line_is_exact_and_a_loop_may_compute(monkeypatch: pytest.MonkeyPatch, values, is_same) -> None:
+    monkeypatch.setenv("SPORE_ATTEMPT", "run7/1")
+    monkeypatch.setattr(description.weights, "initial", lambda model: [])
+    monkeypatch.setattr(description.sources, "note", lambda file: None)
+    labels = []
+    for value in values:
+        monkeypatch.setattr(sys, "argv", ["train.py", "--data", f"2401.1234{len(labels)}", str(value)])
+        label = description.describe(MagicMock(modules=lambda: [object()]), "out", [])
+        label.sketches.update(floats.take(label))
+        labels.append(label)
+    saved = floats.aligned(*labels)
+    assert description.differences(saved.details, label.details) == ["the command line differs"]
+    assert (saved.essentials == label.essentials) == is_same
 
 
 def test_data_with_the_times_of_another_hour_differs() -> None:
     saved, call = (label_of(data.digest_of([start + each / 7 for each in range(9)])) for start in (1.7e9, 1.7e9 + 3600))
     assert call.sketches
     assert floats.aligned(saved, call).essentials != call.essentials
+
+
+def test_computed_data_is_recognized_in_memory_and_in_a_file(tmp_path: Path) -> None:
+    def is_recognized(store) -> bool:
+        values = numpy.sin(numpy.arange(1, 100, dtype="float32"))
+        saved, call = (label_of(data.digest_of(store(each))) for each in (values, numpy.nextafter(values, 2)))
+        return floats.aligned(saved, call).essentials == call.essentials
+
+    def in_file(values) -> Path:
+        numpy.save(tmp_path / "features.npy", values)
+        return tmp_path / "features.npy"
+
+    assert is_recognized(numpy.array)
+    with known_fault("Resume on other hardware"):
+        assert is_recognized(in_file)

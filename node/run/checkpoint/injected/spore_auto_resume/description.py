@@ -136,8 +136,6 @@ def _is_configuration(kind: type) -> bool:
 def text(value: object) -> str:
     """Describe a value. Only numbers stay readable, because a string may be a secret and checkpoints get published."""
     plain = _plain(value)
-    if isinstance(value, str):  # a version may look like a float
-        return f"#{digest(plain)}"
     is_readable = value is None or isinstance(value, (int, float))
     return floats.note_setting(str(plain) if is_readable else f"#{digest(plain)}", plain)
 
@@ -149,7 +147,7 @@ def _plain(value: Any, depth: int = 0) -> object:
     if isinstance(value, (str, os.PathLike)):
         return portable(str(value))
     if value is None or isinstance(value, (int, float)) or getattr(type(value), "ndim", None):
-        return f"{value:.12g}" if isinstance(value, float) else str(value)
+        return identity.note_number(value, f"{value:.12g}" if isinstance(value, float) else str(value))
     if isinstance(value, partial):
         value = [value.func, value.args, value.keywords]
     elif _is_configuration(type(value)):

@@ -17,7 +17,7 @@ from hashlib import sha256
 from importlib import import_module
 from typing import Any
 
-from .identity import digest
+from .identity import computed_numbers, digest
 from .labels import Label
 
 # Errors, as fractions of a typical value.
@@ -134,9 +134,10 @@ class Sketch:
 def note_setting(described: str, plain: object) -> str:
     """Keep the decimals of a setting if the script has computed one, such as the data's mean. Returns `described`."""
     text = ascii(plain)
-    decimals = _DECIMAL.findall(text)
+    decimals = [each for each in _DECIMAL.findall(text) if each in computed_numbers]
     if any(map(_COMPUTED.search, decimals)):
-        noted[described] = {"exact": digest(_DECIMAL.sub(" # ", text).split()), "decimals": decimals}
+        rest = _DECIMAL.sub(lambda found: " # " if found[0] in computed_numbers else found[0], text)
+        noted[described] = {"exact": digest(rest.split()), "decimals": decimals}
     return described
 
 
@@ -145,6 +146,7 @@ def take(label: Label) -> dict[str, dict[str, Any]]:
     described = [*label.essentials.values(), *label.details.values(), *label.weights]
     sketches = {each: noted[each] for each in described if noted.get(each)}
     noted.clear()
+    computed_numbers.clear()
     return sketches
 
 

@@ -8,6 +8,7 @@ import linecache
 import os
 import re
 import sys
+from array import array
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -45,6 +46,7 @@ _DECIMAL = re.compile(r"(?<![0-9.])[0-9](?:(?:\.[0-9]+)?e-[0-9]{1,2}|\.[0-9]+)(?
 _MONTH = "(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)"
 
 step_limit: ContextVar[object] = ContextVar("step_limit", default=None)  # of the call that is being described
+computed_numbers: set[str] = set()  # those in its settings that another processor may round differently
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,17 @@ def portable(text: str) -> str:
     if "/" not in text:
         return text
     return VARYING.sub("#", os.path.basename(text) if text.startswith("/") else text)
+
+
+def note_number(value: object, text: str) -> str:
+    """Return the text of a number or an array, and add it to `computed_numbers` unless it can only be a literal.
+
+    A result with a rounding error fills a float64, or is exactly a float32. A version such as 20240101.1 is neither.
+    """
+    is_literal = isinstance(value, float) and value == float(f"{value:.12g}") and value not in array("f", [value])
+    if not is_literal:
+        computed_numbers.update(re.findall(r"[-+.e0-9]+", text))
+    return text
 
 
 def digest(value: object) -> str:
@@ -163,11 +176,11 @@ def simplified(value: object, depth: int = 0) -> object:
     new call, which starts from step 0.
     """
     if value is None or isinstance(value, (int, float)):
-        return str(value)
+        return note_number(value, str(value))
     if isinstance(value, (str, os.PathLike)):
         return _without_varying(str(value))
     if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0:
-        return str(value)
+        return note_number(value, str(value))
     if depth < DEPTH_MAX and isinstance(value, Mapping) and len(value) <= ITEMS_MAX:
         return sorted(ascii([simplified(key), simplified(item, depth + 1)]) for key, item in value.items())
     if depth < DEPTH_MAX and isinstance(value, (list, tuple)):
