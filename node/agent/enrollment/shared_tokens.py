@@ -37,7 +37,7 @@ class SharedTokens(Follower):
         self._lock = asyncio.Lock()
         self._trouble = ""
         self._published: dict[str, TokenEntry] = {}  # the merged facts in the manifest, by token
-        self._basis: tuple[range, bytes] | None = None  # the days and CAs for which they were read
+        self._read_days: dict[bytes, range] = {}  # their days of expiry, under the CAs that verified them
         self._changed_documents: set[str] = set()  # since then
 
     def on_document(self, name: str) -> None:
@@ -53,7 +53,7 @@ class SharedTokens(Follower):
         """Merge the published facts into the store, and publish the missing ones. A failure is logged once."""
         if not self._context.contexts.identity.issuer:
             self._changed_documents.clear()
-            self._basis = None
+            self._read_days = {}
             return
         trouble = ""
         try:
@@ -86,16 +86,16 @@ class SharedTokens(Follower):
         ]
 
     def _read(self, days: range, changed: set[str]) -> None:
-        """Update `_published`. All documents are read once a day, and after a change of the CAs."""
-        basis = (days, self._context.contexts.identity.ca_pem)
-        subfolders = list(map(str, days))
-        if basis == self._basis:
-            subfolders = [name for name in changed if name.partition("/")[0] in subfolders]
-        else:
-            self._published = {}
-        self._basis = None  # in case the read fails
-        self._published = with_facts(self._published, filter(None, map(_parse, self._folder.read(subfolders))))
-        self._basis = basis
+        """Update `_published`. All documents are read after a start, and after a change of the CAs."""
+        ca_pem = self._context.contexts.identity.ca_pem
+        known_days = set(days).intersection(self._read_days.get(ca_pem, ()))
+        subfolders = [str(day) for day in days if day not in known_days]
+        known_folders = set(map(str, known_days))
+        subfolders += [name for name in changed if name.partition("/")[0] in known_folders]
+        kept = {key: entry for key, entry in self._published.items() if entry.expires_at // DAY_SECONDS in known_days}
+        self._read_days = {}  # in case the read fails
+        self._published = with_facts(kept, filter(None, map(_parse, self._folder.read(subfolders))))
+        self._read_days = {ca_pem: days}
 
 
 def _parse(payload: Any) -> tuple[str, TokenEntry] | None:

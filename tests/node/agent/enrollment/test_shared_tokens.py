@@ -9,10 +9,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from node.agent.enrollment.documents import SignedFolder
-from node.agent.enrollment.shared_tokens import SharedTokens
+from node.agent.enrollment.shared_tokens import DAY_SECONDS, SharedTokens
 from node.peers.pki.token_entries import Join, TokenEntry
 from node.peers.pki.tokens import TokenStore
 from protocol.gossip.documents import TOKENS
+from tests.support.known_faults import known_fault
 
 
 def test_a_join_and_a_revocation_spread_without_a_read_of_earlier_joins(
@@ -47,4 +48,13 @@ def test_a_join_and_a_revocation_spread_without_a_read_of_earlier_joins(
     spread(replace(token, joins=tuple(Join(f"spot{number}", "key", 1) for number in range(50))))
     assert spread(replace(token, joins=(Join("new", "key", 2),))).uses_left == 49
     assert len(read_names) == len(issuers)
+
+    monkeypatch.setattr(time, "time", lambda: 1_000_000 + DAY_SECONDS)
+    assert spread(replace(token, joins=(Join("tomorrow", "key", 3),))).joins[-1].node == "tomorrow"
+    assert len(read_names) == len(issuers)
+
+    issuers[1] = SharedTokens(MagicMock(token_store=stores[1], node="a"))
+    spread(token)
+    with known_fault("Slow join after a start"):
+        assert len(read_names) < 50
     assert spread(replace(token, revoked=True)).revoked
