@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import SshTunnel
 
 FILE = "ssh_tunnels.json"
+OUTAGES_FILE = "ssh_outages.json"  # a separate file, because 0.6.0 rejects a tunnel with an unknown field
 HEARTBEAT_SECONDS = 2.0
 BACKOFF_SHARE = 0.1  # the delay is this share of the outage, so that a short outage ends soon
 BACKOFF_SECONDS_MAX = 120.0
@@ -59,10 +60,6 @@ class Keeper:
         seconds = round(time.monotonic() - self._since, 1)
         state = "down" if self.why else "up"
         return {"host": self.login.host, "port": self.login.port, "state": state, "seconds": seconds, "why": self.why}
-
-    def stored_fields(self) -> dict[str, Any]:
-        outage = {"failed_hours": self.failed_hours} if self.failed_hours else {}  # 0.6.0 rejects this field
-        return asdict(self.login) | outage
 
     async def _run(self) -> None:
         while True:
@@ -114,9 +111,10 @@ class SshTunnels:
     async def start(self) -> None:
         self._context.spawn(self._count_hours())
         try:
+            outages = await asyncio.to_thread(self._load_outages)
             for fields in await asyncio.to_thread(self._load):
-                failed_hours = int(fields.pop("failed_hours", 0))
-                self._keep(Login(**fields)).failed_hours = failed_hours
+                login = Login(**fields)
+                self._keep(login).failed_hours = outages.get(login.host, 0)
         except (OSError, ValueError, TypeError) as error:
             message = f"{self._path} is ignored ({error}); run `spore invite --ssh HOST` again"
             self._context.report(Report("warning", "ssh_tunnel", message))
@@ -189,8 +187,16 @@ class SshTunnels:
         return self._keepers[login.host]
 
     async def _store(self, hosts: Iterable[str]) -> None:
-        logins = [self._keepers[host].stored_fields() for host in hosts]
+        outages = {host: self._keepers[host].failed_hours for host in hosts}
+        logins = [asdict(self._keepers[host].login) for host in outages]
+        await asyncio.to_thread(replace_file, self._path.with_name(OUTAGES_FILE), json.dumps(outages).encode())
         await asyncio.to_thread(replace_file, self._path, json.dumps(logins).encode())
+
+    def _load_outages(self) -> dict[str, int]:
+        with suppress(OSError, ValueError, TypeError):  # the count begins again
+            stored = dict(json.loads(self._path.with_name(OUTAGES_FILE).read_bytes()))
+            return {host: int(hours) for host, hours in stored.items()}
+        return {}
 
     def _load(self) -> list[dict[str, Any]]:
         if not self._path.exists():

@@ -1,6 +1,7 @@
 """An issuer stops dialing a destroyed machine. A script replaces ssh."""
 
 import asyncio
+import json
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -45,5 +46,7 @@ def test_hours_of_failure_add_up_across_restarts(tmp_path: Path, run_state: str,
     assert asyncio.run(home.runs_for(hours + 1, Login("gpu", [], 20_000, str(tmp_path), ""))) == ["up"]
     ssh.unlink()
     assert asyncio.run(home.runs_for(hours)) == ["down"]
+    [stored] = json.loads((tmp_path / "identity/ssh_tunnels.json").read_text())
+    assert stored.keys() == {"host", "arguments", "port", "path", "auth_socket"}, "0.6.0 rejects other fields"
     assert asyncio.run(home.runs_for(1)) == []
     assert asyncio.run(home.runs_for(0)) == []
