@@ -15,7 +15,6 @@ from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, 
 VERSIONS_MAX = 256  # versions of one name per lookup; retention keeps far fewer
 SHARERS_MAX = 256  # records with the same digest per lookup
 MANY_ROWS_MAX = 20_000  # rows per multi-key lookup: 100 ms of work; a message names 2,000 keys at most
-HOLDERS_MAX = 4096  # live holders of one digest: more than any fleet has stores
 STATEMENTS_MAX = 256  # of one digest per lookup; thousands of former rentals may have held one model
 
 Holders = tuple[tuple[NodeId, StoreId], ...]  # from present holdings, sorted

@@ -9,7 +9,7 @@ from pathlib import Path
 from spore import databases
 from spore.connection import Location
 from spore.errors import Refused
-from spore.portable.sqlite_files import SIDECARS
+from spore.portable.sqlite_files import database_of
 from spore.portable.walk import walk
 from spore.values import Verdict
 
@@ -77,7 +77,7 @@ def _types_below(folder: Path) -> dict[str, str]:
     """Return the type of each path below a directory, as text for a message. A database includes its sidecar files."""
     found = {}
     for path, entry in walk(folder):
-        if path.endswith(SIDECARS) and _is_database(folder / path.rpartition("-")[0]):
+        if (database := database_of(path)) and _is_database(folder / database):
             continue
         if entry.is_symlink():
             found[path] = f"a link to {os.readlink(entry.path)}"

@@ -12,7 +12,6 @@ from node.agent.api.snapshots import newest_snapshot
 from node.agent.health.only_copies import only_copies
 from node.base.ipc.address import CLUSTER_RISKS_MAX
 from protocol import shell
-from protocol.catalog import HOLDERS_MAX
 from protocol.clock import age_ms
 from protocol.composites import INHERITED_MARK
 from protocol.errors import Code, Reason, code_in
@@ -28,6 +27,7 @@ from protocol.streams.pruning import is_active
 from protocol.streams.summary import stream_of
 from protocol.values import Record
 
+HOLDERS_MAX = 4096  # live holders of one digest: more than any fleet has stores
 ROWS_BETWEEN_TURNS = 100  # records checked before yielding to the event loop
 ROWS_SPARE = 2_000  # extra rows collected before the least urgent ones are dropped
 RISK_ROWS_MAX = 10_000  # queued repairs that are listed; `status` has the totals
