@@ -20,6 +20,7 @@ import yaml
 from tests.support.clusters.netns import Machines, machines
 from tests.support.clusters.recipes import installed, only_child, validator
 from tests.support.components.command_line import until
+from tests.support.known_faults import known_fault
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -220,3 +221,12 @@ def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(mani
         assert kubelet.stop(training) == 75
         assert kubelet.stop(agent) in codes
     assert "spore-1.spore.default.svc:7946" in kubelet.spore("peers", "--json")
+
+
+@pytest.mark.parametrize("word", ["2.0", "no"])
+def test_an_unquoted_word_is_passed_as_typed_or_refused(tmp_path: Path, word: str) -> None:
+    typed = tmp_path / "values.yaml"
+    typed.write_text(f"runs:\n  run7:\n    command: [train, {word}]\n")
+    done = helm("template", "spore", "--values", str(typed), values=VALUES | {"runs": {"run7": RUN}})
+    with known_fault("Unquoted Helm values"):
+        assert "in quotes" in done.stderr or pod_of(done.stdout, "Job")["containers"][0]["args"] == ["train", word]

@@ -14,6 +14,7 @@ from tests.support.clusters.attempts import kill
 from tests.support.clusters.rented import Machine
 from tests.support.clusters.set_ups import SetUp, set_ups
 from tests.support.disks.trees import safetensors, write
+from tests.support.known_faults import known_fault
 
 pytestmark = pytest.mark.system
 
@@ -111,3 +112,13 @@ def test_the_command_lists_only_its_own_files(set_up: SetUp, machine: Machine, t
     places = [private_directory(folder, machine.data) for folder in (project, machine.outputs)]
     assert all(str(place) in machine.said() for place in places)
     assert {file.read_text() for place in places for file in place.rglob("*") if file.is_file()} >= set(kept)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("set_up", ["to"], indirect=True)
+def test_a_run_that_was_deleted_in_its_bucket_does_not_continue(set_up: SetUp, machine: Machine) -> None:
+    assert train(machine, "gone") == UNFINISHED, machine.said()
+    set_up.spore("rm", "gone", "--yes")
+    train(machine, "gone")
+    with known_fault("Removed run continues"):
+        assert (machine.outputs / "walkers.xyz").read_text() == "gone\n"

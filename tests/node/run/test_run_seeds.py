@@ -17,6 +17,7 @@ from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.injected.spore_auto_resume import rejections
 from node.run.checkpoint.injected.spore_auto_resume.labels import Label
 from node.run.checkpoint.seeds import write_seeds
+from tests.support.known_faults import known_fault
 
 SCRIPT = """
 import multiprocessing, os, random, sys
@@ -195,3 +196,17 @@ def test_threads_can_build_tuples_while_others_open_files(tmp_path: Path) -> Non
         "print('game', len(list(ThreadPoolExecutor(8).map(shard, range(300)))))"
     )
     assert attempt(tmp_path, *program(code))[1] == ["300"]
+
+
+@pytest.mark.slow(cases=["socket"])
+@pytest.mark.parametrize(
+    "code",
+    ["open('games.log', 'a').write(game)", "import socket; ends = socket.socketpair(); ends[0].send(game.encode())"],
+    ids=["log", "socket"],
+)
+def test_a_game_that_has_left_the_process_is_not_played_again(tmp_path: Path, code: str) -> None:
+    command = program(f"game = str(random.random()); print('game', game); {code}; train()")
+    _, [first] = attempt(tmp_path, *command)
+    _, [second] = attempt(tmp_path, *command)
+    with known_fault("Repeated random numbers"):
+        assert first != second

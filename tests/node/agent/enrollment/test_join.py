@@ -18,11 +18,13 @@ import pytest
 from node.agent.enrollment.installed_config import HOSTS_FILE
 from node.agent.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, NodeStatus
 from node.agent.enrollment.join import Joined, JoinError, join_cluster
+from node.base.host import tcp
 from node.peers.pki.certificates import DAY_SECONDS, create_csr
 from node.peers.pki.identity import Identity, IdentityError, begin_join
 from node.peers.pki.tls import join_server_context, unverified_join_context
 from node.peers.pki.tokens import TOKENS_FILE, TokenStore, parse_token
 from tests.support.components.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
+from tests.support.known_faults import known_fault
 
 
 @pytest.fixture
@@ -491,4 +493,24 @@ def test_tls_below_1_3_is_refused(a: Identity) -> None:
                 await asyncio.to_thread(try_old, issuer.listener.port)
             await until(lambda: issuer.told("refused-protocol"))
 
+    run(story)
+
+
+def test_a_join_avoids_or_names_a_path_that_drops_large_packets(a: Identity, tmp_path: Path, monkeypatch) -> None:
+    handshake = ssl.SSLSocket.do_handshake
+
+    def stall_in_large_segments(sock: ssl.SSLSocket, block: bool = False) -> None:
+        if sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) > tcp.SMALL_SEGMENT_BYTES:
+            raise TimeoutError
+        handshake(sock, block)
+
+    async def story() -> None:
+        async with Node(a) as issuer:
+            [result] = await asyncio.gather(join(issuer.token(ephemeral=True), tmp_path / "b"), return_exceptions=True)
+            with known_fault("Dropped large packets"):
+                assert isinstance(result, Joined) or "large packets" in str(result)
+            monkeypatch.setattr(tcp, "small_segments", {("127.0.0.1", issuer.listener.port)})
+            await join(issuer.token(ephemeral=True), tmp_path / "c", "c")
+
+    monkeypatch.setattr(ssl.SSLSocket, "do_handshake", stall_in_large_segments)
     run(story)
