@@ -442,10 +442,6 @@ class Membership:
             return False
         return not (node in self.ctx.fleet.hosts or self.swim.is_alive(node) or self.is_connected(node))
 
-    def has_vanished(self, node: NodeId) -> bool:
-        """Whether this run has seen a rental stay away for `REAP_MS`. Until then it may be cut off, and still write."""
-        return node in self.gone and self.ctx.now_ms - self._first_dials_by_ms >= REAP_MS
-
     def is_forgotten(self, row: Member) -> bool:
         return self.is_absent_since(row.node, self.horizon_ms, row)
 

@@ -31,18 +31,12 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
     """List the other nodes that match the patterns and must agree before the group is destroyed.
 
-    A node is left out if it has never joined, was removed, or has left or vanished with nothing under-replicated.
+    A node is left out only if it has never joined or was removed. The last report of an absent one proves nothing: its
+    machine may still write, or have a last copy.
     """
     members = agent.core.members
-    nodes = []
-    for node in sorted({*members.peers, *members.gone, *members.guests}):
-        row = members.row(node) if matches_any(tuple(patterns), node) else None
-        if row is None or row.node in members.removed:
-            continue
-        has_left_cleanly = not row.at_risk_count and (members.has_left(node) or members.has_vanished(node))
-        if not has_left_cleanly:
-            nodes.append(row.node)
-    return nodes
+    known = {*members.peers, *members.gone, *members.guests}.difference(members.removed)
+    return sorted(node for node in known if matches_any(tuple(patterns), node) and members.row(node))
 
 
 async def ask_members(
@@ -64,7 +58,8 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
         remove = shell.command("spore", "remove", node)
         if members.is_ephemeral(node):
             remove += " --keep-token"  # others may share the token
-        return _unsafe(Code.PEER_UNREACHABLE, f"it is down; start its agent, or run `{remove}` if it is gone for good")
+        why = f"it is down; start its agent, or if it is gone for good, leave it out of --with or run `{remove}`"
+        return _unsafe(Code.PEER_UNREACHABLE, why)
     if node in members.guests:
         why = "it is a guest, which cannot be asked and holds no replicas"
         return _unsafe(Code.PEER_UNREACHABLE, f"{why}; run `spore safe` on it, and leave it out of --with")

@@ -6,7 +6,6 @@ from protocol.alerts import reports
 from protocol.alerts.cluster import Survey
 from protocol.alerts.records import RENEWED, UNDELIVERED
 from protocol.alerts.values import Event, Inputs, Problem, shortened
-from protocol.swim.reconnection import REAP_MS
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, Bench, member, record
 from tests.support.known_faults import known_fault
@@ -73,13 +72,6 @@ def test_every_code_fits_into_one_record_and_an_older_sender_gets_its_text(alpha
 
 def test_a_message_is_not_cut_inside_a_command():
     assert shortened("run `spore rm model/old`", 20) == "run "
-
-
-def test_a_rental_has_vanished_only_after_an_hour(alpha):
-    alpha.connect("spot", ephemeral=True).loses("spot")
-    assert not alpha.core.members.has_vanished("spot")
-    alpha.tick(REAP_MS + 60_000)
-    assert alpha.core.members.has_vanished("spot")
 
 
 def test_a_rented_member_chooses_no_command_and_is_missed_with_a_large_upload(alpha):
