@@ -117,7 +117,7 @@ def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
             shells.run("spot-7", "echo code | tee {.,src}/{a,b}.py src/__pycache__/a.pyc")
             shells.run("spot-7", "git init --bare ../origin && git init && git remote add origin ../origin")
             shells.run("spot-7", "git add '*.py' && git -c user.name=a -c user.email=a@example.com commit -m code")
-            shells.run("spot-7", "git push origin HEAD")
+            shells.run("spot-7", "git push origin HEAD && git remote set-url origin git.invalid:origin")
             shells.follow("Keep a window of games")
             shells.follow("Clean up")
             read_games = guide_function("read_games")

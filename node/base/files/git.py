@@ -14,16 +14,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from node.base.host.tcp import LOOPBACK
+from storage.mounts import RCLONE, network_file_system
+
 GIT_SECONDS_MAX = 60
 TEXT_BYTES_MAX = 16 << 20  # larger files are not read into memory to convert their line ends
 LFS_POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{}\nsize {}\n"  # git-lfs, docs/spec.md
 
 # Shallow and single-branch clones have fetched commits that no remote branch reaches: gitrepository-layout(5).
 _FETCHED = {  # a commit and its source
-    "shallow": r"^(\w+)()$",
     "FETCH_HEAD": r"^(\w+)\t.*?\t(?:.*?' of )?(.*)$",
     "logs/HEAD": r"^0+ (\w+) [^\t]*\tclone: from (.*)$",
 }
+_HOST = re.compile(r"(?:[\w+]+://)?(?:[^/@]*@)?\[?((?<=\[)[^\]]+|[^/:]*)")
 _MADE_HERE = r"^\w+ (\w+) [^\t]*\t(?!clone|checkout|reset)"  # in `logs/HEAD`
 
 # A partial clone runs configured programs to fetch missing objects: git-upload-pack(1). git before May 2024 lacks the
@@ -75,11 +78,14 @@ class Repository:
         return _ids(self._run("ls-tree", "-zr", head), column=2) if head else {}
 
     def unpushed(self, root: str) -> list[str]:
-        """Name the branches, tags, stashes and submodules with commits that are known only inside `root`."""
-        sources = (found for file, line in _FETCHED.items() for found in self._find(file, line))
-        fetched = "".join(f"^{commit}\n" for commit, url in sources if not self._is_inside(url, root))
+        """Name the branches, tags, stashes and submodules with commits that are known only on this machine."""
         urls = re.findall(r"^(.*)\t(.*) \((?:fetch|push)\)", self._run("remote", "-v"), re.MULTILINE)
-        remotes = [*(f"--exclude={name}/*" for name, url in urls if self._is_inside(url, root)), "--remotes"]
+        local = {name for name, url in urls if self._is_here(url, root)}
+        remotes = [*(f"--exclude={name}/*" for name in local), "--remotes"]
+        sources = [found for file, line in _FETCHED.items() for found in self._find(file, line)]
+        fetched = "".join(f"^{commit}\n" for commit, url in sources if not self._is_here(url, root))
+        if not local:  # git does not record the source of a shallow commit
+            fetched += "".join(f"^{commit}\n" for commit in self._find("shallow", r"^\w+$"))
 
         def only_here(*refs: str) -> set[str]:
             listed = self._run("rev-list", "--ignore-missing", *refs, "--stdin", "--not", *remotes, given=fetched)
@@ -99,10 +105,14 @@ class Repository:
             names.append("git-annex")
         return names
 
-    def _is_inside(self, url: str, root: str) -> bool:
-        """Two repositories in one root must not count as each other's copies."""
-        path = Path(os.path.realpath(Path(self._top, url.removeprefix("file://"))))
-        return bool(url) and os.path.exists(path) and (path.is_relative_to(root) or path.is_relative_to(self._top))
+    def _is_here(self, url: str, root: str) -> bool:
+        """Whether a repository may be destroyed with this machine or with `root`. See "GIT URLS" in git-clone(1)."""
+        url = url.removeprefix("file://")
+        if ":" in url.partition("/")[0]:
+            return LOOPBACK.fullmatch(_HOST.findall(url)[0]) is not None
+        path = Path(os.path.realpath(Path(self._top, os.path.expanduser(url))))
+        is_inside = path.is_relative_to(root) or path.is_relative_to(self._top)
+        return is_inside or network_file_system(path) in (None, RCLONE)  # rclone may have it only in its cache
 
     def _find(self, file: str, line: str) -> set[Any]:
         with suppress(FileNotFoundError):

@@ -64,7 +64,7 @@ class Checkout:
         try:
             committed = self._in_root(self._repository.committed())
             if refs := self._repository.unpushed(self._root):
-                why = f"has unpushed work in {', '.join(refs[:REFS_NAMED_MAX])}; push it to a branch"
+                why = f"has unpushed work in {', '.join(refs[:REFS_NAMED_MAX])}; push it to a branch on another machine"
                 yield self.path, Reason(Code.NO_MATCHING_KIND, why)
         except OSError as error:
             committed = {}

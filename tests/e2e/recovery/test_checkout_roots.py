@@ -14,7 +14,7 @@ import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, holds, logged, running, started, written
-from tests.support.git import check_out, git
+from tests.support.programs.checkouts import commit_player, run_in
 
 pytestmark = pytest.mark.processes
 TRAINER = {"role": "training"}
@@ -104,11 +104,11 @@ def test_a_directory_of_many_files_that_outlives_all_stores_becomes_durable(tmp_
 
 @pytest.mark.parametrize("is_running", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_deleted_checkout_can_be_cloned_again_and_fills_again(tmp_path: Path, is_running: bool) -> None:
-    check_out(tmp_path)
+    commit_player(tmp_path)
     kinds = {"model": {"strategy": "broadcast", "delete": "propagate"}}
     with running({"a": {}, "b": {}, "c": {}}, {"kinds": kinds}) as fleet:
         node = fleet.nodes["a"]
-        check_out(node.root)
+        commit_player(node.root)
         for name in "ab":
             written(fleet, name, f"models/{name}.pth", name.encode() * 100_000)
         holds(fleet, "a", "models/b.pth", b"b" * 100_000)
@@ -123,7 +123,7 @@ def test_a_deleted_checkout_can_be_cloned_again_and_fills_again(tmp_path: Path, 
         if not is_running:
             fleet._launch(node)
         logged(fleet, "a", "clone or mount it again")
-        git(tmp_path, "clone", ".", node.root)
+        run_in(tmp_path, f"git clone . '{node.root}'")
         for name in "ab":
             for holder in "ab":
                 holds(fleet, holder, f"models/{name}.pth", name.encode() * 100_000)

@@ -12,11 +12,11 @@ from storage.blobstore.store import open_store
 from storage.blobstore.volume_links import VolumeLinks
 from storage.files import FileLayer
 from storage.snapshots.entries import ASIDE, RESTORING
-from tests.support.git import check_out, git
+from tests.support.programs.checkouts import commit_player, run_in
 
 
 def test_git_leaves_all_of_spores_directories_alone(tmp_path: Path) -> None:
-    check_out(tmp_path)
+    commit_player(tmp_path)
     (open_store(tmp_path, "a", FileLayer()).own / ".gitignore").unlink()  # as earlier releases leave a store
     store = open_store(tmp_path, "a", FileLayer())
     make_node_folder(tmp_path)
@@ -27,8 +27,8 @@ def test_git_leaves_all_of_spores_directories_alone(tmp_path: Path) -> None:
         for file in files:
             file.touch()
         (tmp_path / "new.py").touch()
-        assert git(tmp_path, "status", "--porcelain") == "?? new.py\n"
-        git(tmp_path, "clean", "-fd")
+        assert run_in(tmp_path, "git status --porcelain") == "?? new.py\n"
+        run_in(tmp_path, "git clean -fd")
         assert all(file.exists() for file in [*files, store.staging])
     assert not (tmp_path / ".spore-held").exists()
 
@@ -39,7 +39,7 @@ def test_the_wait_for_a_clone_ends_if_the_root_is_used_without_one(tmp_path: Pat
     top = tmp_path.resolve() / "project"
     root = top / below
     root.mkdir(parents=True)
-    check_out(top)
+    commit_player(top)
     note_checkout(tmp_path, root)
     assert awaited_checkout(tmp_path, root, 0) is None
     shutil.rmtree(top)

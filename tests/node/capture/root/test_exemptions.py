@@ -14,13 +14,13 @@ from node.capture.root.unprotected import Group
 from node.config import parse_fleet
 from tests.support.components import watched_folders
 from tests.support.components.watched_folders import Agent, root_fixture, watching  # noqa: F401 - a fixture
-from tests.support.programs.checkouts import check_out, run_in
+from tests.support.programs.checkouts import REMOTE, check_out, run_in
 
 EDIT = "echo edit > play.py"
 COMMIT = f"{EDIT}; git commit -qam edit"
 PUSH = "git commit -qm more; git push -q"
-CLONE = 'git clone -q "file://$PWD/../remote.git"'
-SUBMODULE = f'git submodule -q add "$PWD/../remote.git" sub; {PUSH}'
+CLONE = f"git clone -q {REMOTE}"
+SUBMODULE = f"git submodule -q add {REMOTE} sub; {PUSH}"
 VENV = "mkdir -p .venv/bin .venv/lib/a; touch .venv/pyvenv.cfg .venv/lib/a/b.py; ln -s /bin/sh .venv/bin/python"
 POINTER = r"printf 'version https://git-lfs.github.com/spec/v1\noid sha256:%s\nsize 4\n'"
 LFS = f"{POINTER} $(echo big | sha256sum | cut -c-64) > book; git add book; {PUSH}"
@@ -59,6 +59,11 @@ STATES = {
     "removed submodule": (f"{SUBMODULE}; (cd sub; {COMMIT}); git submodule -q deinit -f sub", "", ".git/"),
     "remote in the root": (f"{COMMIT}; git clone -q . sub; git remote add -f sub sub", "", ".git/ sub/.git/"),
     "pulled in the root": (f"git clone -q . sub; {COMMIT}; git -C sub pull -q; git pull -q sub", "", ".git/ sub/.git/"),
+    "remote on this disk": ("git remote set-url origin ../remote.git", "", ".git/"),
+    "deleted remote": ("git remote set-url origin ../gone.git", "", ".git/"),
+    "remote on localhost": ("git remote set-url origin ssh://me@localhost/remote.git", "", ".git/"),
+    "pulled on this disk": (f"{COMMIT}; git clone -q --bare . ../b.git; git pull -q ../b.git", "", ".git/"),
+    "shallow from this disk": ('git clone -q --depth 1 "file://$PWD/../remote.git" sub', "", "sub/.git/"),
     "rows in a WAL": (f"{DATABASE}; echo rows > book.db-wal", "", "book.db"),
     "empty WAL": (f"{DATABASE}; touch book.db-wal; echo index > book.db-shm", "", ""),
     "lfs": (f"{LFS}; echo big > book", "", ""),
@@ -93,6 +98,12 @@ def test_only_work_that_exists_nowhere_else_is_named(root: Path, state: str) -> 
     script, *expected = STATES[state]
     check_out(root)
     assert names(surveyed(root, script)) == expected
+
+
+def test_a_remote_on_a_file_server_counts(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(git, "network_file_system", lambda path: "nfs")
+    check_out(root)
+    assert names(surveyed(root, "git remote set-url origin ../remote.git")) == ["", ""]
 
 
 def test_a_changed_index_invalidates_cached_directories(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
