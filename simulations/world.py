@@ -327,11 +327,10 @@ class World:
         """Report why time ran out. A failed check hides the later ones, so the run goes on if it found only waste."""
         problems = self._unconverged()
         blocking = [problem for problem in problems if problem not in self.oracle.known_waste]
-        failure = Failure.NO_COPIES if blocking else Failure.WASTE
         for problem in (blocking or problems)[:10]:
+            failure = self.oracle.known_waste.get(problem, Failure.NO_COPIES)
             self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}", failure)
         if problems and not blocking:
-            self.oracle.ignores_waste = True
             self.settle()
 
     def _totals(self) -> Totals:
@@ -359,7 +358,7 @@ class World:
     def _unconverged(self) -> list[str]:
         living = self.verdict.living()
         problems = self.verdict.unconverged() or self.inspection.membership(living)
-        problems = problems or ([] if self.oracle.old_nodes else late_gossip(living))
+        problems = problems or late_gossip(living)
         problems = problems or [f"{node.name} is catching up for a command" for node in living if _is_catching_up(node)]
         problems = problems or (self.trainers.unconverged() if self.trainers else [])
         problems = problems or (self.cleanups.unconverged(living) if self.cleanups else [])

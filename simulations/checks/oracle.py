@@ -58,6 +58,7 @@ class Request:
     copies: int = 0
     deadline_ms: int = 0
     then: Callable[[Answer], None] | None = None  # checks the answer, and may send the next request
+    asked_ms: int = 0
 
 
 class Oracle(retention.History):
@@ -65,8 +66,7 @@ class Oracle(retention.History):
         super().__init__(schedule, fleet)
         self.violations: list[str] = []
         self.failures: dict[Failure, str] = {}  # the first violation of each class, also beyond VIOLATIONS_MAX
-        self.known_waste: set[str] = set()
-        self.ignores_waste = False
+        self.known_waste: dict[str, Failure] = {}
         self.promises: dict[tuple[str, Digest], Promise] = {}
         self.records: dict[RecordKey, Record] = {}  # every record that any disk ever had
         self.requests: dict[int, Request] = {}
@@ -90,7 +90,7 @@ class Oracle(retention.History):
         self.on_down: Callable[[NodeId], None] = lambda node: None
         self.on_forgetting: Callable[[NodeId], None] = lambda node: None  # it was restored from an image, or replaced
         self.on_sending: Callable[[NodeId, NodeId, Message], None] = lambda node, peer, message: None
-        self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: versions that a rejoining node brought back
+        self.brought: dict[tuple[NodeId, Digest], int] = {}  # by origin: when a rejoining node brought content back
         self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
         self.salvage: list[list[Record]] = []  # the artifacts on each destroyed machine's disk, until they are adopted
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
@@ -127,13 +127,14 @@ class Oracle(retention.History):
         if len(self.violations) < VIOLATIONS_MAX and line not in self.violations:
             self.violations.append(line)
 
-    def waste(self, problems: list[str]) -> list[str]:
-        """Mark obstacles to convergence that endanger no data. Returns them, unless waste has been reported."""
-        self.known_waste.update(problems)
-        return [] if self.ignores_waste else problems
+    def waste(self, problems: list[str], failure: Failure = Failure.GROWTH) -> list[str]:
+        """Mark obstacles to convergence that endanger no data. Returns them, unless their class has been reported."""
+        self.known_waste |= dict.fromkeys(problems, failure)
+        return [] if failure in self.failures else problems
 
     def ask(self, request: Request) -> int:
         number = self.next_request()
+        request.asked_ms = self.schedule.now_ms
         self.requests[number] = request
         return number
 
@@ -183,9 +184,10 @@ class Oracle(retention.History):
                 self._retracted_ms[node, holding.store, holding.digest] = self.schedule.now_ms
 
     def _is_abandoned(self, node: NodeId, holding: Holding) -> bool:
-        """Whether a node may retract another's holding: that machine is destroyed, or no version has the content."""
+        """Whether a node may retract another's holding: that rental is destroyed, or no version has the content."""
         follows = not holding.present and self._stated.get((holding.key, holding.seq - 1), False)
-        return follows and (holding.node in self.gone or not self.disks[node].catalog.sharers(holding.digest))
+        is_past_rental = holding.node in self.gone and self.stores[holding.node].ephemeral
+        return follows and (is_past_rental or not self.disks[node].catalog.sharers(holding.digest))
 
     def _note_if_emptied(self, node: NodeId, record: Record) -> None:
         """Note a store that had a version's content, and deleted it before any of its nodes knew the version."""
@@ -482,12 +484,17 @@ class Oracle(retention.History):
         """Record that a node rejoined with cleared metadata. Its WAL entries and unrecorded files count as new."""
         disk, files = self.disks[node], self.stores[node].files
         self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
-        self.brought |= dict.fromkeys((entry.record.origin, entry.record.digest) for entry in disk.wal.values())
+        for entry in disk.wal.values():
+            self.brought[entry.record.origin, entry.record.digest] = self.schedule.now_ms
         for path, file in files.items():
             place = disk.catalog.place(path)
             if not path.startswith(OWN_FOLDER + "/") and (place is None or place.digest != file.digest):
-                self.brought[node, file.digest] = None
+                self.brought[node, file.digest] = self.schedule.now_ms
         self._outlive()
+
+    def was_brought_after(self, version: Record, tombstone: Record) -> bool:
+        """Whether a rejoining node brought a version back after a deletion. A later deletion applies as usual."""
+        return self.brought.get((version.origin, version.digest), -1) >= self.first_ms.get(tombstone.key, 0)
 
     def down(self, node: NodeId) -> None:
         """Record that a node stopped, and forget its clients' unanswered requests."""

@@ -1,10 +1,7 @@
-"""The oracle's retention rules: when a version may be dropped, and when a user's file may be replaced.
+"""The oracle's retention rules: when a version may be dropped.
 
 A version may be dropped if a user deleted it, or if enough newer versions exist and its own writer has a replicated
 newer one. A checkpoint that is superseded within its series needs only one remote copy.
-
-A user's file may be replaced only by a name under which its content is recorded, and only if the new version is from
-the same store, another store recorded that content, or a user deleted that version.
 """
 
 from __future__ import annotations
@@ -12,15 +9,24 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import lru_cache
 
 from protocol.clock import SCANNED_MAX, age_ms, modified_ns, saved_stamp
 from protocol.composites import position_of, retirement_name, retirement_of
 from protocol.fleet import Fleet, Kind
 from protocol.names import called, is_composite
-from protocol.replication.series import WHOLE_SHARE, series_of
 from protocol.values import SPACE_MARK, Digest, NodeId, Record, RecordKey, State
-from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
+from simulations.engine.disks import EPOCH_MS, LocalDisk, StoreDisk
 from simulations.engine.schedule import Schedule
+
+# The manual's rules for series, as far as simulated names need them. The product's own would hide their errors.
+WHOLE_SHARE = 2
+NUMBERED = re.compile(r"(.*/[^/~]*?)([0-9]+)([^0-9/~]*)")
+NO_STEP = re.compile(
+    r"(rank|shard|part|process|proc|worker|states?|layer|expert|of|seed|fold|split"
+    r"|exp|experiment|run|trial|try|attempt|job|task|config|variant)[-_.=]*$",
+    re.IGNORECASE,
+)
 
 
 class History:
@@ -166,6 +172,15 @@ def _without_labels(record: Record) -> str:
     return re.sub(r"~[^/]*$", "", record.conflict_of)
 
 
+@lru_cache(maxsize=4096)
+def series_of(name: str) -> tuple[str, int] | None:
+    """Split a name into its series and its last number. Shards, independent results and conflict copies have none."""
+    found = None if is_composite(name) else NUMBERED.fullmatch(name)
+    if found is None or NO_STEP.search(found[1]):
+        return None
+    return f"{found[1]}*{found[3]}", int(found[2])
+
+
 def _series_names(history: History, name: str) -> list[str]:
     series, folder = series_of(name), name.rpartition("/")[0] + "/"
     near = [other for other in history.by_name if other.startswith(folder)]
@@ -208,19 +223,6 @@ def _rank(record: Record) -> tuple[int, int, int, int]:
     saved = saved_stamp(record)
     times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)
     return (*times, number, record.hlc)
-
-
-def may_replace(history: History, node: NodeId, there: SimFile, record: Record) -> bool:
-    kind = history.kind(record.name)
-    if kind is not None and kind.publishers and history.fleet.host(node).role not in kind.publishers:
-        copies = (copy for copy in history.conflict_copies.values() if copy.conflict_of == record.name)
-        if any(copy.digest == there.digest for copy in copies):
-            return True
-    own = history.stores[node].store
-    ours = history.stores[record.origin].store == own
-    named = history.by_name.get(record.name, {}).values()
-    given = (version for version in named if ours or history.stores[version.origin].store != own)
-    return not there.users or record.deletes(there.digest) or any(version.digest == there.digest for version in given)
 
 
 def deleted(history: History, version: Record, known: Iterable[Record]) -> bool:

@@ -5,11 +5,10 @@ from __future__ import annotations
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, position_of, retired_epoch
 from protocol.holds import HELD, Hold, hold_of
-from protocol.maintenance.forgetting import FORGOTTEN_MS, described_host
+from protocol.maintenance.forgetting import described_host
 from protocol.names import is_composite, publishable
 from protocol.placement.lanes import in_filter
 from protocol.replication.cleanups import CLEANED
-from protocol.replication.retention import TOMBSTONE_MS
 from protocol.shares.records import is_shared
 from protocol.values import (
     JOB_NODES,
@@ -30,6 +29,10 @@ from simulations.engine.disks import StoreDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.inspection.shared_roots import unserved_copies
+
+DAY_MS = 86_400_000
+TOMBSTONE_MS = 120 * DAY_MS  # as the manual promises, whatever the product's constants are
+FORGOTTEN_MS = 60 * DAY_MS
 
 
 class Verdict:
@@ -153,7 +156,7 @@ class Verdict:
         )
         problems = [f"{node.name} still has {count} {what}" for what, count in counts if count]
         if open_offers := sum(not _only(offer.records, futile) for offer in offers):
-            problems += self.oracle.waste([f"{node.name} still has {open_offers} offers open"])
+            problems += self.oracle.waste([f"{node.name} still has {open_offers} offers open"], Failure.WASTE)
         return problems + self.oracle.waste(self._abandoned_uploads(node))
 
     def _abandoned_uploads(self, node: SimNode) -> list[str]:
@@ -316,13 +319,19 @@ class Verdict:
         keepers = [n for n in alive if not (self._handed_on(n, record) or self._taken_away(n, record))]
         broken = promise.referenced and any(record.digest in self.oracle.stores[n].by_user for n in keepers)
         outlives = (promise.outlives or alive) and self._once_held(record)
-        # A superseded checkpoint keeps only one remote copy, and its user may have deleted the original.
-        if (keepers and not broken) or (not keepers and outlives and not is_outgrown(self.oracle, record)):
+        if (keepers and not broken) or (not keepers and outlives and not self._has_lost_only_copy(record)):
             self.lost.append(name)
             who = ", ".join(promise.guarantors)
             self.oracle.violation(
                 f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost", Failure.LOSS
             )
+
+    def _has_lost_only_copy(self, record: Record) -> bool:
+        """Whether a user or a fault destroyed a remote copy of an older checkpoint, which needs only one."""
+        oracle = self.oracle
+        by_user = {store for store in oracle.distinct_stores() if record.digest in store.by_user}
+        by_fault = {store for _, store in oracle.destroyed.get(record.digest, ())}
+        return is_outgrown(oracle, record) and bool((by_user | by_fault) - {oracle.written_on(record)})
 
     def _handed_on(self, node: NodeId, record: Record) -> bool:
         """Whether a node may drop a replicated version.
@@ -390,8 +399,8 @@ class Verdict:
 
     def _is_resurrected(self, version: Record, known: list[Record]) -> bool:
         """Whether a deleted version is live again, unless a node that rejoined after months brought it back."""
-        brought = (version.origin, version.digest) in self.oracle.brought
-        return version.state is State.LIVE and not brought and self.oracle.deleted(version, known)
+        remembered = (each for each in known if not self.oracle.was_brought_after(version, each))
+        return version.state is State.LIVE and self.oracle.deleted(version, remembered)
 
     def _is_void(self, version: Record) -> bool:
         """Whether a version is the conflict copy of content that a user deleted concurrently and that no node holds."""
@@ -448,28 +457,33 @@ class Verdict:
         return problems
 
     def _outdated_name(self, node: SimNode, path: str) -> str | None:
-        """Return the name of a replica whose path does not show the newest version that its store has.
+        """Return the name of a replica or a put whose path does not show the newest version that its store has.
 
         A version that was put on this node gets its path only once it is durable.
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
-        if place is None or place.private or not node.store.is_intact(place) or not place.published:
+        if place is None or place.private or not node.store.is_intact(place) or node.store.files[path].users:
             return None
         if any(self.nodes[name].store is node.store for name in self.oracle.old_nodes):
             return None
         sharers = dict.fromkeys(record.name for record in catalog.sharers(place.digest))
         outdated = [name for name in sharers if self._shows_older(node, name, place.digest)]
         names = [name for name in outdated if name in self._names_of(path, node.name)]
-        if not names or self._is_taken(node, path, place.digest) or self._is_root_peers_put(node, path):
+        if not names or self._is_taken(node, path, place.digest) or self._is_own_put(node, names[0], path):
             return None
         return names[0]
 
-    def _is_root_peers_put(self, node: SimNode, path: str) -> bool:
-        """Whether a node on this root lists the file as a user's own and not as a replica."""
-        places = [peer.disk.catalog.place(path) for peer in self.living() if peer.store is node.store]
-        own = [place for place in places if place is not None and not place.published]
-        return any(map(node.store.is_intact, own))
+    def _is_own_put(self, node: SimNode, name: str, path: str) -> bool:
+        """Whether a file was put on this root, and the newest version, which must not replace it, on another."""
+        oracle, store = self.oracle, node.store
+        places = (peer.disk.catalog.place(path) for peer in self.living() if peer.store is store)
+        if all(place.published for place in places if place is not None and store.is_intact(place)):
+            return False
+        writers = (
+            oracle.written_on(each) for each in oracle.records.values() if each.digest == store.files[path].digest
+        )
+        return store in writers and oracle.written_on(node.disk.catalog.versions(name)[0]) is not store
 
     def _shows_older(self, node: SimNode, name: str, digest: Digest) -> bool:
         versions = [version for version in node.disk.catalog.versions(name) if version.state is State.LIVE]

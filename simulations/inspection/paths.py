@@ -79,11 +79,11 @@ class PathComparison:
         return sorted(versions, key=lambda version: CUT_MARK in version.meta)  # a whole version has precedence
 
     def _must_expire(self, version: Record) -> bool:
-        """Whether a version is too old, and its name has no version that still waits for its copies."""
+        """Whether a version is too old, and its content does not wait for its copies under this name."""
         if not has_expired(self.oracle, version, self._still_has_copy):
             return False
         pending = (entry.record for node in self.living for entry in node.disk.pending())
-        return all(record.name != version.name for record in pending)
+        return all((record.name, record.digest) != (version.name, version.digest) for record in pending)
 
     def _still_has_copy(self, version: Record) -> bool:
         """Whether a version is the newest of its name, and a root other than its writer's has it."""
@@ -92,7 +92,8 @@ class PathComparison:
         return is_copied and self._history(version.name)[:1] == [version]
 
     def _was_brought_back(self, version: Record) -> bool:
-        is_brought = (version.origin, version.digest) in self.oracle.brought
+        tombstones = (each for each in self._history(version.name) if each.state is State.DELETED)
+        is_brought = all(self.oracle.was_brought_after(version, each) for each in tombstones)
         return is_brought and any(node.disk.catalog.record(version.key) for node in self.living)
 
     def _newest_snapshots(self) -> list[Record]:

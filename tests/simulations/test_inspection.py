@@ -118,7 +118,7 @@ def test_lasting_waste_does_not_hide_missing_copies(world: World, monkeypatch, l
     monkeypatch.setattr(world.verdict, "_abandoned_uploads", lambda node: ["an upload is left"])
     monkeypatch.setattr(world.verdict, "_few_copies", lambda: ["a copy is missing"] * lacks_copies)
     world.settle()
-    assert list(world.oracle.failures) == [Failure.WASTE] + [Failure.NO_COPIES] * lacks_copies
+    assert list(world.oracle.failures) == [Failure.GROWTH] + [Failure.NO_COPIES] * lacks_copies
     assert "an upload is left" in world.oracle.violations[0]
 
 

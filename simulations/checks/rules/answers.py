@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from protocol.effects import Answer, Inline
-from protocol.values import (
-    NodeId,
-    Record,
-)
+from protocol.values import NodeId, Record
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle, Request
+
+NOTICED_MS = 120_000  # a holder counts until it has been down for a minute, and detecting that takes time
 
 
 def answered(oracle: Oracle, node: NodeId, answer: Answer) -> None:
@@ -41,7 +40,8 @@ def _put_answered(oracle: Oracle, node: NodeId, request: Request, record: Record
     lost_ms = [at_ms for at_ms, where in oracle.destroyed.get(record.digest, ()) if where is store]
     if not safe and store.gone and oracle.schedule.now_ms in lost_ms:
         return  # the root vanished in the instant of the answer, which no node can know
-    if not safe and record.digest not in store.by_user and not oracle.superseded(record):  # during the wait
+    was_removed = store.by_user.get(record.digest, -1) >= request.asked_ms
+    if not safe and not was_removed and not oracle.superseded(record):  # during the wait
         oracle.violation(
             f"{node} answered that {request.name} is accepted, and its disk does not have it", Failure.WRONG_SAFE
         )
@@ -50,7 +50,9 @@ def _put_answered(oracle: Oracle, node: NodeId, request: Request, record: Record
 
 def _wait_answered(oracle: Oracle, node: NodeId, request: Request, record: Record) -> None:
     own = oracle.stores[record.origin].store
-    have = sum(store.store != own for store in oracle.countable(node, record.digest))
+    noticed = (oracle.stores[each] for each, at_ms in oracle.gone.items() if at_ms + NOTICED_MS < request.asked_ms)
+    stores = oracle.countable(node, record.digest) - {store for store in noticed if store.gone}
+    have = sum(store.store != own for store in stores)
     if have < request.copies:
         oracle.violation(
             f"{node} answered that {request.name} has {request.copies} remote copies, but only {have} exist",

@@ -7,13 +7,7 @@ from collections.abc import Iterable
 from protocol.effects import Referenced
 from protocol.maintenance.eviction import ASK_MS
 from protocol.names import is_composite
-from protocol.values import (
-    ROTATED_MARK,
-    Digest,
-    NodeId,
-    Place,
-    Record,
-)
+from protocol.values import ROTATED_MARK, Digest, NodeId, Place, Record
 from simulations.checks import retention
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import DECIDED_MS, Oracle, Promise
@@ -27,14 +21,20 @@ def released(oracle: Oracle, node: NodeId, record: Record) -> None:
     oracle.released_ms.setdefault(record.key, oracle.schedule.now_ms)
     if oracle.rests_in_bucket(record.digest):
         return
-    is_users_file = isinstance(oracle.disks[node].wal[record.key].source, Referenced)
     was_changed = record.digest in oracle.stores[node].by_user
     is_given_up = _may_release_for_space(oracle, node, record.digest)
-    broken = (is_users_file and was_changed) or is_given_up or oracle.lost_with_root(node, record.digest)
+    broken = _was_taken_by_user(oracle, node, record) or is_given_up or oracle.lost_with_root(node, record.digest)
     needed = retention.copies_kept(oracle, record) if was_changed else oracle.needed(record)
     if oracle.kept(record) < needed and not oracle.superseded(record) and not broken:
         have = f"{oracle.kept(record)} of {needed} required remote copies"
         oracle.violation(f"{node} released {record.name} from its WAL with {have}", Failure.WRONG_SAFE)
+
+
+def _was_taken_by_user(oracle: Oracle, node: NodeId, record: Record) -> bool:
+    """Whether a user has changed or deleted the very file that a WAL entry refers to."""
+    source = oracle.disks[node].wal[record.key].source
+    store = oracle.stores[node]
+    return isinstance(source, Referenced) and record.digest in store.by_user and not store.is_same(source.place)
 
 
 def _may_release_for_space(oracle: Oracle, node: NodeId, digest: Digest) -> bool:
@@ -97,11 +97,10 @@ def _has_just_lost_holders(oracle: Oracle, node: NodeId, place: Place) -> bool:
 
 def _was_spare(oracle: Oracle, node: NodeId, place: Place) -> bool:
     """Whether a file was a second copy until a user changed the first, which the manifest still lists."""
-    changed_ms = oracle.stores[node].by_user.get(place.digest)
-    is_recent = changed_ms is not None and oracle.schedule.now_ms - changed_ms <= DECIDED_MS
-    others = [other for other in oracle.disks[node].catalog.places(place.digest) if other.path != place.path]
-    is_unnoticed = any((other.path, other.digest) in oracle.stores[node].removed_ms for other in others)
-    return (place.private or is_unnoticed) and is_recent and bool(others)
+    removed_ms = oracle.stores[node].removed_ms
+    since_ms = max(0, oracle.schedule.now_ms - DECIDED_MS)
+    others = (other for other in oracle.disks[node].catalog.places(place.digest) if other.path != place.path)
+    return any(removed_ms.get((other.path, other.digest), -1) >= since_ms for other in others)
 
 
 def _is_left_to_bucket(oracle: Oracle, store: StoreDisk, digest: Digest) -> bool:

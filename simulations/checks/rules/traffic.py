@@ -4,13 +4,7 @@ from __future__ import annotations
 
 from protocol import messages as m
 from protocol.messages import Message
-from protocol.values import (
-    Digest,
-    Holding,
-    NodeId,
-    Record,
-    Rows,
-)
+from protocol.values import Digest, Holding, NodeId, Record, Rows
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from protocol.effects import Publish
 from protocol.names import is_composite
-from protocol.values import (
-    Digest,
-    NodeId,
-    Record,
-)
-from simulations.checks import retention
+from protocol.values import Digest, NodeId, Place, Record
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import SimFile
@@ -17,10 +12,27 @@ from simulations.engine.disks import SimFile
 
 def replacing(oracle: Oracle, node: NodeId, path: str, there: SimFile, record: Record) -> None:
     """Check that writing a replica does not overwrite a file that a user wrote and that must be kept."""
-    if not retention.may_replace(oracle, node, there, record):
+    if not _may_replace(oracle, node, there, record):
         oracle.violation(
             f"{node} replaced its user's own file {path} with {record.name} of {record.origin}", Failure.HARM
         )
+
+
+def _may_replace(oracle: Oracle, node: NodeId, there: SimFile, record: Record) -> bool:
+    """Whether a file is a replica, was deleted, or is recorded under this name and is no conflicting write.
+
+    A node outside a kind's `publishers` may also move its user's file aside, once it has committed a conflict copy.
+    """
+    kind = oracle.kind(record.name)
+    if kind is not None and kind.publishers and oracle.fleet.host(node).role not in kind.publishers:
+        copies = (copy for copy in oracle.conflict_copies.values() if copy.conflict_of == record.name)
+        if any(copy.digest == there.digest and copy.key in oracle.committed_by(node) for copy in copies):
+            return True
+    own = oracle.stores[node].store
+    ours = oracle.stores[record.origin].store == own
+    named = oracle.by_name.get(record.name, {}).values()
+    given = (version for version in named if ours or oracle.stores[version.origin].store != own)
+    return not there.users or record.deletes(there.digest) or any(version.digest == there.digest for version in given)
 
 
 def reserving(
@@ -44,9 +56,19 @@ def reserved(oracle: Oracle, node: NodeId, used_bytes: int, cap_bytes: int, refu
 def publishing(oracle: Oracle, node: NodeId, effect: Publish) -> None:
     for item in effect.items:
         is_own = item.record.origin == node or item.record.key in oracle.disks[node].wal
-        is_own |= item.source is not None and not item.source.published  # its user's file has the same content
+        is_own |= _is_users_file(oracle, node, item.source)
         is_own_private_file = is_own and not (item.path or item.beside)
         if oracle.fleet.host(node).excluded and not is_own_private_file:
             oracle.violation(f"{node} is excluded from sync and publishes {item.record.name}")
         if is_composite(item.record.name) and (item.path or item.beside):
             oracle.violation(f"{node} publishes {item.record.name} at {item.path or item.beside}")
+
+
+def _is_users_file(oracle: Oracle, node: NodeId, source: Place | None) -> bool:
+    """Whether the source of a copy has content that a user wrote or put on this root."""
+    if source is None or source.published:
+        return False
+    store = oracle.stores[node]
+    if source.digest in store.by_user or any(store.files[path].users for path in store.paths_of(source.digest)):
+        return True
+    return any(each.digest == source.digest and oracle.written_on(each) is store for each in oracle.records.values())
