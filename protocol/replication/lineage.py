@@ -152,6 +152,7 @@ class Lineages:
         self.ctx = ctx
         self._own = lineage_of(ctx.store)
         self._first_hlc = 0  # of the first version written since the agent started
+        self._written = {""}  # the lineages of the records since then; a part has none
         self._store = ctx.store.hex()[:STORE_HEX]
         self._session = ""
         self._booted_hlc = 0  # the disk had no later record of this node when the agent started
@@ -210,6 +211,7 @@ class Lineages:
         with_lineage = (state for state in states if session_of(state) or not is_index(state.name))
         chain = next(filter(self.knows, with_lineage), None)
         fields = {LINEAGE: self._own if chain is None else text_in(chain.meta, LINEAGE)}
+        self._written.add(fields[LINEAGE])
         if has_session:
             before = next(filter(self.knows, states), None)
             fields[UNSEEN] = ",".join(f"{after}-{until}" for after, until in self._intervals(record, before))
@@ -306,8 +308,9 @@ class Lineages:
         return not lineage and (version.origin != ctx.node or not was_in_former_store)
 
     def _is_recent(self, version: Record) -> bool:
-        """Whether this agent wrote the version since it started."""
-        return version.origin == self.ctx.node and 0 < self._first_hlc <= version.hlc
+        """Whether this agent wrote the version since it started. A predecessor's clock may have been ahead."""
+        is_later = version.origin == self.ctx.node and 0 < self._first_hlc <= version.hlc
+        return is_later and text_in(version.meta, LINEAGE) in self._written
 
     def _intervals(self, record: Record, before: Record | None) -> list[tuple[Hlc, Hlc]]:
         inherited = _unseen(before) if before else []

@@ -130,6 +130,21 @@ def test_a_new_machine_gets_its_predecessors_models_as_replicas() -> None:
     assert node.store.files["models/a.pth"].digest == world.nodes["node-01"].store.files["models/a.pth"].digest
 
 
+def test_a_new_machine_gets_the_model_of_a_predecessor_whose_clock_was_ahead() -> None:
+    world = quiet_world(generate_fleet(Random(1), 4))
+    node = world.nodes["node-00"]
+    world.schedule.after(2_000, node.skip_time, 30_000)
+    write(world, 3_000, node.name, "models/a.pth")
+    world.schedule.after(6_000, node.vanish)
+    world.schedule.after(6_500, node.skip_time, -30_000)
+    world.schedule.after(6_500, world.env.network.partition, {name: int(name == node.name) for name in world.nodes})
+    world.schedule.after(7_000, node.replace_machine)
+    write(world, 10_000, node.name, "models/b.pth")
+    world.run()
+    assert world.oracle.violations == []
+    assert "models/a.pth" in node.store.files
+
+
 @pytest.mark.parametrize(
     "case",
     [
