@@ -16,8 +16,7 @@ if TYPE_CHECKING:
     from node.external.backup.buckets import Buckets, UploadResult
     from node.external.backup.uploads import Uploads
 
-RECHECKED_MAX = 1_000  # this many of the newest objects are checked again; if one is gone, all are
-RECHECK_SECONDS_MIN = 0.5  # for that check, when uploads have used up the time
+RECHECK_SECONDS_MIN = 0.5  # for the check of earlier uploads, when uploads have used up the time
 SUPERSEDED = Reason(Code.SUPERSEDED, "a newer version was written during the check; retry")
 
 
@@ -49,7 +48,7 @@ async def verify(
         to_recheck = {}
         for uploads, records in wanted.items():
             to_upload[uploads] = [record for record in records if not uploads.has(record)]
-            to_recheck[uploads] = _sample_of_uploaded(uploads, records)
+            to_recheck[uploads] = _to_recheck(uploads, records)
         uploaded = await buckets.bring(to_upload, until, patient)
         rechecked = await buckets.bring(to_recheck, max(until, time.monotonic() + RECHECK_SECONDS_MIN), patient=False)
         if _cache_invalidations(wanted) == invalidations_before:
@@ -61,17 +60,15 @@ def _cache_invalidations(uploaders: Iterable[Uploads]) -> int:
     return sum(uploads.cache_invalidations for uploads in uploaders)
 
 
-def _sample_of_uploaded(uploads: Uploads, records: Sequence[Record]) -> list[Record]:
+def _to_recheck(uploads: Uploads, records: Sequence[Record]) -> list[Record]:
     """Choose the versions to recheck among those that a bucket is believed to have. Each costs a request.
 
-    The sample has the most recent ones that are still the newest of their name, and at least one if there is any.
-    It has all parts of snapshots, because each of those is needed.
+    These are each name's newest version, and all parts of snapshots. The user's lifecycle rule may expire older
+    versions. If there are only such versions, one of them shows whether the bucket answers.
     """
     uploaded = [record for record in records if uploads.has(record)]
-    recent = nlargest(RECHECKED_MAX, uploaded, key=lambda record: record.order)
-    current = [record for record in recent if uploads.is_newest(record)]
-    parts = [record for record in uploaded if is_composite(record.name)]
-    return list(dict.fromkeys([*current, *parts])) or recent[:1]
+    needed = [record for record in uploaded if is_composite(record.name) or uploads.is_newest(record)]
+    return needed or nlargest(1, uploaded, key=lambda record: record.order)
 
 
 def _unconfirmed(
@@ -97,7 +94,7 @@ def _unconfirmed(
 async def back_up(buckets: Buckets, shortfalls: Sequence[Shortfall], until: float) -> Backup:
     """Upload under-replicated versions to buckets. Return those that a bucket confirmed, and why the others failed.
 
-    No object counts in a bucket that left a recheck unanswered, because only a sample of its objects was checked.
+    No object counts in a bucket that left a recheck unanswered.
     """
     wanted = {}
     for uploads in tuple(buckets.each.values()):

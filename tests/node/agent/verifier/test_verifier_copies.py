@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -76,6 +77,7 @@ class Buckets:
 
     def __init__(self, lost=(), absent=(), refuses=False):
         self.uploads = Mock(cache_invalidations=0, refuses=refuses, refused=False, storage=Mock(url="bucket"))
+        self.uploads.is_newest = lambda record: record != PART
         self.each = {"bucket": self.uploads}
         self.lost = lost
         self.absent = absent
@@ -97,10 +99,15 @@ class Buckets:
         ({"absent": [FILE]}, [PART]),
     ],
 )
-def test_a_bucket_must_confirm_the_newest_files_and_every_part(monkeypatch, faults, confirmed):
-    monkeypatch.setattr(backups, "RECHECKED_MAX", 1)
+def test_a_bucket_must_confirm_the_newest_files_and_every_part(faults, confirmed):
     backup = asyncio.run(backups.back_up(Buckets(**faults), [Shortfall(FILE, WHY), Shortfall(PART, WHY)], math.inf))
     assert backup.confirmed == {record.key for record in confirmed}
+
+
+def test_a_bucket_must_confirm_the_oldest_of_many_files():
+    later = [replace(FILE, name=f"file/{number}", hlc=FILE.hlc + number) for number in range(1, 1_100)]
+    shortfalls = [Shortfall(record, WHY) for record in (FILE, *later)]
+    assert FILE.key not in asyncio.run(backups.back_up(Buckets(lost=[FILE]), shortfalls, math.inf)).confirmed
 
 
 def test_an_audit_without_a_report_is_incomplete():
