@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import sys
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from tests import tiers
 from tests.support.clusters import agents, forkserver, released
 from tests.support.clusters.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
 from tests.support.disks import temp_disk
+from tests.support.disks.home import imitate_home
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -84,6 +86,10 @@ class EarlyFailures:
 
 
 def pytest_configure(config):
+    home = tempfile.TemporaryDirectory(prefix="spore-home-", ignore_cleanup_errors=True)
+    config.add_cleanup(home.cleanup)
+    imitate_home(Path.home(), Path(home.name))
+    os.environ["HOME"] = home.name
     if config.option.tier == "long" and not hasattr(config, "workerinput"):
         config.pluginmanager.register(EarlyFailures())
 

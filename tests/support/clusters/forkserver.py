@@ -83,7 +83,11 @@ def popen(
     if list(command[: len(SPORE)]) != SPORE or for_a_start:
         return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **options)
     told, tells = os.pipe()
-    request = json.dumps([list(command[len(SPORE) :]), dict(env)]).encode()
+    arguments = list(command[len(SPORE) :])
+    cwd = ROOT
+    if arguments[:1] == ["safe"]:  # it searches above its directory, where the checkout may have a developer's runs
+        cwd = options["cwd"] if options.get("cwd", ROOT) != ROOT else "/dev"
+    request = json.dumps([arguments, dict(env), str(cwd)]).encode()
     assert len(request) < REQUEST_BYTES_MAX
     with open(os.devnull, "rb") if isinstance(stdin, int) else nullcontext(stdin) as given:
         socket.send_fds(_server(), [request], [given.fileno(), stdout.fileno(), stderr.fileno(), tells])
@@ -141,7 +145,8 @@ def _prepare_child(request: bytes, streams: Sequence[int]) -> None:
     for number, standard in enumerate(streams):
         os.dup2(standard, number)
     os.closerange(3, DESCRIPTORS_MAX)
-    arguments, env = json.loads(request)
+    arguments, env, cwd = json.loads(request)
+    os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
     sys.argv = ["spore", *arguments]
