@@ -192,7 +192,7 @@ class Places:
         differing = Comparison(*terms).differences()
         if snapshot.registration.job is not None:
             job_ns = snapshot.registration.job_ns
-            differing = not_in_shares(self._agent, Comparison(*terms), differing, job_ns, has_ended=True)
+            differing = not_in_shares(self._agent, Comparison(*terms), differing, job_ns)
         # The copy of a database has its commits, but need not have its bytes.
         stored_ns = max(taken_ns, snapshot.restored_ns)
         older = {path: written for path, written in differing.items() if _status(prefix + path)[1] <= stored_ns}

@@ -27,14 +27,11 @@ if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 
-def not_in_shares(
-    agent: Agent, check: Comparison, differing: Mapping[str, Written], job_ns: int, has_ended: bool = False
-) -> dict[str, Written]:
+def not_in_shares(agent: Agent, check: Comparison, differing: Mapping[str, Written], job_ns: int) -> dict[str, Written]:
     """Return those differences of a job's directory that no share has either. `job_ns` is the job's start. Blocks.
 
     A save that retention has retired, or of which spore has downloaded only some ranges, has no listing to compare
-    with. Only the files that were written into it afterwards count, and once the job `has_ended` also those that were
-    moved there. Until then, other hosts may still be restoring into a shared directory.
+    with. Only the files that were written or moved into it afterwards count.
     """
     by_folder: dict[str, list[str]] = defaultdict(list)
     for path in differing:
@@ -47,11 +44,12 @@ def not_in_shares(
         shared = agent.watches.shares.directories.get(top, Shared(""))
         saves = on_loop(agent, partial(agent.core.streams.saves, shared.name)) if shared.name else []
         if is_partial or (shared.name and not saves):
-            moved_in = _moved_in(top, shared, job_ns) if has_ended else set()
-            for path in paths:
-                is_old = differing[path].mtime_ns <= max(job_ns, shared.saved_ns)
-                if is_old and path.removeprefix(f"{folder}/") not in moved_in:
-                    lacking.pop(path, None)
+            with suppress(OSError):  # the trainer may be deleting the save
+                moved_in = _moved_in(top, shared, job_ns)
+                for path in paths:
+                    is_old = differing[path].mtime_ns <= max(job_ns, shared.saved_ns)
+                    if is_old and path.removeprefix(f"{folder}/") not in moved_in:
+                        lacking.pop(path, None)
         shares = [save.records_of(host) for save in saves for host in save.shares]
         shares.sort(key=lambda records: records[-1].origin != agent.node)  # the others' listings must be fetched
         for records in shares:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from node.base.files.paths import name_of
+from node.base.files.paths import name_of, parent_of
 from node.capture.context.context import AgentContext
 from node.capture.watch.access import Access
 from node.capture.watch.deferral import CHANGING, Deferred
@@ -38,6 +38,9 @@ from storage.snapshots.listing import Listing
 
 UNFINISHED_MAX = 1_000  # directories whose first sighting is remembered
 MILLISECOND_NS = 10**6
+ADDED_LATE = Reason(
+    Code.UNSUPPORTED_FILE, "is a retired save, so a file that was added to it has no copy; move that file"
+)
 
 
 class _LocalSave(NamedTuple):
@@ -212,11 +215,13 @@ class WatchedShares:
         A share that only extends the previous one keeps its id, and reuses its listing if that is still in memory.
         A retired save was deleted or replaced by newer ones, and accepts no share. Its directory is remembered so that
         later scans do not try the upload again. It gets no epoch (the save's id in the cluster), so that nothing waits
-        for its copies.
+        for its copies. Raises Deferred if a file was added to it later.
         """
         job = self._job
         files = save.files
         is_extension = save.extends_previous()
+        if is_extension and save.previous and not save.previous.epoch:
+            raise Deferred(ADDED_LATE, 5.0)
         share = self._describe(save, proof, is_extension)
         last_count = save.previous.count if save.previous else 0
         count = last_count
@@ -231,8 +236,19 @@ class WatchedShares:
         try:
             self._last_upload = _LastUpload(shared, self._upload(save, share, count, listing, settings))
         except RetiredSaveError:
+            if is_extension and save.previous and not self._precedes_next_save(save, save.previous):
+                self._remember_as_shared(save.folder, replace(save.previous, epoch=""))
+                raise Deferred(ADDED_LATE, 5.0) from None
             shared = replace(shared, epoch="")
         self._remember_as_shared(save.folder, shared)
+
+    def _precedes_next_save(self, save: _LocalSave, previous: Shared) -> bool:
+        """Whether all files arrived before the next save of the series, so that only the agent has seen them late."""
+        known = list(self._shares.directories.values())
+        series_ns = [each.saved_ns for each in known if parent_of(each.name) == parent_of(save.name)]
+        next_ns = min((saved_ns for saved_ns in series_ns if saved_ns > previous.saved_ns), default=0)
+        folders = {(save.folder / entry.path).parent for entry in save.files.listing.entries}
+        return max(save.files.mtime_ns, *(folder.stat().st_mtime_ns for folder in folders)) <= next_ns
 
     def _describe(self, save: _LocalSave, proof: Proof, is_extension: bool) -> Share:
         """Return a share's record, with the times by which the hosts match their shares of one save.

@@ -8,7 +8,11 @@ import pytest
 
 from node.agent.safety import shares
 from node.agent.verifier.directory import Written
+from node.capture.watch.deferral import Deferred
+from node.capture.watch.shares import watched
 from node.capture.watch.shares.registry import Shared
+from protocol.shares.records import Job
+from protocol.streams.sharing import RetiredSaveError
 from storage.archive.tree import read_tree
 from tests.support.disks.folders import write_folder
 
@@ -31,7 +35,7 @@ def test_a_file_with_an_old_time_is_not_part_of_a_retired_save(tmp_path, monkeyp
     def lacking():
         files = [file for file in save.rglob("*") if file.is_file()]
         differing = {str(file.relative_to(tmp_path)): Written(file.stat().st_mtime_ns) for file in files}
-        return shares.not_in_shares(agent, Mock(top=str(tmp_path)), differing, 1, has_ended=True)
+        return shares.not_in_shares(agent, Mock(top=str(tmp_path)), differing, 1)
 
     while (save / ".metadata").stat().st_ctime_ns <= tree.mtime_ns:  # the agent holds a file by a hard link
         os.link(save / ".metadata", tmp_path / "held")
@@ -39,3 +43,28 @@ def test_a_file_with_an_old_time_is_not_part_of_a_retired_save(tmp_path, monkeyp
     assert lacking() == {}
     ARRIVALS[path](old, save)
     assert f"step-1/{path}" in lacking()
+
+
+@pytest.mark.parametrize(("written_ns", "added_ns"), [(15, 15), (25, 25), (5, 25)], ids=["slow rank", "new", "moved"])
+def test_a_watch_takes_no_later_file_for_a_part_of_a_retired_save(tmp_path, monkeypatch, written_ns, added_ns):
+    save = write_folder(tmp_path / "step-1", {"__0_0.distcp": b"0"})
+    os.utime(save / "__0_0.distcp", ns=(10, 10))
+    first = Shared("watch/run/step-1", "epoch", read_tree(save).mark, 1, "job", saved_ns=10, files=1)
+    known = {str(save): first, "next": Shared("watch/run/step-2", saved_ns=20)}
+    monkeypatch.setattr(Job, "parse", lambda _: Mock(id="job"))
+    registration = Mock(job={}, job_ns=1, series="run")
+    watch = watched.WatchedShares(Mock(), Mock(directories=known), registration, Mock(root=tmp_path), Mock())
+    watch._require_ready = watch._describe = Mock()
+    watch._upload = Mock(side_effect=RetiredSaveError("retired"))
+    watch._remember_as_shared = lambda folder, shared: known.update({str(folder): shared})
+    (save / "export.bin").touch()
+    os.utime(save / "export.bin", ns=(written_ns, written_ns))
+    os.utime(save, ns=(added_ns, added_ns))
+    if added_ns < known["next"].saved_ns:
+        assert watch.store_if_share("step-1", Mock())
+        return
+    for _ in range(2):
+        with pytest.raises(Deferred):
+            watch.store_if_share("step-1", Mock())
+        assert known[str(save)].mark == first.mark
+        known["next"] = Shared("watch/run/step-3", saved_ns=30)
