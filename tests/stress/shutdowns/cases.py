@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 from tests.stress.fleet.hosts import LOGIN, run
 from tests.stress.shutdowns import ways
 from tests.stress.shutdowns.machines import DROP_IN, LOGIND, ROUTE, Machines, until
+from tests.support.known_faults import known_fault
 
 POWER_BUTTON = f"busctl call {LOGIND} PowerOff b false"  # logind handles ACPI's event in the same way
 REBOOT = f"busctl call {LOGIND} Reboot b false"
@@ -43,6 +45,8 @@ def last_save_survives(case: Case, machines: Machines, line: str) -> None:
     case.way(machines, line, f"run --name run7 --dir out {case.options} -- python3 program.py out {case.save_seconds}")
     until("the first save", (machines.vm.root / "srv/out/step-1.pt").exists)
     _heed_warning(case, machines, log.read_text)
+    if case.loses_network:
+        until("the first copy", lambda: "step-1" in machines.at_home("spore restore run7 first >&2; ls first || true"))
     machines.as_root(case.before)
     machines.shut_down(case.shutdown)
     until("the end of the shutdown", machines.is_off)
@@ -50,9 +54,11 @@ def last_save_survives(case: Case, machines: Machines, line: str) -> None:
     if case.way is ways.run_to_a_volume:
         run("cp", "-r", str(machines.vm.root / "mnt/runs"), str(machines.home.root / "mnt"))
         source = "--to /mnt/runs"
-    assert "step-2.pt" in machines.at_home(f"spore restore run7 restored {source} >&2 && ls restored")
-    if case.network != "tunnel":  # on an overloaded machine, the tunnel may close before the state has passed
-        assert "preempted" in machines.at_home(f"spore runs {source}")
+    restored = machines.at_home(f"spore restore run7 restored {source} >&2 && ls restored")
+    with known_fault("Shutdown without logind") if case.loses_network else nullcontext():
+        assert "step-2.pt" in restored
+        if case.network != "tunnel":  # on an overloaded machine, the tunnel may close before the state has passed
+            assert "preempted" in machines.at_home(f"spore runs {source}")
 
 
 def last_game_survives(case: Case, machines: Machines, line: str) -> None:
@@ -137,6 +143,7 @@ class Case:
     is_warned: bool = False  # because no installer has run as root
     has_system_unit: bool = False
     has_polkit: bool = True
+    loses_network: bool = False  # before the last save
 
     def play(self, bundle: Path) -> None:
         machines = Machines(bundle, self.user, self.provider)
@@ -190,6 +197,9 @@ CASES |= {
     # systemd stops a user's session before the network, but not root's, which therefore needs the service.
     "run-without-logind": replace(CASES["run-with-service-root"], provider="nebius", shutdown=WITHOUT_LOGIND),
     "setsid-without-logind": replace(CASES["setsid-user"], provider="nebius", shutdown=WITHOUT_LOGIND),
+    "root-without-logind": replace(
+        CASES["setsid-root"], provider="nebius", shutdown=WITHOUT_LOGIND, loses_network=True
+    ),
     "service-without-logind": replace(CASES["service-root"], shutdown=WITHOUT_LOGIND),
     "user-data-without-logind": replace(CASES["user-data-root"], shutdown=WITHOUT_LOGIND),
     "without-polkit": replace(CASES["setsid-user"], provider="nebius", has_polkit=False),
