@@ -63,27 +63,36 @@ def is_in_memory(path: Path) -> bool:
 
 def mount_at(path: Path) -> Mount:
     """Return the mount that `path` is or would be on."""
+    return mount_in(os.path.realpath(path), _mountinfo())
+
+
+def all_mounts() -> list[Mount]:
+    return _parse(_mountinfo())
+
+
+def _mountinfo() -> str:
     try:
         with MOUNTS_FILE.open("rb") as mounts:
-            text = mounts.read(MOUNTS_BYTES_MAX)
+            return mounts.read(MOUNTS_BYTES_MAX).decode(errors="surrogateescape")
     except OSError:
-        return Mount()
-    return mount_in(os.path.realpath(path), text.decode(errors="surrogateescape"))
+        return ""
 
 
 def mount_in(real_path: str, mountinfo: str) -> Mount:
-    """Return the mount of an absolute, resolved path (proc(5))."""
-    best = Mount()
+    """Return the mount of an absolute, resolved path. A later mount at the same point hides the earlier one."""
+    above = [mount for mount in _parse(mountinfo) if _below(real_path, mount.point)]
+    return max(reversed(above), key=lambda mount: len(mount.point), default=Mount())
+
+
+def _parse(mountinfo: str) -> list[Mount]:
+    """See proc(5)."""
+    mounts = []
     for line in mountinfo.splitlines():
         head, _, tail = line.partition(" - ")
         fields = head.split(" ")
-        if len(fields) < 5 or not tail:
-            continue
-        point = _unescape(fields[4])
-        # A later mount at the same point hides the earlier one, so equal lengths win too.
-        if _below(real_path, point) and len(point) >= len(best.point):
-            best = Mount(point, *tail.split(" ")[:2])
-    return best
+        if len(fields) >= 5 and tail:
+            mounts.append(Mount(_unescape(fields[4]), *tail.split(" ")[:2]))
+    return mounts
 
 
 def _below(path: str, point: str) -> bool:

@@ -9,6 +9,7 @@ from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
 
+from node.agent.safety.earlier_runs import note_run
 from node.base.ipc import runs
 from node.base.ipc.errors import CommandError
 from node.commands.workflows.errors import usage_errors
@@ -60,6 +61,7 @@ class Preparation:
         search_data_directory(held.agent.directory)
         for folder in options.folders:
             make_private_directory(folder, held.agent.directory, self._visible)
+            note_run(folder, held.agent.directory, self._visible)
             self._files[folder] = RunFiles(folder, options, held.agent, self._known.deleted_ms)
             self._files[folder].refuse_other_runs()
         with held.watches.ending_on_error():

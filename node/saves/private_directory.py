@@ -41,7 +41,7 @@ def private_directory(folder: Path | str, data: Path) -> Path:
     used_ns = {}
     for place in _places(root, data):
         with suppress(OSError):
-            if _is_trusted(place, root) and _is_trusted(place.parent, root):
+            if is_trusted(place, root) and is_trusted(place.parent, root):
                 used_ns[place] = place.stat().st_mtime_ns
     return max(used_ns, key=used_ns.__getitem__, default=root / ASIDE)
 
@@ -63,12 +63,12 @@ def make_private_directory(folder: Path, data: Path, visible: Collection[Path] =
 
     for place in sorted(places, key=drawbacks):
         with suppress(OSError):
-            _make_trusted(place.parent, root)
+            make_trusted(place.parent, root)
             if earlier in places and earlier != place:
                 with suppress(OSError):
                     earlier.rename(place)
                     earlier.parent.rmdir()
-            _make_trusted(place, root)
+            make_trusted(place, root)
             if not os.access(place, os.W_OK):
                 continue
             with suppress(OSError):  # a mount may refuse this; the writes below have the same effect
@@ -118,14 +118,14 @@ def _places(root: Path, data: Path) -> list[Path]:
     return [base / ASIDE / f"{label}-{sha256(bytes(key)).hexdigest()[:12]}" for base, key in keys]
 
 
-def _make_trusted(path: Path, root: Path) -> None:
+def make_trusted(path: Path, root: Path) -> None:
     """Create or reuse a directory. Raises OSError."""
     path.mkdir(MODE, exist_ok=True)
-    if not _is_trusted(path, root):
+    if not is_trusted(path, root):
         raise PermissionError(path)
 
 
-def _is_trusted(path: Path, root: Path) -> bool:
+def is_trusted(path: Path, root: Path) -> bool:
     """Whether a path is a real directory whose owner could also change or replace `root`. Raises OSError.
 
     Every user can create one in a directory with the sticky bit, such as /tmp.

@@ -364,7 +364,7 @@ class Safe(TypedDict):
     group: list[str]  # the other nodes that were checked; their reasons have the code `unspecified`
     buckets: NotRequired[bool]  # true on a node with buckets: verified objects count as copies
     outside: NotRequired[Backups]  # only if backups were required
-    unchecked: NotRequired[list[str]]  # from the command: the data directories and mirrors that `--dir` has left out
+    unchecked: NotRequired[list[str]]  # from the command: what a test cluster's node has left out
 
 
 # --- placement and transfers ---

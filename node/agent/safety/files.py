@@ -60,8 +60,8 @@ class FileCheck:
         self._agent = agent
         self._ignore = ignore
         self.elsewhere: Sequence[str] = ()  # the directories that other nodes of this machine have verified
-        self.with_destinations = False  # also walk the destinations of the user's SSH mirrors
-        self.near = ""  # if set, also look for other runs near this directory and this node's runs
+        self.covers_machine = False  # also check what no node owns: the user's SSH mirrors and earlier runs
+        self.projects: list[str] = []  # further directories around which earlier runs may be recorded
         self._asked_ns = time.time_ns()
         self.pending: dict[str, Reason] = {}  # files whose ingestion has not finished
         self._surveyed: list[Group] = []  # files that will not become artifacts
@@ -146,16 +146,15 @@ class FileCheck:
             self.commands[path] = shell.command("spore", "adopt", str(store.root.absolute()))
 
     async def _walk_places(self, until: float) -> None:
-        from node.agent.safety.earlier_runs import runs_near
+        from node.agent.safety.earlier_runs import earlier_runs
         from node.agent.safety.places import Places
 
         found = {}
-        if self.near:
-            own = [each.path for each in self._agent.watches.registry.registrations if each.is_attempt]
-            found = await in_thread(partial(runs_near, self.near, own, self._agent.directory))
+        if self.covers_machine or self.projects:
+            found = await earlier_runs(self._agent, self.projects, self._ignore)
         places = Places(self._agent, self._ignore, self.elsewhere, until, found)
         try:
-            await in_thread(partial(places.walk, self.with_destinations))
+            await in_thread(partial(places.walk, self.covers_machine))
         except BaseException:  # also the cancellation at the deadline
             self.pending[places.current] = UNCHECKED
             raise

@@ -40,11 +40,11 @@ def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
 
 
 async def ask_members(
-    agent: Agent, ending: Sequence[str], ignore: Sequence[str], until: float
+    agent: Agent, ending: Sequence[str], ignore: Sequence[str], until: float, neighbors: Sequence[str] = ()
 ) -> dict[NodeId, MemberVerdict]:
     """Ask each other node that matches `ending` whether it can be destroyed safely, by monotonic time `until`."""
     seconds = min(SECONDS_MAX, max(0.0, until - time.monotonic()))
-    all_ending = [*ending, agent.node]  # so that no member relies on a copy on this node
+    all_ending = [*ending, agent.node, *neighbors]  # so that no member relies on a copy on this machine
     body = json.dumps({"seconds": seconds, "ending": all_ending, "ignore": list(ignore)}).encode()
     nodes = members_of(agent, ending)
     verdicts = await asyncio.gather(*(_ask(agent, node, body, seconds + OVERTIME_SECONDS) for node in nodes))

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from node.agent.safety.files import FileCheck
-from node.agent.safety.nodes import is_default, other_nodes
+from node.agent.safety.nodes import other_nodes, stands_for_machine
 from node.agent.safety.repair import Resender, lost_among
 from node.agent.verifier.copies import CopyCheck
 from node.capture.root.unprotected import Group
@@ -68,13 +68,13 @@ class Inspection:
         one node walk the `destinations` of SSH mirrors. For any other caller, those nodes are unprotected.
         """
         self.files.elsewhere = elsewhere or ()
-        self.files.with_destinations = destinations
+        self.files.covers_machine = destinations
         await within(self._agent, until + OVERTIME_SECONDS, lambda: self._run(until, is_alone=elsewhere is None))
 
     def _note_other_nodes(self) -> None:
         """Runs in a thread."""
         directory = self._agent.directory
-        self.files.with_destinations = is_default(directory)
+        self.files.covers_machine = stands_for_machine(directory)
         for node in other_nodes(directory):
             self.files.outside.append(Group(str(node), "refused", OTHER_NODE, f"{node}/", files=1))
 

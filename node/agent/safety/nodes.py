@@ -1,8 +1,7 @@
 """Finds this user's nodes on this machine.
 
-A data directory contains those of its second nodes, and the private nodes of `spore run --to`. The user's default
-directory and that of an installed node stand for the whole machine. Any other one stands only for the nodes in it, so
-that one host can run a test cluster.
+A data directory contains those of its second nodes, and the private nodes of `spore run --to`. Each one stands
+for the whole machine. Only in a test cluster, whose data directories play machines, it stands for the nodes in it.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -49,12 +49,47 @@ def _users_default() -> list[Path]:
     return []
 
 
-def is_default(directory: Path) -> bool:
-    return outermost(directory) in (SYSTEM_FOLDER.resolve(), *_users_default())
+def _users_nodes() -> set[Path]:
+    return set(filter(os.path.exists, [*_users_default(), *map(Path, listed(NODES))]))
+
+
+def stands_for_machine(directory: Path) -> bool:
+    """Whether a question to this node is about the whole machine. Raises OSError.
+
+    A named data directory is in a test cluster if that cluster has a node on this machine with a loopback address.
+    """
+    top = outermost(directory)
+    if top in (SYSTEM_FOLDER.resolve(), *_users_default()):
+        return True
+    if os.path.exists(top.parent / THROWAWAY_MARK):
+        return False
+    from node.base.host.tcp import LOOPBACK  # most commands need none of these
+    from node.config import inspect_file
+    from protocol.fleet import split_address
+
+    for node, name in cluster_nodes(top, {top, *_users_nodes()}).items():
+        fleet = inspect_file(node).fleet
+        address = fleet.host(name).dial_address if fleet else None
+        if address and LOOPBACK.fullmatch(split_address(address)[0]):
+            return False
+    return True
+
+
+def cluster_nodes(directory: Path, candidates: Iterable[Path]) -> dict[Path, str]:
+    """Return the names of those candidates that are in the same cluster as a node."""
+    from node.peers.pki.identity import Identity, IdentityError
+
+    names = {}
+    for node in candidates:
+        with suppress(IdentityError):  # no agent starts with such an identity
+            other = Identity.load(node, now=0)
+            if {*other.authorities} & {*Identity.load(directory, now=0).authorities}:
+                names[node] = other.node
+    return names
 
 
 def note_node(directory: Path) -> None:
-    """Let a `spore safe` that names no data directory find this one. A hung home directory delays nothing."""
+    """Let a `spore safe` for another data directory find this one. A hung home directory delays nothing."""
 
     def note() -> None:
         top = outermost(directory)
@@ -66,9 +101,9 @@ def note_node(directory: Path) -> None:
 
 def unrelated_places(directory: Path) -> list[Path]:
     """Return the user's data directories and mirror destinations that this one does not stand for. Raises OSError."""
-    if is_default(directory):
+    if stands_for_machine(directory):
         return []
-    others = {*_users_default(), *map(Path, listed(NODES))} - {outermost(directory)}
+    others = _users_nodes() - {outermost(directory)}
     in_use = [each for each in others if _is_node(each) or os.path.isdir(each / PRIVATE_NODES)]
     return sorted([*in_use, *map(Path, filter(os.path.exists, listed(DESTINATIONS)))])
 
@@ -76,8 +111,8 @@ def unrelated_places(directory: Path) -> list[Path]:
 def other_nodes(directory: Path) -> list[Path]:
     """Return the data directories of the nodes that are destroyed with this one. Raises OSError."""
     found = [outermost(directory)]
-    if is_default(directory):
-        found += filter(os.path.exists, [*_users_default(), *map(Path, listed(NODES))])
+    if stands_for_machine(directory):
+        found += _users_nodes()
     pending = [*found]
     while pending:
         outer = pending.pop()

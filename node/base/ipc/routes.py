@@ -406,7 +406,8 @@ ROUTES: Mapping[str, Route] = {
             "local": _FLAG,  # with `ending`: check only this node's data
             # The caller asks this machine's other nodes too, and those that said yes have `verified` these directories.
             "elsewhere": Argument(list, None),
-            "destinations": _FLAG,  # with `elsewhere`: also check the destinations of SSH mirrors
+            "destinations": _FLAG,  # with `elsewhere`: also check the destinations of SSH mirrors, and earlier runs
+            "beside": Argument(list, None),  # this cluster's other nodes on this machine, whose copies do not count
             "near": _WORD,  # also check the runs that are recorded around this absolute path; not for other users
         },
         takes_user=True,

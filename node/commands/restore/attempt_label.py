@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from node.base.host.process_status import START_TICKS, stat_fields
-from node.commands.restore.labels import read_label, write_label
 from node.saves.attempts import repeating
+from node.saves.labels import read_label, write_label
 from node.saves.private_directory import ALIVE, private_directory
+from node.saves.provenance import Provenance
 from protocol.composites import Position
 from protocol.runs.local_files import Attempt, Directory, Lineage
 
@@ -102,3 +103,16 @@ def labelling(folder: Path, data: Path, name: str, lineage: Mapping[str, Any]) -
 
     with repeating(touch, ALIVE_SECONDS, end):
         yield
+
+
+def release(folder: Path, data: Path, name: str, has_other_files: bool) -> None:
+    """Record that the user has restored `name` into a directory, so that a run with another name may fork from it.
+
+    If the restore has left other files in place, another run's record stays.
+    """
+    run = name.partition("/")[0]
+    earlier = Provenance.read(folder, data)
+    if not has_other_files or earlier is None or earlier.run == run:
+        Provenance(run, is_released=True).write(folder, data)
+    if not has_other_files:
+        AttemptLabel().write(folder, data)

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
-from node.commands.restore.provenance import Provenance
 from node.commands.restore.workflow import Restored, Row
+from node.saves.provenance import Provenance
 from protocol.errors import Code, SporeError
 from storage.snapshots.entries import path_problem
 

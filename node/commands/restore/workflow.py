@@ -21,11 +21,11 @@ from typing import Any, BinaryIO
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.base.render.text import counted, moment
+from node.commands.restore.attempt_label import release
 from node.commands.restore.damage import INCOMPLETE, drop_collisions, stage_intact
 from node.commands.restore.local import LocalData
 from node.commands.restore.logs import disguised, update_logs
 from node.commands.restore.plan import Plan, Planner, rename_unfinished
-from node.commands.restore.provenance import release
 from node.commands.restore.publication import Aside, backdate, keep_save_order, private_folder, publish, writable
 from node.commands.restore.refresh import Refresh
 from node.commands.restore.retired import kept_snapshots

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from node.agent.safety.nodes import is_default, is_private, other_nodes, unrelated_places
+from node.agent.safety.nodes import cluster_nodes, is_private, other_nodes, stands_for_machine, unrelated_places
 from node.base.ipc.address import FOLDER_VARIABLE, SOCKET_NAME, default_folder
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
@@ -28,7 +29,11 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
     One node may store a directory that another one also knows. So each node learns the directories of those that have
     said yes, and one with unprotected files is asked again if there are more of those.
     """
-    nodes = _nodes(directory, arguments.get("ignore", []))
+    with usage_errors(OSError):
+        nodes = _nodes(directory, arguments.get("ignore", []))
+        unowned = _unowned_places(directory)
+        unchecked = [*map(str, unrelated_places(directory))]
+    members = {node for node in nodes if not is_private(node)}
     answers: dict[Path, Answer] = {}
     verified: list[str] = []
     told: dict[Path, int] = {}  # the length of `verified` when each node was asked
@@ -36,9 +41,9 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
     while waiting := [node for node in nodes if told.get(node, -1) < len(verified) and _may_change(answers.get(node))]:
         node = min(waiting, key=answers.__contains__)
         told[node] = len(verified)
-        scope: dict[str, Any] = {"elsewhere": verified, "destinations": node == nodes[-1] and is_default(directory)}
-        if node == nodes[-1]:
-            scope["near"] = _project_of(directory)
+        scope: dict[str, Any] = {"elsewhere": verified, **(unowned if node == nodes[-1] else {})}
+        if len(members) > 1:
+            scope["beside"] = [*cluster_nodes(node, members - {node}).values()]
         try:
             answers[node] = _ask(node, arguments, scope, started)
         except CommandError as error:
@@ -48,25 +53,21 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
             raise CommandError(f"{error}; {advice}", error.exit_code, code=error.code) from error
         if answers[node]["safe"]:
             verified += answers[node].get("verified", [])
-    with usage_errors(OSError):
-        unchecked = [*map(str, unrelated_places(directory))]
     return _merged([*reversed(answers.values())]) | {"unchecked": unchecked}
 
 
-def _project_of(directory: Path) -> str:
-    """Return the current directory, unless the user has named a node that this shell's runs do not use."""
-    if directory_option(directory) and not is_default(directory):
-        return "/"
-    try:
-        return os.getcwd()
-    except OSError:  # it was deleted
-        return "/"
+def _unowned_places(directory: Path) -> dict[str, Any]:
+    """Return the arguments with which one node also checks the SSH mirrors and earlier runs. Raises OSError."""
+    is_machine = stands_for_machine(directory)
+    with suppress(FileNotFoundError):  # the current directory was deleted
+        if is_machine or not directory_option(directory):
+            return {"destinations": is_machine, "near": os.getcwd()}
+    return {"destinations": is_machine}
 
 
 def _nodes(directory: Path, ignore: list[str]) -> list[Path]:
     """List the nodes to ask, the addressed one last. A machine that has only used `--to` has no node there."""
-    with usage_errors(OSError):
-        others = other_nodes(directory)
+    others = other_nodes(directory)
     others = [node for node in others if f"{node}/*" not in ignore]  # a wider pattern waives only unprotected files
     is_node = has_identity(directory) or os.path.exists(directory / SOCKET_NAME)
     return [*others, directory] if is_node or not others else others

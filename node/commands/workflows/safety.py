@@ -11,11 +11,11 @@ def request_verdict(client: Client, arguments: dict[str, Any], scope: dict[str, 
     """Ask the agent whether its node can be destroyed. If it is too old for `--ignore`, apply that option here.
 
     `scope` has the arguments about the machine's other nodes, which an agent of 0.5.0 does not know. One of 0.6.0
-    lacks only `near`.
+    lacks only `near` and `beside`.
     """
     scope = scope or {"elsewhere": []}
-    without_near = {name: value for name, value in scope.items() if name != "near"}
-    for newer in (scope, without_near, {}):
+    released = {name: value for name, value in scope.items() if name not in ("near", "beside")}
+    for newer in (scope, released, {}):
         try:
             return dict(client.ask("safe", **arguments, **newer))
         except AgentResponseError as refusal:

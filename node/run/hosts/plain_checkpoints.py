@@ -18,7 +18,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.base.host.atomic_files import replace_file
-from node.commands.restore.labels import read_label, write_label
 from node.commands.restore.plan import is_copy_of
 from node.commands.restore.publication import Aside, private_folder
 from node.commands.restore.source import Source
@@ -29,6 +28,7 @@ from node.run.restoring.tidying import HOST
 from node.saves.attempts import files_in
 from node.saves.checkpoints import Found, checkpoints_in
 from node.saves.formats import DamagedError, parse_json, read_whole
+from node.saves.labels import read_label, write_label
 from protocol.steps import is_called_latest, is_same_step, newest_of, series_key, step_of
 from storage.checkouts import remove_hidden
 from storage.portable.attributes import set_mtime

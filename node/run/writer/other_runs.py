@@ -16,12 +16,12 @@ from pathlib import Path
 from node.base.files.exclusions import included_below
 from node.base.ipc.errors import CommandError
 from node.commands.restore.attempt_label import LAST_WRITE_NS
-from node.commands.restore.provenance import FINGERPRINTS_MAX, NO_END_NS, Provenance, fingerprint
 from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
 from node.saves.attempts import last_attempt
 from node.saves.checkpoint_globs import matches
 from node.saves.names import is_log_in_checkpoint, may_be_save, mentions_data, mentions_state
+from node.saves.provenance import FINGERPRINTS_MAX, NO_END_NS, Provenance, fingerprint
 from node.saves.save_names import is_report
 from protocol import shell
 from protocol.errors import Code

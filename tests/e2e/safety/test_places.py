@@ -300,7 +300,6 @@ def test_a_new_data_directory_finds_the_runs_on_its_volume(fleet, tmp_path):
         assert first.run("earlier", ["true"]) == 0
     with Shell(tmp_path / "pod-2").join(token, "pod-2") as second:
         second.cwd = first.outputs.parent
-        second.env["PYTHONFAULTHANDLER"] = "own"  # bypasses the fork server, which has another current directory
         assert second.ask() == (True, [])
         write(first.outputs / "export", b"2")
         assert not second.ask()[0]
@@ -308,21 +307,33 @@ def test_a_new_data_directory_finds_the_runs_on_its_volume(fleet, tmp_path):
         second.protect()
 
 
-def test_a_named_data_directory_speaks_for_the_machine_only_if_it_is_the_only_one(fleet, tmp_path):
+def test_a_named_data_directory_speaks_for_the_whole_machine(fleet, tmp_path):
     with Machine(tmp_path / "disk", {"HOME": str(tmp_path)}).join(token_of(fleet), "named") as machine:
         assert machine.spore("safe") == 0
         write(tmp_path / ".spore/identity/node.pem", b"")
-        assert machine.spore("safe") == 0
-        assert re.findall(r"safe to destroy this (\w+)", machine.said()) == ["machine", "node"]
-        assert f"`spore safe --dir {tmp_path}/.spore`" in machine.said()
+        assert machine.spore("safe") != 0
+        assert machine.spore("safe", "--ignore", f"{tmp_path}/.spore/*") == 0
+
+
+@pytest.mark.slow
+def test_a_test_clusters_node_may_be_destroyed_but_not_its_machine(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with running({"a": {}, "b": {}}) as fleet:
+        (fleet.folder / nodes.THROWAWAY_MARK).unlink()
+        for node in fleet.nodes.values():
+            nodes.add_to_list(nodes.NODES, str(node.folder))
+        write(fleet.nodes["a"].root / "models/best.pth", b"1")
+        assert fleet.spore("a", "safe").stdout.startswith("safe to destroy this node")
+        assert "best.pth" in fleet.run([*SPORE, "safe", "--deadline", "3"]).stdout
 
 
 def test_an_installed_node_stands_for_the_whole_machine(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(nodes, "SYSTEM_FOLDER", tmp_path / "system")
     write(tmp_path / ".spore/identity/node.pem", b"")
+    write(tmp_path / nodes.THROWAWAY_MARK, b"")
     assert nodes.other_nodes(tmp_path / "system") == [tmp_path / ".spore"]
-    assert nodes.other_nodes(tmp_path / "tutorial") == []
+    assert nodes.other_nodes(tmp_path / "demo") == []
 
 
 @pytest.mark.parametrize("first", [".spore", "system", "named"])
@@ -336,4 +347,4 @@ def test_the_nodes_in_an_abandoned_one_still_answer_for_each_other(tmp_path, mon
     (old / "successor").symlink_to("clusters/a")
     for node in inner:
         assert set(nodes.other_nodes(node)) == inner - {node}
-        assert nodes.is_default(node) == (first != "named")
+        assert nodes.stands_for_machine(node)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.commands.restore.labels import read_label, write_label
 from node.run.restoring.tidying import tidy_run_directory
+from node.saves.labels import read_label, write_label
 from node.saves.private_directory import make_private_directory, private_directory
 from tests.support.disks.memory_disks import MIB, tmpfs
 from tests.support.disks.trees import write

@@ -355,6 +355,7 @@ class FakeApi:
         brief: bool = False,
         elsewhere: list[Any] | None = None,
         destinations: bool = False,
+        beside: list[Any] | None = None,
         near: str = "",
         user: int = 0,
     ) -> JsonObject:

@@ -153,6 +153,7 @@ class SafetyHandler:
         brief: bool = False,
         elsewhere: list[Any] | None = None,
         destinations: bool = False,
+        beside: list[Any] | None = None,
         near: str = "",
         user: int = 0,
     ) -> r.Safe:
@@ -168,13 +169,14 @@ class SafetyHandler:
             require_bucket(self.agent)
         if not brief:
             await refresh(agent, seconds=deadline_seconds / 10)  # the uploads need most of the time
-        inspection = Inspection(agent, patterns, group, brief)
-        if near or elsewhere is None:  # a caller that asks several nodes has only one of them look
-            inspection.files.near = near if near and not user else "/"
+        neighbors = _patterns("beside", beside)
+        inspection = Inspection(agent, patterns, [*group, *neighbors], brief)
+        if near and not user:
+            inspection.files.projects.append(near)
         verified = elsewhere and _patterns("elsewhere", elsewhere)
         if user and verified:  # the agent must not walk directories that another user names
             verified = [path for path in verified if path in agent.watches.registry.places]
-        asked = ask_members(agent, () if local else group, patterns, until)
+        asked = ask_members(agent, () if local else group, patterns, until, neighbors)
         _, members = await asyncio.gather(inspection.run(until, verified, destinations), asked)
         backups = await self._outside_until(until) if outside else None
         required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}

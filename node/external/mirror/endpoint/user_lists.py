@@ -13,20 +13,20 @@ NODES = "nodes"  # the data directories of agents, apart from the default one
 DESTINATIONS = "destinations"  # of the mirrors that arrived without an agent
 
 
-def listed(name: str) -> list[str]:
+def listed(name: str, folder: str = FOLDER) -> list[str]:
     """Return the paths in a list. Raises OSError."""
-    location = os.path.expanduser(f"{FOLDER}/{name}")
+    location = os.path.expanduser(f"{folder}/{name}")
     if not os.path.exists(location):  # also if a service has inherited another user's $HOME
         return []
     with open(location, "rb") as file:
         return [path for path in os.fsdecode(file.read()).split("\0")[:-1] if path]
 
 
-def add_to_list(name: str, path: str) -> None:
+def add_to_list(name: str, path: str, folder: str = FOLDER) -> None:
     """Append an absolute path. A home directory that cannot be written must stop neither an agent nor a mirror."""
-    folder = os.path.expanduser(FOLDER)
+    folder = os.path.expanduser(folder)
     with suppress(OSError):
-        if os.path.isabs(folder) and path not in listed(name):
+        if os.path.isabs(folder) and path not in listed(name, folder):
             os.makedirs(folder, 0o700, exist_ok=True)
             with open(f"{folder}/{name}", "ab", buffering=0) as file:
                 file.write(os.fsencode(f"\0{path}\0"))  # the first NUL ends an entry that a full disk has cut short

@@ -1,6 +1,7 @@
 """`spore safe` finds the runs that a volume records, after their data directory is gone."""
 
 import asyncio
+import errno
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,31 +10,52 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from node.agent.api.handlers import safety
-from node.agent.safety import earlier_runs
-from node.commands.restore.provenance import Provenance
+from node.agent.safety import earlier_runs, nodes
 from node.saves.private_directory import ALIVE, make_private_directory
+from node.saves.provenance import Provenance
+from protocol.streams.summary import Summary
+from storage import mounts
+from tests.support.core.cores import record
+from tests.support.known_faults import known_fault
+
+
+@pytest.fixture(autouse=True)
+def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "mountinfo").write_text(f"1 0 0:1 / / rw - overlay none\n2 1 0:2 / {tmp_path}/volume rw - xfs /dev/b\n")
+    monkeypatch.setattr(mounts, "MOUNTS_FILE", tmp_path / "mountinfo")
+    return tmp_path / "volume"
+
+
+def runs_found(data: Path, *projects: Path, stored: str = "") -> dict[str, str]:
+    """Search as a new node, whose cluster has a snapshot of the directory `stored`."""
+    agent = MagicMock(directory=data)
+    agent.run_monitor.index.names.return_value = ["run7"]
+    agent.core.streams.names.return_value = ["watch/run7"]
+    agent.core.streams.snapshots.return_value = [record("file/index", 1, meta=Summary(path=stored).meta())]
+    return asyncio.run(earlier_runs.earlier_runs(agent, [*map(str, projects)]))
 
 
 def recorded(folder: Path, data: Path) -> Path:
     folder.mkdir(parents=True)
     private = make_private_directory(folder, data)
+    earlier_runs.note_run(folder, data, [folder])
     Provenance("run7", "run7").write(folder, data)
     return private
 
 
 def test_a_run_in_a_directory_of_runs_is_found_from_the_project(tmp_path: Path) -> None:
     recorded(tmp_path / "runs/first", tmp_path / "lost")
-    assert earlier_runs.runs_near(str(tmp_path), [], tmp_path / "new")[f"{tmp_path}/runs/first"] == "run7"
+    assert runs_found(tmp_path / "new", tmp_path)[f"{tmp_path}/runs/first"] == "run7"
 
 
-@pytest.mark.parametrize("project", ["", "volume", "volume/code"])
+@pytest.mark.parametrize("project", ["", "volume", "volume/code", "far/away"])
 def test_a_mount_point_is_found_by_its_attribute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, project: str) -> None:
     attributes: dict[tuple[Path, str], bytes] = {}  # not every file system has them
     monkeypatch.setattr(os, "setxattr", lambda path, name, value: attributes.update({(path, name): value}))
     monkeypatch.setattr(os, "getxattr", lambda path, name: attributes.get((path, name), b""))
     (tmp_path / "volume/code").mkdir(parents=True)
     Provenance("run7", "run7").write(tmp_path / "volume", tmp_path / "lost")
-    assert f"{tmp_path}/volume" in earlier_runs.runs_near(str(tmp_path / project), [], tmp_path / "new")
+    assert f"{tmp_path}/volume" in runs_found(tmp_path / "new", tmp_path / project)
 
 
 @pytest.mark.parametrize(
@@ -48,18 +70,44 @@ def test_a_live_run_on_a_file_server_is_left_to_its_machine(
     clock = SimpleNamespace(time=lambda: alive.stat().st_mtime + silent_seconds)
     monkeypatch.setattr(earlier_runs, "time", clock)
     monkeypatch.setattr(earlier_runs, "network_file_system", lambda path: is_shared)
-    found = earlier_runs.runs_near(str(tmp_path), [], tmp_path / "data")
+    found = runs_found(tmp_path / "data", tmp_path)
     assert (f"{tmp_path}/other" in found) == is_found
 
 
-@pytest.mark.parametrize(("user", "searched"), [(0, "/project"), (1234, "/")])
+@pytest.mark.parametrize(("user", "searched"), [(0, ["/project"]), (1234, [])])
 def test_another_user_cannot_choose_where_the_agent_looks(
-    monkeypatch: pytest.MonkeyPatch, user: int, searched: str
+    monkeypatch: pytest.MonkeyPatch, user: int, searched: list[str]
 ) -> None:
     inspection = MagicMock(run=AsyncMock(side_effect=InterruptedError))
+    inspection.files.projects = []
     monkeypatch.setattr(safety, "Inspection", lambda *_: inspection)
     monkeypatch.setattr(safety, "ask_members", AsyncMock())
     arguments = {"deadline_seconds": 1, "ignore": [], "outside": False, "ending": [], "local": False, "brief": True}
     with pytest.raises(InterruptedError):
         asyncio.run(safety.SafetyHandler.safe(MagicMock(), **arguments, near="/project", user=user))
-    assert inspection.files.near == searched
+    assert inspection.files.projects == searched
+
+
+@pytest.mark.parametrize("mode", [0o755, 0o1777], ids=oct)
+def test_a_run_deep_in_a_volume_is_found_from_anywhere(tmp_path: Path, volume: Path, mode: int) -> None:
+    volume.mkdir()
+    volume.chmod(mode)
+    recorded(volume / "a/b/c/first", tmp_path / "lost")
+    assert runs_found(tmp_path / "new") == {f"{volume}/a/b/c/first": "run7"}
+
+
+def test_a_mount_point_without_attributes_is_found_by_its_snapshots(
+    tmp_path: Path, volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "getxattr", MagicMock(side_effect=OSError(errno.ENOTSUP, "not supported")))
+    volume.mkdir()
+    earlier_runs.note_run(volume, tmp_path / "lost", [volume])
+    Provenance("run7", "run7").write(volume, tmp_path / "lost")
+    assert runs_found(tmp_path / "new", stored=str(volume)) == {str(volume): "run7"}
+    with known_fault("Earlier run in a pod"):
+        assert runs_found(tmp_path / "new")
+
+
+def test_the_tests_share_no_list_of_nodes() -> None:
+    nodes.add_to_list(nodes.NODES, "/installed")
+    assert nodes.listed(nodes.NODES) == []

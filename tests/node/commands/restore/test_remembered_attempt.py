@@ -13,8 +13,8 @@ from unittest.mock import patch
 import pytest
 
 from node.commands.restore.attempt_label import LABEL, AttemptLabel
-from node.commands.restore.labels import write_label
 from node.run.checkpoint.inventory import Inventory
+from node.saves.labels import write_label
 from node.saves.private_directory import ALIVE, make_private_directory
 from node.saves.unclosed import record_unclosed
 from protocol.composites import Position

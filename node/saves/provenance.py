@@ -9,8 +9,7 @@ from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
 
-from node.commands.restore.attempt_label import AttemptLabel
-from node.commands.restore.labels import read_label, write_label
+from node.saves.labels import read_label, write_label
 from node.saves.private_directory import RUN_LABEL
 
 FINGERPRINTS_MAX = 200  # 3.2 KB, which fit in a label; one file is enough to recognize a run
@@ -57,16 +56,3 @@ class Provenance:
 def fingerprint(path: str, status: os.stat_result) -> str:
     """Identify a version of a file. The inode changes with a remount, and the ctime with the agent's hard links."""
     return sha256(os.fsencode(f"{path} {status.st_size} {status.st_mtime_ns}")).hexdigest()[:12]
-
-
-def release(folder: Path, data: Path, name: str, has_other_files: bool) -> None:
-    """Record that the user has restored `name` into a directory, so that a run with another name may fork from it.
-
-    If the restore has left other files in place, another run's record stays.
-    """
-    run = name.partition("/")[0]
-    earlier = Provenance.read(folder, data)
-    if not has_other_files or earlier is None or earlier.run == run:
-        Provenance(run, is_released=True).write(folder, data)
-    if not has_other_files:
-        AttemptLabel().write(folder, data)
