@@ -759,6 +759,7 @@ class NodeCore:
         queries = self.outbound.indirect_queries
         for record in queries.records_asked_of_us(query):
             self.publications.copy_if_borrowed(record)  # so that the next query can be answered
+            self.inbound.fetch_for_peer(record)
         queries.on_indirect_query(peer, query, self.policy.has_own_copy)
 
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:

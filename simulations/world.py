@@ -125,8 +125,8 @@ class World:
         self.env.many_rows, self.env.has_bucket = options.many_rows, options.bucket
         self.env.optimizations = OptimizationRules(self.oracle)
         self.env.streams = Streams(network, Random(f"{seed}/streams"), everybody)
-        if options.what_if:  # the other scenarios must converge without relays
-            self.env.streams.relays = [name for name in self.nodes if fleet.routing_for(name).max_relays]
+        self.env.streams.relays = [name for name in self.nodes if fleet.routing_for(name).max_relays]
+        self.env.streams.always_relays = options.what_if
         if options.budgets:
             self.env.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
             self.env.streams.uplinks.is_exact = bool(options.writes)

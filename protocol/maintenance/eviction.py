@@ -260,6 +260,7 @@ class Eviction:
         kept = declarations.is_pinned(self.ctx.node, artifact_name(record.name))
         is_broadcast = kind is not None and declarations.is_broadcast(record, kind, self.ctx.host.role)
         kept = kept or (is_broadcast and not self.inbound.policy.was_cleaned_up(record))
+        kept = kept or self.inbound.policy.must_outlast_holders(record, self.backlog.copies_of(record.digest))
         is_disposable = ROTATED_MARK in record.meta and (is_composite(record.name) or self.series.is_outgrown(record))
         return kept or (record.origin == self.ctx.node and not is_disposable)
 

@@ -12,7 +12,7 @@ Artifacts, tombstones, pins, removals and revocations stay. A rental that return
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from protocol.clock import COUNTER_BITS, stamp_ms
@@ -161,14 +161,14 @@ class Forgetting:
         if event.page:  # a failed read gives an empty last page
             self._advance(survey)
 
-    def _retractions(self, record: Record, holdings: Iterable[Holding], time_ms: int) -> list[Holding]:
+    def _retractions(self, record: Record, holdings: Sequence[Holding], time_ms: int) -> list[Holding]:
         """Retract the departed rentals' replicas of a version, unless they show where its last copies are."""
         members = self._members
-        replicas = [holding for holding in holdings if holding.node != record.origin]
-        lost = [holding for holding in replicas if not members.counts(holding.node, holding.store)]
-        departed = [holding for holding in lost if members.is_absent_since(holding.node, time_ms - DEPARTED_MS)]
-        if len(lost) == len(replicas):
+        lost = [holding for holding in holdings if not members.counts(holding.node, holding.store)]
+        if len(lost) == len(holdings):
             return []
+        replicas = [holding for holding in lost if holding.node != record.origin]
+        departed = [holding for holding in replicas if members.is_absent_since(holding.node, time_ms - DEPARTED_MS)]
         return [holding._replace(seq=holding.seq + 1, present=False) for holding in departed]
 
     def _advance(self, survey: Survey) -> None:

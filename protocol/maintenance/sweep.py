@@ -269,8 +269,10 @@ class Sweep:
         return path is not None and self.ctx.place(path) is None
 
     def _has_copies(self, record: Record, holdings: tuple[Holding, ...], here: bool) -> bool:
-        copies = self.series.copies_needed(record)
-        return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
+        policy = self.inbound.policy
+        if not self.backlog.durable_by(record, holdings, self.series.copies_needed(record)):
+            return False
+        return here or not (policy.wants(record) or policy.must_outlast_holders(record, holdings))
 
     def _is_adopted_without_copy(self, record: Record) -> bool:
         """Whether a version rescued from another node's disk is only in our WAL, because writing its file failed."""

@@ -78,6 +78,8 @@ class PendingReplication:
     forwarding_tries: int = 0  # on a guest: requests to download it from another holder that were not accepted
     no_space: dict[NodeId, tuple[int, Reason]] | None = None  # of a part: when and why each node last lacked space
     no_space_count: int = 0  # all such refusals
+    fetch_requests: int = 0  # to stores that we cannot dial; see `IndirectQueries.ask_to_fetch`
+    fetch_request_due_ms: int = 0
 
     def awaits_turn(self) -> bool:
         """Whether this is a save's part that was accepted here and has no copy yet."""
@@ -138,7 +140,7 @@ class ReplicationBacklog:
         self._awaiting_holders: dict[Digest, None] = {}  # indexes that are recounted on the next tick
         self._waits: dict[Digest, dict[int, Wait]] = {}
         self._wait_digest: dict[int, Digest] = {}
-        self.unreached: dict[NodeId, dict[RecordKey, None]] = {}  # holders that can only be asked indirectly
+        self.unreached: dict[NodeId, dict[RecordKey, None]] = {}  # stores that can only be asked indirectly
 
     # --- pending replications ---
 

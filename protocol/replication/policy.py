@@ -6,7 +6,7 @@ up, so following them would cause needless transfers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from protocol.clock import SCANNED_MAX
 from protocol.composites import artifact_name
@@ -31,7 +31,7 @@ from protocol.replication.retirements import Retirements
 from protocol.replication.series import Series
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.replication.windows import Windows
-from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Digest, Place, Record, State
+from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Digest, Holding, Place, Record, State
 
 
 class Policy:
@@ -308,6 +308,18 @@ class Policy:
         candidates, copies = self.backlog.candidates_of(record), self.ctx.min_copies(record)
         return is_target(self.ctx.store, record.ranked_by, candidates, copies, self.ctx.kind(record.name))
 
+    def must_outlast_holders(self, record: Record, holdings: Iterable[Holding]) -> bool:
+        """Whether placement selects our persistent store for a version whose other replicas are all ephemeral.
+
+        Such a version can be durable, but its holders may be preempted together.
+        """
+        members = self.members
+        if members.is_ephemeral(self.ctx.node):
+            return False
+        stores = (self.ctx.store, self.backlog.origin_store(record))
+        replicas = [held for held in holdings if held.store not in stores and members.counts(held.node, held.store)]
+        return bool(replicas) and all(members.is_ephemeral(held.node) for held in replicas) and self.is_target(record)
+
     def receives_for_store(self) -> bool:
         """Whether this node fetches for its store. In an NFS group, the first eligible node in name order does."""
         root_peers = [node for node, x in self.members.alive.items() if x.store == self.ctx.store]
@@ -316,9 +328,11 @@ class Policy:
 
     def _completes(self, kind: Kind, record: Record) -> bool:
         """Whether a version lacks copies and placement selects our store. Existing copies are never rebalanced."""
-        if kind.strategy == "pull" or not self.receives(record.kind):
+        if not self.receives(record.kind):
             return False
-        return not self.enough(record) and self.is_target(record)
+        if self.enough(record):
+            return self.must_outlast_holders(record, self.backlog.copies_of(record.digest))
+        return kind.strategy != "pull" and self.is_target(record)
 
     def _beyond_retention(self, kind: Kind, record: Record) -> bool:
         if self.retirements.covers(record):

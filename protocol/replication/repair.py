@@ -71,7 +71,9 @@ class Repair:
             return False
         holders = [h.node for h in self._working_copies(record) if self.members.is_alive(h.node)]
         ranked = sorted(holders, key=lambda node: (self.members.is_ephemeral(node), weight(record.digest, node)))
-        return bool(ranked) and ranked[0] == self.ctx.node
+        if not ranked:  # an excluded member announces no copies, and may have the last one
+            return self.ctx.excluded and self.ctx.scope is None
+        return ranked[0] == self.ctx.node
 
     def _abandoned(self, record: Record) -> bool:
         """Whether the origin has had time to replicate a version and has no holding, so it may have lost its file.

@@ -302,6 +302,13 @@ class Inbound:
             if damaged:
                 self.publications.expect_repair(record)
 
+    def fetch_for_peer(self, record: Record) -> None:
+        """Queue one attempt to download a version that lacks copies, for a peer that cannot offer it to us."""
+        can_take = self.members.own.accepting and not self.stopping and len(self.wanted) < WANTED_MAX
+        is_needless = self.ctx.holds(record.digest) or self.policy.enough(record)
+        if can_take and not is_needless and not self.policy.refusal(record):
+            self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms, optional=True))
+
     def fetch_for_user(self, request: int, record: Record, direct: bool = False) -> None:
         """Fetch an artifact into staging for `spore get`, without becoming a holder."""
         sources = holders(self.ctx, self.members, record.digest)

@@ -3,23 +3,28 @@
 A holder counts only after it has acknowledged the record (see replication/pending.py). Two nodes may have no direct
 route, because both only dial out or a firewall separates them. A node that reaches both then forwards the query and its
 answer.
+
+A query also stands in for the offer that such a store cannot get: if the record lacks copies, the store fetches it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import islice
 
 from protocol.context import Context
 from protocol.gossip.members import Membership
 from protocol.messages import IndirectQuery
-from protocol.replication.pending import ReplicationBacklog
+from protocol.placement.ranking import PlacementCandidate
+from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.values import NodeId, Record
 
 ASK_MS = 2_000  # a query may be lost or find no route, so it is repeated through other nodes
 KEYS_MAX = 1_000  # per query: 100 kB
 INTERMEDIARIES = 2  # nodes that forward one query
+FETCH_MS = 30_000  # a store has this long to fetch an artifact before the next one is asked
+FETCH_BYTES_PER_MS = 1_000  # and the time of a slow transfer, so that a large artifact gets no surplus copies
 
 
 class IndirectQueries:
@@ -40,6 +45,22 @@ class IndirectQueries:
             if self.ctx.now_ms >= self._due_ms.get(node, 0):
                 self._ask(node)
 
+    def ask_to_fetch(self, pending: PendingReplication, ranked: Iterable[PlacementCandidate]) -> None:
+        """Query the stores that we cannot dial, in turn, about an artifact that no other store accepts.
+
+        The first call only starts the wait, because the best-ranked stores fetch without a query.
+        """
+        due_ms = pending.fetch_request_due_ms
+        if self.ctx.now_ms < due_ms or self.ctx.scope is not None:
+            return
+        pending.fetch_request_due_ms = self.ctx.now_ms + FETCH_MS + pending.record.size // FETCH_BYTES_PER_MS
+        lacking = (each.node for each in ranked if each.store not in (self.ctx.store, *pending.receipts))
+        nodes = [node for node in lacking if not self.members.can_be_reached(node)]
+        if due_ms and nodes:
+            node = nodes[pending.fetch_requests % len(nodes)]
+            pending.fetch_requests += 1
+            self.backlog.unreached.setdefault(node, {})[pending.record.key] = None
+
     def _ask(self, node: NodeId) -> None:
         keys = self.backlog.unreached[node]
         for key in [key for key in keys if key not in self.backlog.open]:
@@ -51,7 +72,9 @@ class IndirectQueries:
         self._due_ms[node] = self.ctx.now_ms + ASK_MS
         asked = tuple(islice(keys, KEYS_MAX))
         for key in asked:
-            keys[key] = keys.pop(key)  # moves it to the end, for the next query
+            del keys[key]
+            if node in self.backlog.open[key].stated:  # a holder is asked until it answers
+                keys[key] = None
         intermediaries = sorted(self.members.sessions)
         for turn in range(self._turn, self._turn + min(INTERMEDIARIES, len(intermediaries))):
             through = intermediaries[turn % len(intermediaries)]

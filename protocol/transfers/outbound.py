@@ -191,6 +191,8 @@ class Outbound:
                 awaited = {node for node in busy if pending.refused[node][1] == BUSY}
             ranked = [c for c in around.candidates if c.node not in busy - awaited and c.store != self.ctx.store]
             chosen = targets(ranked, copies, needed.domains, have)
+            if not (chosen or pending.asked):
+                self.indirect_queries.ask_to_fetch(pending, around.candidates)
             if chosen and self._awaits_first_copy(pending, chosen[0].node):
                 chosen = [] if pending.asked else chosen[:1]
             for candidate in chosen:
@@ -479,19 +481,26 @@ class Outbound:
         self.ctx.send(node, Offer(self._transfer, parcels, answers, pull or forwarded))
 
     def on_upload_request(self, peer: NodeId, ask: UploadRequest) -> None:
-        """Offer the requested digests that we hold. During an evacuation, the request is ignored to save the uplink."""
-        if self.held:
+        """Offer the requested digests that we hold.
+
+        An evacuation needs the uplink. Once our own data has a copy, we still hand over what only rentals hold.
+        """
+        if self.held and (self.members.is_ephemeral(peer) or self.backlog.own_bytes()):
             return
         lane = self.lanes.setdefault(peer, PeerQueue())
         records = []
         for digest in ask.digests:
             sharers = self.ctx.catalog.sharers(digest)
-            if sharers and self.ctx.holds(digest):
+            if sharers and self.ctx.holds(digest) and not (self.held and self._has_lasting_copy(digest)):
                 records.append(sharers[0])
         batches = [[record for record in records if record.size <= SMALL_BYTES]]
         batches += [[record] for record in records if record.size > SMALL_BYTES]
         for batch in batches[: max(ASKED_PER_PEER - len(lane.offers), 0)]:
             self._offer(peer, lane, batch, batch is not batches[0], ask.transfer)
+
+    def _has_lasting_copy(self, digest: Digest) -> bool:
+        copies = (held for held in self.backlog.copies_of(digest) if self.members.counts(held.node, held.store))
+        return not all(self.members.is_ephemeral(held.node) for held in copies)
 
     # --- answers ---
 

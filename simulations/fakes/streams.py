@@ -73,6 +73,7 @@ class Streams:
         self.nodes = nodes
         self.fault_state = FaultState()
         self.relays: list[NodeId] = []
+        self.always_relays = False  # otherwise the nodes must converge without relays while a hub can take a copy
         self.payload_bytes = 0
         self.uplinks: Uplinks | None = None  # simulates rate limits and priorities; if None, bandwidth is shared evenly
         self._sending: dict[NodeId, int] = {}  # steps that each node is sending now
@@ -318,18 +319,22 @@ class Streams:
         if node.lives(life):
             node.later(latency_ms, then, *arguments)
 
-    def _relay(self, receiver: NodeId, source: NodeId, holders: tuple[NodeId, ...]) -> NodeId | None:
+    def _relay(self, receiver: NodeId, source: NodeId, effect: Fetch) -> NodeId | None:
         """Return a relay that both ends can dial, if neither the receiver nor any holder has an address."""
         network = self.network
-        if {receiver, *holders} <= network.fault_state.deaf.keys():
-            for name in self.relays:
-                if self.nodes[name].up and network.dialable(receiver, name) and network.dialable(source, name):
-                    return name
-        return None
+        if not {receiver, *effect.sources} <= network.fault_state.deaf.keys():
+            return None
+        dialable = (name for name in self.relays if network.dialable(receiver, name) and network.dialable(source, name))
+        hubs = [self.nodes[name] for name in dialable if self.nodes[name].up]
+        if not self.always_relays:
+            hubs = [hub for hub in hubs if hub.blobstore.accepting and hub.blobstore.has_space(effect.record.size)]
+            if any(hub.env.fleet.receives(hub.name, effect.record.kind) for hub in hubs):
+                return None
+        return hubs[0].name if hubs else None
 
     def _fetched(self, node: SimNode, effect: Fetch, source: NodeId, sources: list[NodeId], asked: Asked) -> None:
         record = effect.record
-        server = self._relay(node.name, source, effect.sources) or source
+        server = self._relay(node.name, source, effect) or source
         cut = not self.gets_through(node.name, server)
         lies = self.lies(self.nodes[source], record.digest)
         if lies:

@@ -6,8 +6,9 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host
+from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.maintenance.sweep import FIRST_MS
-from tests.support.core.cores import Bench, fleet, holding, only, private, record, sent
+from tests.support.core.cores import NOW, Bench, fleet, holding, only, private, record, sent
 from tests.support.core.eviction import confirms
 from tests.support.core.expiry import unlinked
 from tests.support.core.streams import Writing
@@ -116,3 +117,12 @@ def test_a_part_of_a_stream_is_kept_too():
     assert writing.view.has_copies([part])
     assert unlinked(end_sweep(writing.bench)) == []
     assert writing.bench.catalog.places(part.digest)
+
+
+@pytest.mark.parametrize("has_holder", [False, True])
+def test_an_excluded_node_repairs_another_origins_version_only_from_the_last_copy(has_holder):
+    alpha = among_ephemeral_nodes().connect("beta")
+    reused = record("model/reused", 5, origin="beta", at_ms=NOW - REPAIR_GRACE_MS)
+    alpha.has(reused, holding("gamma", 5, present=has_holder), places=[private(5)])
+    receivers = {peer for peer, _ in sent(end_sweep(alpha), m.Offer)}
+    assert receivers == (set() if has_holder else {"gamma", "delta"})

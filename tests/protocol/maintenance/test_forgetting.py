@@ -7,6 +7,7 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol.catalog import STATEMENTS_MAX
 from protocol.clock import COUNTER_BITS, stamp_ms
 from protocol.gossip.own_row import REFRESH_MS
 from protocol.maintenance.forgetting import DAY_MS, FORGOTTEN_MS, HORIZON, PAUSE_MS, SURVEY_OP
@@ -105,6 +106,15 @@ def test_a_departed_replica_is_retracted_unless_it_is_the_last() -> None:
     alpha = run(started(rental("spot"), *files, holding("spot", 1), holding("beta", 1), holding("spot", 2)))
     assert [held.node for number in (1, 2) for held in alpha.catalog.holdings(digest(number))] == ["beta", "spot"]
     assert alpha.core.members.is_ephemeral("spot")
+
+
+@pytest.mark.parametrize("origin", ["beta", "gamma"], ids=["only its origin has it", "a replica is left"])
+def test_a_file_that_never_changes_loses_the_holdings_of_all_past_rentals(origin: str) -> None:
+    names = [f"spot-{number}" for number in range(STATEMENTS_MAX + 10)]
+    holdings = [holding(node, 1) for node in ("beta", *names)]
+    alpha = run(started(*map(rental, names), record("file/1", 1, origin), *holdings))
+    present = [held.node for rows in alpha.catalog.rows_pages(1_000) for held in rows.holdings if held.present]
+    assert present == ["beta"]  # the manifest's hourly cleanup deletes old retractions
 
 
 def test_a_failed_read_forgets_nothing() -> None:
