@@ -266,19 +266,21 @@ class Reason(str):
     """An explanation for people that also carries a code for programs.
 
     It is a `str`, so it can be logged, compared and formatted like one. String operations return a plain `str`: build a
-    new `Reason` from the result. The wire format carries the text only.
+    new `Reason` from the result. The wire format carries no code.
     """
 
-    __slots__ = ("code",)
+    __slots__ = ("code", "room_bytes")
     code: Code
+    room_bytes: int | None  # of a refusal for space or for a quota: what would still fit; negative above the limit
 
-    def __new__(cls, code: Code, text: str) -> Self:
+    def __new__(cls, code: Code, text: str, room_bytes: int | None = None) -> Self:
         reason = super().__new__(cls, text)
         reason.code = code
+        reason.room_bytes = room_bytes
         return reason
 
-    def __reduce__(self) -> tuple[type[Self], tuple[Code, str]]:
-        return type(self), (self.code, str(self))
+    def __reduce__(self) -> tuple[type[Self], tuple[Code, str, int | None]]:
+        return type(self), (self.code, str(self), self.room_bytes)
 
 
 NO_REASON = Reason(Code.UNSPECIFIED, "")

@@ -192,11 +192,13 @@ class Take:
     """Answers an offer, with one entry per item.
 
     `refused[i]` is "" to accept, else the reason. `missing[i]` lists the chunk ranges still needed (empty: all).
+    `room_bytes[i]` is that reason's `Reason.room_bytes`. The tuple is empty if no reason has any, and up to 0.6.0.
     """
 
     transfer: int
     refused: tuple[str, ...]
     missing: tuple[tuple[ChunkRange, ...], ...]
+    room_bytes: tuple[int | None, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,19 +382,26 @@ _REFUSAL_CODES = (
 )
 
 
-def refusal_reason(text: str, default: Code) -> Reason:
+def take_of(transfer: int, verdicts: Sequence[str], missing: Sequence[tuple[ChunkRange, ...]] = ()) -> Take:
+    """Return the answer to an offer, with the room that its refusals state."""
+    room_bytes = tuple(why.room_bytes if isinstance(why, Reason) else None for why in verdicts)
+    has_room = any(each is not None for each in room_bytes)
+    return Take(transfer, tuple(verdicts), tuple(missing) or ((),) * len(verdicts), room_bytes if has_room else ())
+
+
+def refusal_reason(text: str, default: Code, room_bytes: int | None = None) -> Reason:
     """Attach an error code to a peer's refusal or an upload error by matching its text, unless it has a code."""
     code = next((code for words, code in _REFUSAL_CODES if words.search(text)), default)
-    return Reason(code_in(text, code), text)
+    return Reason(code_in(text, code), text, room_in(text) if room_bytes is None else room_bytes)
 
 
-def with_room(refusal: str, room_bytes: int) -> str:
-    """Add the room for replicas to a refusal for space. It is negative above a limit."""
-    return f"{refusal} (room for replicas: {room_bytes} bytes)"
+def with_room(refusal: str, room_bytes: int) -> Reason:
+    """Add the room for replicas to a refusal for space. The text repeats it, because 0.6.0 reads it there."""
+    return Reason(Code.DISK_FULL, f"{refusal} (room for replicas: {room_bytes} bytes)", room_bytes)
 
 
 def room_in(refusal: str) -> int | None:
-    """Return the room that a refusal for space or for a quota states. Up to 0.5.0, only the latter does."""
+    """Return the room in the text of an older release's refusal. Up to 0.5.0, only a quota's refusal states it."""
     if quota := re.search(rf"{OVER_QUOTA} (\d{{1,20}}) bytes, of which (\d{{1,20}}) ", refusal):
         return int(quota[1]) - int(quota[2])
     room = re.search(r"room for replicas: (-?\d{1,20}) ", refusal)

@@ -276,7 +276,7 @@ class Gateway:
         if any(verdicts):
             self._report(guest, next((why for why in verdicts if why not in ("", m.BUSY)), ""))
             answers = tuple(why or m.BUSY for why in verdicts)
-            self.ctx.send(guest.node, m.Take(offer.transfer, answers, ((),) * len(records)))
+            self.ctx.send(guest.node, m.take_of(offer.transfer, answers))
             return
         for record in records:
             self.custody.on_upload(access, record)

@@ -17,9 +17,10 @@ from protocol import shell
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import INHERITED_MARK, retired_epoch
 from protocol.context import Context
+from protocol.errors import Code, Reason
 from protocol.events import Declare
 from protocol.gossip.members import Membership
-from protocol.messages import BUSY
+from protocol.messages import BUSY, OVER_QUOTA
 from protocol.names import is_composite
 from protocol.replication.retirements import Retirements
 from protocol.scope import QUOTA_BYTES_MAX, Access, GuestScope, owner_of, quota_name, token_of
@@ -130,10 +131,11 @@ class Quotas:
             if self._recount(access):
                 return BUSY
             remedy = shell.command("spore", "token", "update", token_id, "--quota", "SIZE")
-            return (
-                f"the guest token's quota is {quota_bytes} bytes, of which {used_bytes} are used; "
+            why = (
+                f"{OVER_QUOTA} {quota_bytes} bytes, of which {used_bytes} are used; "
                 f"delete artifacts, or raise it on an issuer with `{remedy}`"
             )
+            return Reason(Code.LIMIT_EXCEEDED, why, quota_bytes - used_bytes)
         if record.size and not usage.is_known:
             return BUSY
         if used_bytes > quota_bytes:

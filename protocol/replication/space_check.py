@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from protocol.messages import room_in
+from protocol.errors import NO_REASON
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import NodeId, Record
 
@@ -57,6 +57,7 @@ def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Reco
             room_bytes = min(0, room_bytes)
         return room_bytes + freed_bytes if reopens else 0
     waiting = (backlog.open[record.key] for record in wanted if record.key in backlog.open)
-    _, refusal = max(((each.no_space or each.refused).get(node, (0, "")) for each in waiting), default=(0, ""))
-    stated_bytes = room_in(refusal)
+    never = (0, NO_REASON)
+    _, refusal = max(((each.no_space or each.refused).get(node, never) for each in waiting), default=never)
+    stated_bytes = refusal.room_bytes
     return freed_bytes + (max(0, room_bytes) if stated_bytes is None else stated_bytes)

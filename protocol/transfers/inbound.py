@@ -125,7 +125,7 @@ class Inbound:
         self.requested_uploads.on_judged(incoming)
         wanted = tuple(p for p, why in zip(offer.parcels, incoming.verdicts, strict=True) if not why)
         if not wanted:
-            self.ctx.send(peer, m.Take(offer.transfer, tuple(incoming.verdicts), ((),) * len(incoming.offered)))
+            self.ctx.send(peer, m.take_of(offer.transfer, incoming.verdicts))
             if not self.members.own.address and len(self.wanted) <= ASK_COUNT:  # else a tick or a batch does this
                 self.pump()
             return
@@ -250,11 +250,11 @@ class Inbound:
             missing.append(stripes)
         if incoming.peer == self.ctx.node:
             for peer, transfer in incoming.offers.items():
-                self.ctx.send(peer, m.Take(transfer, (incoming.verdicts[0] or m.FETCHING,), ((),)))
+                self.ctx.send(peer, m.take_of(transfer, [incoming.verdicts[0] or m.FETCHING]))
             self._start_fetch(incoming, missing[0])
             return
         self.requested_uploads.on_judged(incoming)
-        self.ctx.send(incoming.peer, m.Take(incoming.transfer, tuple(incoming.verdicts), tuple(missing)))
+        self.ctx.send(incoming.peer, m.take_of(incoming.transfer, incoming.verdicts, missing))
         size = sum(record.size for record in incoming.accepted())
         incoming.deadline_ms = self.ctx.now_ms + RECEIPT_MS_MAX + size * 1000 // UPLOAD_BYTES_PER_SECOND_MIN
         if not incoming.accepted():

@@ -515,7 +515,8 @@ class Outbound:
             return
         parcels = []
         kept = []
-        for record, refusal, missing in zip(offer.records, take.refused, take.missing, strict=True):
+        rooms = take.room_bytes or (None,) * len(take.refused)
+        for record, refusal, missing, room_bytes in zip(offer.records, take.refused, take.missing, rooms, strict=True):
             if refusal == HAVE:
                 self.backlog.on_have(peer, record)
             elif refusal and refusal != BUSY:
@@ -523,7 +524,7 @@ class Outbound:
             if refusal == BUSY:
                 self._note_not_forwarded(offer, has_failed=False)
             if refusal:
-                self._refused(peer, record, refusal, final=True)
+                self._refused(peer, record, refusal, final=True, room_bytes=room_bytes)
             else:
                 parcels.append(OfferItem(record, missing))
                 kept.append(record)
@@ -714,8 +715,10 @@ class Outbound:
         for record in offer.records:
             self._refused(peer, record, why)
 
-    def _refused(self, peer: NodeId, record: Record, text: str, final: bool = False) -> None:
-        why = refusal_reason(text, Code.PEER_REJECTED if final else Code.TRANSFER_FAILED)
+    def _refused(
+        self, peer: NodeId, record: Record, text: str, final: bool = False, room_bytes: int | None = None
+    ) -> None:
+        why = refusal_reason(text, Code.PEER_REJECTED if final else Code.TRANSFER_FAILED, room_bytes)
         for tell in self._refusal_listeners:
             tell(peer, record, why, final)
         pending = self.backlog.open.get(record.key)

@@ -158,12 +158,19 @@ def _unpack_offer(f: Packed) -> m.Offer:
     return m.Offer(as_int(f[0], SEQ_MAX, "transfer"), parcels, as_int(f[2], SEQ_MAX, "answers"), pull)
 
 
+def _pack_take(take: m.Take) -> Packed:
+    fields: Packed = [take.transfer, [_clip(why) for why in take.refused], [_pack_stripes(s) for s in take.missing]]
+    return [*fields, list(take.room_bytes)] if take.room_bytes else fields
+
+
 def _unpack_take(f: Packed) -> m.Take:
     refused = tuple(as_text(r, REASON_CHARS_MAX, "reason") for r in as_list(f[1], OFFER_ITEMS_MAX, "refusals"))
     missing = tuple(_unpack_stripes(s) for s in as_list(f[2], OFFER_ITEMS_MAX, "missing"))
     if len(refused) != len(missing):
         raise WireError("invalid reply to an offer: its lists of refusals and missing chunks differ in length")
-    return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing)
+    rooms = f[3] if len(f) > 3 and isinstance(f[3], list) else []  # older releases omit it
+    is_valid = len(rooms) == len(refused) and all(room is None or type(room) is int for room in rooms)
+    return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing, tuple(rooms) if is_valid else ())
 
 
 def _unpack_receipt(f: Packed) -> m.Receipt:
@@ -292,12 +299,7 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
         lambda x: [x.transfer, [_pack_offer_item(p) for p in x.parcels], x.answers, *([True] if x.pull else [])],
         _unpack_offer,
     ),
-    5: (
-        m.Take,
-        3,
-        lambda x: [x.transfer, [_clip(why) for why in x.refused], [_pack_stripes(s) for s in x.missing]],
-        _unpack_take,
-    ),
+    5: (m.Take, 3, _pack_take, _unpack_take),
     6: (
         m.Receipt,
         3,

@@ -273,7 +273,7 @@ class DiskSpace:
             self._pending_bytes += whole_bytes
             self._reserved_bytes += whole_bytes
         elif usage and not (is_requested or self._trouble or refusal is QUOTA_REACHED):
-            return Reason(Code.DISK_FULL, with_room(refusal, self._replica_room(usage, self.trash_bytes)))
+            return with_room(refusal, self._replica_room(usage, self.trash_bytes))
         return refusal
 
     def _replica_room(self, usage: DiskUsage, trash_bytes: int) -> int:

@@ -14,6 +14,7 @@ from protocol.messages import room_in, with_room
 from protocol.replication.lineage import Lineages
 from protocol.replication.undeletion import restored_record
 from protocol.values import COPIES_ASKED, SPACE_MARK, Record, State
+from protocol.wire.codec import decode, encode
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from tests.support.core.cores import (
     NOW,
@@ -27,6 +28,7 @@ from tests.support.core.cores import (
     place,
     record,
     store_of,
+    takes,
     transfer_to,
 )
 from tests.support.core.series import hook_meta, name
@@ -60,11 +62,11 @@ def trainer(
     return bench.boot().connect(*PEERS, **facts)
 
 
-def save(alpha: Bench, step: int, why: str = FULL, **facts: Any) -> Record:
+def save(alpha: Bench, step: int, why: str = FULL, room_bytes: tuple[int, ...] = (), **facts: Any) -> Record:
     """Save a checkpoint, which both peers refuse."""
     made = alpha.accepted(name(step), step, mtime_s=NOW // 1000 + step, **facts)
     for peer in offered_to(alpha, made):
-        alpha.hears(peer, m.Take(transfer_to(alpha, peer), (why,), ((),)))
+        alpha.hears(peer, decode(encode(m.Take(transfer_to(alpha, peer), (why,), ((),), room_bytes))))
     return made
 
 
@@ -154,6 +156,22 @@ def test_checkpoints_are_deleted_only_if_the_new_one_then_fits(room_bytes: int, 
     alpha = trainer()
     save(alpha, 7, why=with_room(FULL, room_bytes))
     assert deleted(alpha) == expected
+
+
+@pytest.mark.parametrize(("room_bytes", "in_text", "expected"), [(0, -8_000, [1]), (-8_000, 0, [])])
+def test_the_field_of_a_refusal_overrides_its_text(room_bytes: int, in_text: int, expected: list[int]) -> None:
+    alpha = trainer()
+    save(alpha, 7, why=with_room(FULL, in_text), room_bytes=(room_bytes,))
+    assert deleted(alpha) == expected
+
+
+def test_a_full_receiver_states_its_room_in_the_field_and_for_older_senders_in_the_text() -> None:
+    alpha = trainer()
+    alpha.offer("beta", saved(7, "beta"), saved(8, "beta"))
+    (take,) = takes(alpha.handle(e.Reserved("beta", 7, ((), ()), ("", with_room(FULL, -5)))))
+    assert decode(encode(take)) == take
+    assert take.room_bytes == (None, -5)
+    assert take.refused[1].endswith("(room for replicas: -5 bytes)")
 
 
 def test_a_truncated_refusal_states_its_room_or_none() -> None:
