@@ -7,7 +7,6 @@ upload: it hears of the result through `BackupVerified` and `BackupLost`.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from protocol.collector.buckets import BackupSpace
 from protocol.events import BackupLost, BackupVerified
@@ -17,9 +16,7 @@ from protocol.retention import backup_controls, backup_retention
 from protocol.retention.backup_retention import Backup, Document, PartObject
 from protocol.values import Record, RecordKey
 from simulations.engine.rng import between
-
-if TYPE_CHECKING:
-    from simulations.fakes.node import SimNode
+from simulations.fakes.process import SimProcess
 
 COMMIT_POLL_MS = 20  # as in `node.external.backup.streams.copier`
 BUCKET = "s3://simulated"
@@ -35,7 +32,7 @@ def with_bucket(fleet: Fleet) -> Fleet:
 class Uploader:
     """Uploads the versions that one machine accepted. `verified` lists the finished ones and survives restarts."""
 
-    def __init__(self, node: SimNode) -> None:
+    def __init__(self, node: SimProcess) -> None:
         self.node = node
         self.verified: dict[RecordKey, None] = {}
 

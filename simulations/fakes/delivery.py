@@ -6,7 +6,6 @@ Like the real ones, they ask the core what to expect. `inspection.paths` judges 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from protocol.events import Published, ReviewPaths
 from protocol.names import OWN_FOLDER
@@ -14,26 +13,25 @@ from protocol.replication.path_rule import claims
 from protocol.replication.removals import standing
 from protocol.transfers.publication import FOUND
 from protocol.values import Record
-
-if TYPE_CHECKING:
-    from simulations.fakes.node import SimNode
+from simulations.fakes.process import SimProcess
+from simulations.fakes.watcher import SimWatcher
 
 CHECK_MS = 30_000  # as between the agent's sweeps
 
 
-def take_inventory(node: SimNode) -> None:
+def take_inventory(node: SimProcess, watcher: SimWatcher) -> None:
     """Report the replicas at unwatched paths that the manifest lacks, because a crash came before their commit."""
     found = []
     for path, file in node.store.files.items():
         is_unlisted = not (file.users or path.startswith(f"{OWN_FOLDER}/") or node.disk.catalog.place(path))
-        if is_unlisted and not file.synced_by and not node.watcher.is_artifact(path):
+        if is_unlisted and not file.synced_by and not watcher.is_artifact(path):
             place = replace(node.store.place(path, False), published=True)
             found += [(version, place) for version in claims(node.core.ctx, place)[:1]]
     if found:
         node.handle(Published(FOUND, tuple(found)))
 
 
-def check_delivery(node: SimNode) -> None:
+def check_delivery(node: SimProcess) -> None:
     node.later(CHECK_MS, check_delivery, node)
     catalog = node.disk.catalog
     newest = (version for name in catalog.tables.names for version in standing(catalog.versions(name))[:1])
@@ -47,7 +45,7 @@ def check_delivery(node: SimNode) -> None:
         node.handle(ReviewPaths(tuple(names)))
 
 
-def _is_unwritten(node: SimNode, version: Record) -> bool:
+def _is_unwritten(node: SimProcess, version: Record) -> bool:
     """Whether the store has a wanted version, and its path is empty or has another replica."""
     policy = node.core.policy
     if policy.was_written_here(version) or not policy.wants(version) or policy.refusal(version):

@@ -47,7 +47,8 @@ from simulations.fakes.commits import SimCommitter
 from simulations.fakes.delivery import CHECK_MS, check_delivery, take_inventory
 from simulations.fakes.environment import Environment
 from simulations.fakes.snapshot_sync import SimTables
-from simulations.fakes.speculative import SimSpeculativeReceiver, SimSpeculativeUploader
+from simulations.fakes.speculative import SimSpeculativeUploader
+from simulations.fakes.speculative_receiver import SimSpeculativeReceiver
 from simulations.fakes.trash import SimTrash
 from simulations.fakes.watcher import SimWatcher
 
@@ -102,8 +103,6 @@ class SimNode:
         self.committer: SimCommitter
         self.trash: SimTrash
         self.tables = SimTables(self)
-        self.speculative_uploader: SimSpeculativeUploader
-        self.speculative_receiver: SimSpeculativeReceiver
         self.up = False
         self.gone = False
         self.away = False  # switched off, so `start` does nothing
@@ -166,16 +165,14 @@ class SimNode:
         self.tables.boot()
         self.trash = SimTrash(self.name, self.store, self.disk, self.clock_ms)
         self.committer = SimCommitter(self, self.disk, self.random, self.env.oracle)
-        self.speculative_uploader, self.speculative_receiver = (
-            SimSpeculativeUploader(self),
-            SimSpeculativeReceiver(self),
-        )
+        self.watcher.speculative_uploader = SimSpeculativeUploader(self, self.env.streams)
+        self.env.streams.deltas.receivers[self.name] = SimSpeculativeReceiver(self)
         backups = self.uploader.boot([entry.record for entry in pending])
         self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups, self.disk.acknowledged))
         self._poll_space()
         self.watcher.start()
         if self.is_recent:
-            self.later(0, take_inventory, self)
+            self.later(0, take_inventory, self, self.watcher)
             self.later(CHECK_MS, check_delivery, self)
 
     def crash(self, power: bool) -> None:

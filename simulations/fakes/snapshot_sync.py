@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from protocol.effects import Send, ServeTable, TakeRows
 from protocol.events import RowsTaken
 from protocol.gossip.rumors import pages
@@ -13,16 +11,14 @@ from protocol.wire.codec import pack_value, record_of
 from protocol.wire.rows import HOLDING_FIELDS, RECORD_FIELDS
 from simulations.engine.manifest import Tables
 from simulations.engine.rng import between
-
-if TYPE_CHECKING:
-    from simulations.fakes.node import SimNode
+from simulations.fakes.process import SimProcess
 
 PAGE_ROWS = 16  # small, so that a table of a hundred rows has several pages
 COMMIT_MS = (1, 200)  # long enough for other commits to overtake a page
 
 
 class SimTables:
-    def __init__(self, node: SimNode) -> None:
+    def __init__(self, node: SimProcess) -> None:
         self.node = node
         self._waiting: list[TableRows] = []
 

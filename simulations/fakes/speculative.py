@@ -1,31 +1,25 @@
-"""Speculative uploads between simulated nodes: sending and receiving chunks of files that are still growing.
+"""Speculative uploads between simulated nodes: sending chunks of files that are still growing.
 
-This models `node.agent.transfers.speculative_upload`, `node.peers.content.speculative_sender` and
-`storage.blobstore.speculative`, with one chunk per request. All decisions come from the real
-`protocol.replication.speculative`.
+This models `node.agent.transfers.speculative_upload` and `node.peers.content.speculative_sender`, with one chunk per
+request. All decisions come from the real `protocol.replication.speculative`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.fleet import Kind
-from protocol.names import kind_in
 from protocol.replication.series import series_of
-from protocol.replication.speculative import LEASE_SECONDS, Waste, are_alike, is_like, proved, rank_alias, receivers
-from protocol.values import STAND_IN, Digest, NodeId, Record
-from simulations.engine.contents import Chunks, changed
-from simulations.engine.disks import SpeculativeUpload
-
-if TYPE_CHECKING:
-    from simulations.fakes.node import SimNode
+from protocol.replication.speculative import Waste, are_alike, rank_alias, receivers
+from protocol.values import STAND_IN, Digest, NodeId
+from simulations.engine.contents import changed
+from simulations.fakes.process import SimProcess
+from simulations.fakes.speculative_receiver import PROBED_CHUNKS, RENEW_MS
+from simulations.fakes.streams import Streams
 
 CHUNKS_MIN = 16  # smaller files are not uploaded speculatively
-PROBED_CHUNKS = 8  # compared with the previous save
 POLL_MS = 200
-RENEW_MS = 5_000
 GONE_MS = 10_000  # an upload is abandoned if its file is missing this long
 STILL_MS = 600_000  # or has not grown for this long
 FAILURES_MAX = 3  # consecutive
@@ -53,7 +47,7 @@ class Unfinished:
 class UploadQueue:
     """The speculative uploads to one peer. `ahead` has each upload's next chunk, or -1 before it starts."""
 
-    peer: SimNode
+    peer: SimProcess
     ahead: dict[int, int] = field(default_factory=dict)
     confirmed: list[int] = field(default_factory=list)  # the uploads that the receiver has confirmed
     confirmed_ms: int = 0
@@ -65,8 +59,9 @@ class UploadQueue:
 class SimSpeculativeUploader:
     """Uploads chunks of files that are still being written. Each restart of the node creates a new one."""
 
-    def __init__(self, node: SimNode) -> None:
+    def __init__(self, node: SimProcess, streams: Streams) -> None:
         self.node = node
+        self.streams = streams
         self.files: dict[int, Unfinished] = {}
         self._queues: dict[NodeId, UploadQueue] = {}
         self._samples: dict[str, bytes] = {}
@@ -132,7 +127,7 @@ class SimSpeculativeUploader:
                 if not file.barred and core.capabilities.is_recent(peer):
                     wanted.setdefault(peer, []).append(file)
         for peer in sorted({*wanted, *self._queues}):
-            queue = self._queues.setdefault(peer, UploadQueue(self.node.env.streams.nodes[peer]))
+            queue = self._queues.setdefault(peer, UploadQueue(self.streams.nodes[peer]))
             files = [file for file in wanted.get(peer, ()) if file.number in queue.ahead or peer not in file.receivers]
             queue.ahead = {file.number: queue.ahead.get(file.number, -1) for file in files}
             for file in files:
@@ -143,7 +138,7 @@ class SimSpeculativeUploader:
                 self._ask(queue)
 
     def _ask(self, queue: UploadQueue) -> None:
-        node, streams = self.node, self.node.env.streams
+        node, streams = self.node, self.streams
         due = next((self.files[n] for n, at in queue.ahead.items() if at < self.files[n].settled), None)
         if due is not None and (queue.waits or streams.is_busy(node.name)):
             node.count_hit("guess_gave_way")
@@ -158,7 +153,7 @@ class SimSpeculativeUploader:
             node.later(2 * node.env.network.latency_ms(node.name, queue.peer.name), self._answered, queue, due, b"")
 
     def _answered(self, queue: UploadQueue, due: Unfinished | None, chunk: bytes) -> None:
-        node, peer, streams = self.node, queue.peer, self.node.env.streams
+        node, peer, streams = self.node, queue.peer, self.streams
         node.env.optimizations.uploading(node.name, peer.name)
         queue.asking = False
         index = queue.ahead.get(due.number) if due is not None else None
@@ -169,8 +164,8 @@ class SimSpeculativeUploader:
             return
         if due is not None and index is not None:
             chunk = changed(chunk, 1, streams.random) if chunk and streams.lies(node) else chunk
-            peer.speculative_receiver.take(node.name, due.number, due.name, index, chunk)
-        queue.confirmed = peer.speculative_receiver.keep(node.name, list(queue.ahead))
+            streams.deltas.receivers[peer.name].take(node.name, due.number, due.name, index, chunk)
+        queue.confirmed = streams.deltas.receivers[peer.name].keep(node.name, list(queue.ahead))
         queue.confirmed_ms, queue.failures, queue.waits = node.clock_ms(), 0, peer.blobstore.is_receiving()
         queue.ahead = {n: at for n, at in queue.ahead.items() if (at < 0 or n in queue.confirmed) and n in self.files}
         if not queue.waits:
@@ -181,64 +176,3 @@ class SimSpeculativeUploader:
         if queue.failures >= FAILURES_MAX:
             self.node.count_hit("guess_cut_off")
             queue.ahead, queue.confirmed, queue.failures = {}, [], 0
-
-
-class SimSpeculativeReceiver:
-    """Stores chunks of files that other nodes are still writing. A restart discards them."""
-
-    def __init__(self, node: SimNode) -> None:
-        self.node = node
-        self._kept = node.store.uploads
-        self._kept.clear()
-
-    def take(self, origin: NodeId, number: int, name: str, index: int, chunk: bytes) -> None:
-        """Start an upload if `index` is -1; else store one of its chunks."""
-        node, key = self.node, (origin, number)
-        upload, fits = self._kept.get(key), node.blobstore.is_ample(2 * CHUNK_BYTES)
-        allowed = node.blobstore.waste.get(origin, Waste()).allows_more(node.blobstore.seconds())
-        if index < 0 and fits and self._takes(kind_in(name)) and allowed:
-            self._kept[key] = SpeculativeUpload(name, self.node.blobstore.seconds())
-            self._expire(key)
-        elif upload is not None:
-            upload.chunks[index] = chunk
-            if not fits or (len(upload.chunks) == PROBED_CHUNKS and self._is_as_before(upload)):
-                node.count_hit("guess_refused")
-                self.node.blobstore.drop_upload(key)
-
-    def keep(self, origin: NodeId, numbers: list[int]) -> list[int]:
-        """Renew the leases of a sender's uploads in `numbers` and drop its others. Return the ones that exist here."""
-        for key in [key for key in self._kept if key[0] == origin]:
-            self._kept[key].heard_seconds = self.node.blobstore.seconds()
-            if key[1] not in numbers:
-                self.node.count_hit("guess_withdrawn")
-                self.node.blobstore.drop_upload(key)
-        return [number for number in numbers if (origin, number) in self._kept]
-
-    def fill(self, record: Record, chunks: Chunks) -> None:
-        """Reuse the chunks that were uploaded early for an artifact, once its chunk hashes arrive and confirm them."""
-        alike = [
-            key for key, upload in self._kept.items() if key[0] == record.origin and is_like(upload.chunks, chunks)
-        ]
-        if alike:
-            upload = self._kept.pop(max(alike, key=lambda key: len(self._kept[key].chunks)))
-            right = proved(upload.chunks, chunks)
-            self.node.blobstore.staged[record.digest].take({index: upload.chunks[index] for index in right})
-            self.node.count_hit("guess_used" if len(right) == len(upload.chunks) else "guess_partly_wrong")
-
-    def _takes(self, kind: str) -> bool:
-        node = self.node
-        barred = node.core.inbound.stopping or node.core.ctx.excluded or node.store.shared
-        return not barred and node.env.fleet.receives(node.name, kind)
-
-    def _is_as_before(self, upload: SpeculativeUpload) -> bool:
-        env = self.node.env
-        older = env.chunks.get(env.streams.deltas.delta_base(self.node, upload.name), ())
-        before = b"".join(older[index] for index in upload.chunks if index < len(older))
-        return are_alike(before, b"".join(upload.chunks.values()))
-
-    def _expire(self, key: tuple[NodeId, int]) -> None:
-        if key in self._kept and self.node.blobstore.seconds() - self._kept[key].heard_seconds > LEASE_SECONDS:
-            self.node.count_hit("guess_expired")
-            self.node.blobstore.drop_upload(key)
-        elif key in self._kept:
-            self.node.later(RENEW_MS, self._expire, key)

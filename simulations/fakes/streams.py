@@ -7,7 +7,7 @@ and connected. Chunks that arrived before a failure stay in staging.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
@@ -20,7 +20,7 @@ from protocol.shutdown.small_downloads import route_digest
 from protocol.values import NO_DIGEST, ChunkRange, Digest, NodeId, OfferItem, Record
 from simulations.engine.network import Network
 from simulations.engine.rng import between
-from simulations.fakes.node import SimNode
+from simulations.fakes.process import SimProcess
 from simulations.fakes.uplinks import Send, Uplinks
 from simulations.fakes.xor_delta import Asked, DeltaTransfers
 
@@ -50,9 +50,9 @@ class Run:
     """One upload in progress. It fails if the sender's or the receiver's process restarts."""
 
     transfer: int
-    sender: SimNode
+    sender: SimProcess
     sender_life: int
-    receiver: SimNode
+    receiver: SimProcess
     receiver_life: int
     steps: list[Step]
     digest: Digest  # of its first artifact
@@ -67,7 +67,7 @@ class Run:
 class Streams:
     """Simulates the uploads and downloads of artifact data between all nodes."""
 
-    def __init__(self, network: Network, random: Random, nodes: dict[NodeId, SimNode]) -> None:
+    def __init__(self, network: Network, random: Random, nodes: Mapping[NodeId, SimProcess]) -> None:
         self.network = network
         self.random = random
         self.nodes = nodes
@@ -111,7 +111,7 @@ class Streams:
         self.network.schedule.after(self._paced_ms(sender, size_bytes), then, *arguments)
         return None
 
-    def _count(self, sender: SimNode, receiver: SimNode, size_bytes: int) -> None:
+    def _count(self, sender: SimProcess, receiver: SimProcess, size_bytes: int) -> None:
         self.payload_bytes += size_bytes
         sender.meter.sent_bytes += size_bytes
         receiver.meter.received_bytes += size_bytes
@@ -135,21 +135,21 @@ class Streams:
         """Decide whether one request and its response get through."""
         return self.network.dialable(caller, called) and self.random.random() >= self.fault_state.breaks
 
-    def lies(self, sender: SimNode, digest: Digest = b"") -> bool:
+    def lies(self, sender: SimProcess, digest: Digest = b"") -> bool:
         return self.random.random() < self.fault_state.lies or digest in sender.store.rotten
 
-    def _ask(self, node: SimNode, source: NodeId, record: Record, run: ChunkRange) -> Asked:
+    def _ask(self, node: SimProcess, source: NodeId, record: Record, run: ChunkRange) -> Asked:
         return self.deltas.ask(node, self.nodes[source], record, run, self._bytes_per_ms(source) * 1000)
 
     # --- flushes ---
 
-    def measure(self, node: SimNode, effect: MeasureSends) -> None:
+    def measure(self, node: SimProcess, effect: MeasureSends) -> None:
         """Report the progress. Without simulated uplinks, it advances by whole steps, and nothing pauses."""
         served = self._served.pop(node.name, Counter())
         downloads = tuple((route, served[route]) for route in effect.downloads)
         node.handle(SendsMeasured(tuple(self._left_bytes[node.name].items()), downloads))
 
-    def pause(self, node: SimNode, effect: PauseSends) -> None:
+    def pause(self, node: SimProcess, effect: PauseSends) -> None:
         self._pauses[node.name] = (node.life, effect)
 
     def _allow(self, sender: NodeId, route: tuple[NodeId, Digest], transfer: int, piece_bytes: int) -> bool:
@@ -170,20 +170,20 @@ class Streams:
         pulled = self._busy_until_ms.get(sender, 0) > self.network.schedule.now_ms
         return pulled or sends > self._speculative_sends.get(sender, 0)
 
-    def send_speculative(self, node: SimNode, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
+    def send_speculative(self, node: SimProcess, peer: NodeId, then: Callable[..., None], *arguments: Any) -> None:
         node.env.optimizations.sending(node.name, self.is_busy(node.name))
         self._speculative_sends[node.name] = self._speculative_sends.get(node.name, 0) + 1
         self._send(node.name, peer, CHUNK_BYTES, self._speculative_sent, node, node.life, then, arguments)
 
     def _speculative_sent(
-        self, node: SimNode, life: int, then: Callable[..., None], arguments: tuple[Any, ...]
+        self, node: SimProcess, life: int, then: Callable[..., None], arguments: tuple[Any, ...]
     ) -> None:
         self._speculative_sends[node.name] -= 1
         self._arrive(node, life, 0, then, *arguments)
 
     # --- uploads ---
 
-    def upload(self, node: SimNode, effect: Upload) -> None:
+    def upload(self, node: SimProcess, effect: Upload) -> None:
         if effect.peer not in self.nodes or not self.network.dialable(node.name, effect.peer):
             why = f"{effect.peer} cannot be reached"
             node.later(1_000, node.handle, Uploaded(effect.transfer, why, unreachable=True))
@@ -191,7 +191,7 @@ class Streams:
         self._left_bytes[node.name][effect.transfer] = sum(step.size_bytes for step in _steps(effect.parcels))
         node.later(2 * self.network.latency_ms(node.name, effect.peer), self._begin, node, effect)
 
-    def abandon(self, node: SimNode, effect: Abandon) -> None:
+    def abandon(self, node: SimProcess, effect: Abandon) -> None:
         """Abort an upload, so that the receiver accepts no more of its data."""
         run = self._runs.get((node.name, effect.transfer))
         if run is not None and run.send is not None:
@@ -200,7 +200,7 @@ class Streams:
             self.nodes[name].expected.pop((node.name, effect.transfer), None)
             self.nodes[name].receiving_now.pop((node.name, effect.transfer), None)
 
-    def _begin(self, node: SimNode, effect: Upload) -> None:
+    def _begin(self, node: SimProcess, effect: Upload) -> None:
         peer = self.nodes[effect.peer]
         if not self.network.dialable(node.name, effect.peer):
             node.handle(Uploaded(effect.transfer, f"{effect.peer} cannot be reached", unreachable=True))
@@ -273,7 +273,7 @@ class Streams:
 
     # --- fetches ---
 
-    def fetch(self, node: SimNode, effect: Fetch) -> None:
+    def fetch(self, node: SimProcess, effect: Fetch) -> None:
         if not effect.others:
             self._from_next(node, effect, list(effect.sources))
             return
@@ -282,7 +282,7 @@ class Streams:
         allow = partial(self._allow, source, (node.name, NO_DIGEST), 0)
         self._send(source, node.name, sum(each.size for each in effect.records), self._arrive, *arrival, allow=allow)
 
-    def _fetched_batch(self, node: SimNode, effect: Fetch) -> None:
+    def _fetched_batch(self, node: SimProcess, effect: Fetch) -> None:
         """Deliver each artifact of a batch that its source has, until the connection breaks or carries wrong bytes."""
         source = self.nodes[effect.sources[0]]
         complete: dict[Record, None] = {}
@@ -296,7 +296,7 @@ class Streams:
         failed = tuple((record, "its batch did not deliver it") for record in effect.records if record not in complete)
         node.handle(Arrived(node.name, effect.transfer, tuple(complete), failed))
 
-    def _from_next(self, node: SimNode, effect: Fetch, sources: list[NodeId]) -> None:
+    def _from_next(self, node: SimProcess, effect: Fetch, sources: list[NodeId]) -> None:
         """Fetch from the next source, and fail over to the others."""
         if not sources:
             why = "no source could deliver it"
@@ -314,7 +314,7 @@ class Streams:
         duration = self._paced_ms(source, asked.size_bytes) + latency_ms
         node.later(duration, self._fetched, node, effect, source, sources, asked)
 
-    def _arrive(self, node: SimNode, life: int, latency_ms: int, then: Callable[..., None], *arguments: Any) -> None:
+    def _arrive(self, node: SimProcess, life: int, latency_ms: int, then: Callable[..., None], *arguments: Any) -> None:
         """Deliver data after the link's latency, if the receiving process still runs."""
         if node.lives(life):
             node.later(latency_ms, then, *arguments)
@@ -332,7 +332,7 @@ class Streams:
                 return None
         return hubs[0].name if hubs else None
 
-    def _fetched(self, node: SimNode, effect: Fetch, source: NodeId, sources: list[NodeId], asked: Asked) -> None:
+    def _fetched(self, node: SimProcess, effect: Fetch, source: NodeId, sources: list[NodeId], asked: Asked) -> None:
         record = effect.record
         server = self._relay(node.name, source, effect) or source
         cut = not self.gets_through(node.name, server)
@@ -355,7 +355,7 @@ class Streams:
 
     # --- pulls ---
 
-    def pull(self, node: SimNode, effect: Pull) -> None:
+    def pull(self, node: SimProcess, effect: Pull) -> None:
         """Pull a chunk range from one source, which serves its requests in order."""
         self._cut.pop((node.name, effect.number), None)
         there_ms = self.network.latency_ms(node.name, effect.source)
@@ -366,7 +366,7 @@ class Streams:
         self._count_chunks(effect.source, node.name, effect.record, effect.run)
         self._request(node, effect, self._ask(node, effect.source, effect.record, effect.run), there_ms)
 
-    def _request(self, node: SimNode, effect: Pull, asked: Asked, there_ms: int) -> None:
+    def _request(self, node: SimProcess, effect: Pull, asked: Asked, there_ms: int) -> None:
         if self.uplinks is not None:
             there = (node.life, 2 * there_ms, self._pulled, node, effect, asked)
             allow = partial(self._allow, effect.source, (node.name, effect.record.digest), 0)
@@ -375,7 +375,7 @@ class Streams:
         left_ms = self._queued_ms(effect.source, asked.size_bytes, there_ms)
         node.later(left_ms + there_ms, self._pulled, node, effect, asked)
 
-    def cut(self, node: SimNode, number: int) -> None:
+    def cut(self, node: SimProcess, number: int) -> None:
         self._cut[node.name, number] = None
 
     def _queued_ms(self, sender: NodeId, size_bytes: int, there_ms: int) -> int:
@@ -384,7 +384,7 @@ class Streams:
         self._busy_until_ms[sender] = begins_ms + size_bytes / self._bytes_per_ms(sender)
         return int(self._busy_until_ms[sender] - now_ms) + 1
 
-    def _pulled(self, node: SimNode, effect: Pull, asked: Asked) -> None:
+    def _pulled(self, node: SimProcess, effect: Pull, asked: Asked) -> None:
         self._count(self.nodes[effect.source], node, asked.size_bytes)
         self.sent_bytes[effect.source] = self.sent_bytes.get(effect.source, 0) + asked.size_bytes
         if self._cut.pop((node.name, effect.number), effect) is None:

@@ -7,7 +7,6 @@ NFS, the first node to claim a file ingests it.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
@@ -21,9 +20,8 @@ from protocol.values import NO_DIGEST, Digest, Place
 from simulations.checks.rules import records
 from simulations.engine.disks import SimFile, folder_digest
 from simulations.engine.rng import between
-
-if TYPE_CHECKING:
-    from simulations.fakes.node import SimNode
+from simulations.fakes.process import SimProcess
+from simulations.fakes.speculative import SimSpeculativeUploader
 
 ACCEPT_BYTES_PER_MS = 500_000  # reading, hashing and copying
 NOTICE_MS = (20, 1_500)  # the delay of inotify or of polling
@@ -43,8 +41,9 @@ class Claims:
 
 
 class SimWatcher:
-    def __init__(self, node: SimNode) -> None:
+    def __init__(self, node: SimProcess) -> None:
         self.node = node
+        self.speculative_uploader: SimSpeculativeUploader  # the node sets it at each start
         self.claims = Claims()
         self.scanned = False  # the first scan of this run is complete, so later files are new
         self.old: dict[tuple[str, int], None] = {}  # unknown files that existed before the first scan
@@ -83,7 +82,7 @@ class SimWatcher:
         file = node.store.write(path, digest, len(chunks) * CHUNK_BYTES, node.env.schedule.now_ms)
         file.users, file.open = True, chunks
         if node.up and node.is_recent and kind is not None and self.is_artifact(path):
-            node.later(0, node.speculative_uploader.grew, path, self._name(path, kind), kind)
+            node.later(0, self.speculative_uploader.grew, path, self._name(path, kind), kind)
 
     def user_removes(self, path: str) -> None:
         self._user_touched(path)
@@ -284,7 +283,7 @@ class SimWatcher:
         source = self._source(file, place, fleet.copy_max_bytes(kind, self.node.name))
         self.node.count_hit(f"accepted_{type(source).__name__.lower()}")
         self._keep_last_save(path, file)
-        meta: Meta = self.node.speculative_uploader.finished(name, file.digest)
+        meta: Meta = self.speculative_uploader.finished(name, file.digest)
         if file.digest in self.cut:
             meta += (CUT_MARK,)
         self.node.handle(Put(0, name, file.digest, file.digest, file.size, 0o644, source, place, known, meta=meta))

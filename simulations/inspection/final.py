@@ -163,7 +163,8 @@ class Verdict:
         """Describe leftover chunks on this node that were uploaded from files whose writer never finished them."""
         left = []
         for (origin, number), upload in node.store.uploads.items():
-            file = self.nodes[origin].speculative_uploader.files.get(number) if self.nodes[origin].up else None
+            sender = self.nodes[origin]
+            file = sender.watcher.speculative_uploader.files.get(number) if sender.up else None
             if file is None or not file.became:
                 left.append(
                     f"{node.name} still keeps a speculative upload of {upload.name}, which {origin} never finished"

@@ -15,6 +15,7 @@ from protocol.fleet import is_reserved
 from protocol.values import Digest
 from simulations.engine.contents import MINIATURE_BYTES, Chunks, changed, digest_of
 from simulations.fakes.node import SimNode
+from simulations.fakes.process import SimProcess
 from simulations.workloads.clients import Clients
 
 PATHS = ("models/best{0}.pth", "training/set{0}.npz", "checkpoints/saver{0}/step-{1}.pt")
@@ -136,7 +137,7 @@ class Savers:
 
     # --- delta bases ---
 
-    def _damage_base(self, receiver: SimNode, source: SimNode, older: Digest) -> None:
+    def _damage_base(self, receiver: SimProcess, source: SimProcess, older: Digest) -> None:
         """Sometimes delete or corrupt the older version that a delta transfer uses, if it has enough other copies."""
         if self._is_over() or self.random.random() >= OLDER_MISHAP:
             return

@@ -289,8 +289,8 @@ def import_chains(package: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_there_are_no_import_cycles(package: str) -> None:
-    """Only the simulator may have cycles, and only in imports for type annotations."""
-    graph = {name_of(path): imported(ROOT / path, types=package != "simulations") for path in modules(package)}
+    """Imports for type annotations count too."""
+    graph = {name_of(path): imported(ROOT / path, types=True) for path in modules(package)}
     graph.pop("node.run.checkpoint.injected.spore_auto_resume", None)  # a hook that loads its own modules on demand
     TopologicalSorter(graph).prepare()  # raises a CycleError that lists the cycle
 
