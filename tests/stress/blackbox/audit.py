@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 from tests.stress.blackbox.cluster import PATIENCE_SECONDS, Cluster, Machine, log, retry
-from tests.stress.blackbox.oracle import Observation, Rule, Violation
+from tests.stress.blackbox.oracle import Observation, Rule, Violation, base_name
 from tests.stress.blackbox.project import judge_restore
 from tests.stress.blackbox.workload import fetch
 
 FETCH_SECONDS = 30  # `get` may wait for a holder that no longer exists; the next observation tries again
 PARALLEL_FETCHES = 4
+MADE_ROOM = re.compile(r"all disks are full, so the cluster deleted (\S+)")
 
 
 def converge(cluster: Cluster, random: Random) -> list[Violation]:
@@ -68,17 +70,25 @@ def _observe(cluster: Cluster, random: Random) -> Observation:
     for name, fingerprint in fetched.items():
         oracle.read(name, fingerprint)
     newest = fetch_all({version.series for version in required if version.series}, "{}/*/", "--newest")
-    return Observation(fetched, newest, disks, spread)
+    older = {name: _versions(random.choice(machines), name) for name in {v.name for v in oracle.required_history()}}
+    logs = "".join(machine.log_file.read_text(errors="replace") for machine in cluster.all_machines)
+    return Observation(fetched, newest, disks, spread, older, set(map(base_name, MADE_ROOM.findall(logs))))
 
 
-def _spread(cluster: Cluster, names: Iterable[str]) -> set[str | None]:
-    """Return the fingerprints of the databases that the disks alone restore, whichever of them is missing."""
+def _versions(machine: Machine, name: str) -> set[str | None]:
+    listed = machine.spore("versions", name, "--json")
+    rows = json.loads(listed.stdout) if listed.ok else []
+    return {fetch(machine, row["name"], "--version", row["digest"], give_up_seconds=FETCH_SECONDS) for row in rows}
+
+
+def _spread(cluster: Cluster, names: Collection[str]) -> set[str | None]:
+    """Return the fingerprints of the databases that the disks alone restore without the origin and any other one."""
     found: set[str | None] = set()
-    for name in names:
-        if name.startswith("game/"):
-            results = {cluster.restored(name, without=machine) for machine in cluster.machines.values()}
-            if len(results) == 1:
-                found |= results
+    for version in (each for each in cluster.oracle.required() if each.name.startswith("game/")):
+        others = {machine.label for machine in cluster.machines.values()} - {version.machine}
+        for name in (each for each in names if base_name(each) == version.name):
+            if all(cluster.restored(name, version.machine, other) == version.fingerprint for other in others):
+                found.add(version.fingerprint)
     return found
 
 

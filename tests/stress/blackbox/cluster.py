@@ -124,6 +124,7 @@ class Machine:
                 stderr=output,
                 env=self.environment(),
                 cwd=forkserver.ROOT,
+                start_new_session=True,  # Linux divides a busy CPU between sessions; see "autogroup" in sched(7)
             )
 
     def ensure_running(self) -> None:
@@ -241,16 +242,16 @@ class Cluster:
         chosen = [machine for machine in self.machines.values() if machine is not without]
         return {machine.label: set(machine.contents().values()) for machine in chosen}
 
-    def restored(self, name: str, without: Machine) -> str | None:
-        """Return the fingerprint of a name that is read from the other machines' disks, without any agent.
+    def restored(self, name: str, *without: str) -> str | None:
+        """Return the fingerprint of a name that is read without any agent, and `without` some machines' disks.
 
         The segments of a live database may be spread, so that no single disk has its content as a file.
         """
-        stores = [f"--store={machine.root}" for machine in list(self.machines.values()) if machine is not without]
+        stores = [f"--store={each.root}" for each in list(self.machines.values()) if each.label not in without]
         with TemporaryDirectory() as directory:
             target = Path(directory, "restored")
             result = _run([*SPORE, "restore", name, str(target), *stores], PATIENCE_SECONDS)
-            log.info("restoring %s without %s: %s", name, without.label, result)
+            log.info("restoring %s without %s: %s", name, without, result)
             return fingerprints.of_path(target) if result.ok else None
 
     def _provision(self, slot: str, node: str) -> Machine:

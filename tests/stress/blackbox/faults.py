@@ -93,7 +93,7 @@ def fill_disk(cluster: Cluster, user: User, random: Random) -> Iterator[bool]:
             user.save_batch()
     yield True
     filler.unlink(missing_ok=True)
-    cluster.oracle.disk_was_full()
+    cluster.oracle.disk_was_full(user.machine.label)
 
 
 def _grow(filler: Path, leave_bytes: int) -> None:

@@ -9,29 +9,30 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import product
 
 MIN_COPIES = 2  # the default of `min_copies`
-KEEP = 3  # the default of `keep`: a checkpoint with this many successors needs only one copy
+KEEP = 3  # the default of `keep`: a checkpoint with this many durable successors needs only one remote copy
+MODEL_VERSIONS = 3  # the default of `versions`; the other files are written once, or only grow
 RECOVERED = "file/recovered-"
 
 
 class Rule(StrEnum):
     """The ways in which a run can fail."""
 
-    # `get` returns neither an acknowledged version nor a later one of the same writer.
+    # `get` returns neither an acknowledged version nor a later one of the same writer, or the history lacks it.
     LOST = "lost"
-    # `get` returns something older than an acknowledged version, and no conflict copy excuses that.
+    # `get` returns something older than an acknowledged version.
     STALE = "stale"
     # `get` returns content that no user wrote under that name.
     WRONG = "wrong"
     # A deleted name exists again.
     RESURRECTED = "resurrected"
-    # An acknowledged version is on only one disk, and is not a checkpoint with three successors.
+    # An acknowledged version has too few copies on other machines than its origin.
     UNDER_REPLICATED = "under-replicated"
-    # A command acknowledged a version that was on no other machine's disk.
+    # A command acknowledged a version that was on too few other machines' disks.
     PREMATURE = "premature"
     # A user's file differs from what the user wrote.
     MODIFIED = "modified"
@@ -63,6 +64,7 @@ class Version:
     writer: str
     fingerprint: str
     series: str = ""  # the artifact name of the run directory, if this is a checkpoint
+    machine: str = ""  # its origin; a replacement with the same node name is another machine
 
     def __str__(self) -> str:
         return f"{self.name} ({self.fingerprint}, written by {self.writer})"
@@ -75,7 +77,13 @@ class Observation:
     fetched: Mapping[str, str]  # artifact name -> fingerprint of the result of `get`; failed names are absent
     newest: Mapping[str, str]  # series -> fingerprint of the result of `get --newest`
     disks: Mapping[str, Collection[str]]  # machine -> the fingerprints of everything on its disk
-    spread: Collection[str | None] = ()  # the databases that their segments restore after the loss of any one disk
+    spread: Collection[str | None] = ()  # the databases that the disks restore without the origin and any other one
+    older: Mapping[str, Collection[str | None]] = field(default_factory=dict)  # name -> results of `get --version`
+    made_room: Collection[str] = ()  # the checkpoints whose deletion for space an agent has logged
+
+    def remote_holders(self, version: Version, fingerprints: set[str]) -> list[str]:
+        holders = {machine for machine, disk in self.disks.items() if not fingerprints.isdisjoint(disk)}
+        return sorted(holders - {version.machine})
 
 
 def base_name(name: str) -> str:
@@ -88,6 +96,8 @@ class Oracle:
         self._lock = threading.RLock()
         self._versions: list[Version] = []
         self._acknowledged: dict[tuple[str, str], Version] = {}  # the newest for each name and writer
+        self._acknowledged_at: dict[Version, int] = {}  # the number of versions that were written by then
+        self._evictable: set[Version] = set()
         self._optional: set[str] = set()  # names that the cluster may have or lack
         self._deleted: set[str] = set()
         self._unordered: set[Version] = set()
@@ -98,9 +108,9 @@ class Oracle:
 
     # --- the history ---
 
-    def wrote(self, name: str, writer: str, fingerprint: str, series: str = "") -> Version:
+    def wrote(self, name: str, writer: str, fingerprint: str, series: str = "", machine: str = "") -> Version:
         with self._lock:
-            version = Version(len(self._versions), name, writer, fingerprint, series)
+            version = Version(len(self._versions), name, writer, fingerprint, series, machine or writer)
             self._versions.append(version)
             return version
 
@@ -109,6 +119,7 @@ class Oracle:
         with self._lock:
             self.acknowledgements[command] += 1
             for version in versions:
+                self._acknowledged_at.setdefault(version, len(self._versions))
                 key = version.name, version.writer
                 if version.serial >= self._acknowledged.get(key, version).serial:
                     self._acknowledged[key] = version
@@ -133,10 +144,11 @@ class Oracle:
         with self._lock:
             self._unordered |= set(versions) - set(self._acknowledged.values())
 
-    def disk_was_full(self) -> None:
-        """Accept that spore may have evicted the checkpoints that are superseded by now, to store newer ones."""
+    def disk_was_full(self, machine: str) -> None:
+        """Record that a machine had no space for the others' new checkpoints."""
         with self._lock:
-            self._optional |= {version.name for version in self._versions if self._is_superseded(version)}
+            foreign = (version for version in self._versions if version.series and version.machine != machine)
+            self._evictable.update(version for version in foreign if len(self._successors(version)) >= KEEP)
 
     def adopted(self, fingerprints: Iterable[str]) -> None:
         """Record that a user has imported files without records. `spore adopt` chooses their names."""
@@ -162,6 +174,18 @@ class Oracle:
             exempt = self._optional | self._deleted
             return [version for version in self._acknowledged.values() if version.name not in exempt]
 
+    def required_history(self) -> list[Version]:
+        """Return the acknowledged models that too few versions can have displaced from their name's history."""
+        with self._lock:
+            names = {version.name for version in self.required() if version.name.startswith("model/")}
+            replaced = self._acknowledged_at.keys() - self._acknowledged.values() - self._unordered
+            kept = []
+            for version in (each for each in replaced if each.name in names):
+                rank = sum(not self._replaces(version, other) for other in self._history(version.name))
+                if rank <= MODEL_VERSIONS:
+                    kept.append(version)
+            return kept
+
     def deleted_names(self) -> set[str]:
         with self._lock:
             return set(self._deleted)
@@ -182,9 +206,16 @@ class Oracle:
     def judge(self, seen: Observation) -> list[Violation]:
         """Return the differences between an observation and the history. Repair may still remove them."""
         with self._lock:
-            required = self.required()
+            superseded = self._superseded(seen)
+            evicted = {version for version in superseded & self._evictable if version.name in seen.made_room}
+            required = [version for version in self.required() if version not in evicted]
             latest = {version.series: version for version in sorted(required, key=lambda version: version.serial)}
-            found = [self._judge_version(version, seen) for version in required]
+            found = [self._judge_version(version, seen, version in superseded) for version in required]
+            found += [
+                Violation(Rule.LOST, f"`get --version` does not return {version}")
+                for version in self.required_history()
+                if version.fingerprint not in seen.older.get(version.name, ())
+            ]
             found += [self._judge_series(version, seen) for series, version in latest.items() if series]
             found += [
                 Violation(Rule.RESURRECTED, f"`get {name}` succeeds after `rm`")
@@ -193,23 +224,36 @@ class Oracle:
             ]
             return [violation for violation in found if violation]
 
-    def _judge_version(self, version: Version, seen: Observation) -> Violation | None:
-        history = [other for other in self._versions if other.name == version.name]
-        own = [other for other in history if other.writer == version.writer]
+    def _judge_version(self, version: Version, seen: Observation, is_superseded: bool) -> Violation | None:
+        own = [other for other in self._history(version.name) if other.writer == version.writer]
         current = {other.fingerprint for other in own if other.serial >= version.serial}
-        may_conflict = len(own) < len(history) or version in self._unordered
-        fetched = {
-            fingerprint
-            for name, fingerprint in seen.fetched.items()
-            if base_name(name) == version.name and ("~" not in name or may_conflict)
-        }
-        holders = sorted(machine for machine, disk in seen.disks.items() if not current.isdisjoint(disk))
+        fetched = {fingerprint for name, fingerprint in seen.fetched.items() if base_name(name) == version.name}
+        holders = seen.remote_holders(version, current)
         if fetched.isdisjoint(current):
             rule = Rule.STALE if fetched & {other.fingerprint for other in own} else Rule.LOST
-            return Violation(rule, f"{version}: `get` returns {sorted(fetched)}; it is on the disks of {holders}")
-        if len(holders) < (1 if self._is_superseded(version) else MIN_COPIES) and current.isdisjoint(seen.spread):
-            return Violation(Rule.UNDER_REPLICATED, f"{version} is only on the disks of {holders}")
+            return Violation(rule, f"{version}: `get` returns {sorted(fetched)}; its remote copies are on {holders}")
+        named = seen.fetched.get(version.name)
+        if named not in self._possibly_newest(version.name):
+            return Violation(Rule.STALE, f"{version} was acknowledged, and its name returns {named}")
+        if len(holders) < (1 if is_superseded else MIN_COPIES) and current.isdisjoint(seen.spread):
+            return Violation(Rule.UNDER_REPLICATED, f"{version} has remote copies only on {holders}")
         return None
+
+    def _history(self, name: str) -> list[Version]:
+        return [version for version in self._versions if version.name == name]
+
+    def _replaces(self, newer: Version, older: Version) -> bool:
+        """Whether spore can know that one version is the later one. Otherwise either may be the conflict copy."""
+        if newer in self._unordered:
+            return False
+        if newer.writer == older.writer:
+            return newer.serial > older.serial
+        return newer.serial >= self._acknowledged_at.get(older, len(self._versions))
+
+    def _possibly_newest(self, name: str) -> set[str]:
+        history = self._history(name)
+        acknowledged = [version for version in history if version in self._acknowledged_at]
+        return {old.fingerprint for old in history if not any(self._replaces(new, old) for new in acknowledged)}
 
     def _judge_series(self, latest: Version, seen: Observation) -> Violation | None:
         newest = seen.newest.get(latest.series)
@@ -220,5 +264,15 @@ class Oracle:
     def _successors(self, checkpoint: Version) -> list[Version]:
         return [version for version in self._versions[checkpoint.serial + 1 :] if version.series == checkpoint.series]
 
-    def _is_superseded(self, version: Version) -> bool:
-        return bool(version.series) and len(self._successors(version)) >= KEEP
+    def _superseded(self, seen: Observation) -> set[Version]:
+        """Return the checkpoints with KEEP durable successors. A renamed checkpoint is durable under both names."""
+        durable = {version.fingerprint for version in self._acknowledged_at}
+        successors = Counter[str]()  # by series
+        superseded = set()
+        for version in reversed(self._versions):
+            if version.series and successors[version.series] >= KEEP:
+                superseded.add(version)
+            if version in superseded or len(seen.remote_holders(version, {version.fingerprint})) >= MIN_COPIES:
+                durable.add(version.fingerprint)
+            successors[version.series] += version.fingerprint in durable
+        return superseded

@@ -178,7 +178,7 @@ class User:
     def _record(self, path: str, fingerprint: str) -> None:
         name = artifact_name(path)
         series = name.rpartition("/")[0] if path.startswith("checkpoints/") else ""
-        self._files[path] = self._oracle.wrote(name, self.machine.node, fingerprint, series)
+        self._files[path] = self._oracle.wrote(name, self.machine.node, fingerprint, series, self.machine.label)
         log.info("%s wrote %s", self.machine.label, self._files[path])
 
     def _delete(self, path: str) -> None:
@@ -277,12 +277,14 @@ class User:
         if (version := self.save_batch()) is None:
             return
         if self.machine.spore("wait", version.name, "--copies", 2, "--timeout", WAIT_SECONDS).ok:
-            self._acknowledge([version], "wait")
+            self._acknowledge([version], "wait", copies=2)
 
     def put(self) -> None:
         """Put a file from outside the root, with or without `--wait`, and delete the source."""
         name, content = f"put-{self.machine.label}-{next(self._numbers)}.npz", self._content()
-        version = self._oracle.wrote(f"npz/{name}", self.machine.node, fingerprints.of_bytes(content))
+        version = self._oracle.wrote(
+            f"npz/{name}", self.machine.node, fingerprints.of_bytes(content), machine=self.machine.label
+        )
         waiting = self._random.choice([(), ("--wait", 2, "--timeout", WAIT_SECONDS)])
         with tempfile.TemporaryDirectory() as directory:
             Path(directory, name).write_bytes(content)
@@ -290,7 +292,7 @@ class User:
                 return
         self._removable.append(version.name)
         if waiting:
-            self._acknowledge([version], "put --wait")
+            self._acknowledge([version], "put --wait", copies=2)
         else:
             self._unconfirmed_puts.append(version)
 
@@ -340,18 +342,21 @@ class User:
             self._oracle.possibly_deleted(name)
         self._unconfirmed_puts, self._unconfirmed_removals = [], []
 
-    def _acknowledge(self, versions: list[Version], command: str) -> None:
-        """Record an acknowledgement, and check at once that another machine has the data."""
-        self._oracle.acknowledged(versions, command)
+    def _acknowledge(self, versions: list[Version], command: str, copies: int = 1) -> None:
+        """Check at once that other machines have the data. Then record that, which exposes it to `damage_replica`."""
+        holders: dict[Version, set[str]] = {version: set() for version in versions}
         missing = versions
         for _ in range(2):  # one scan can miss a replica that an agent renames at that moment
-            if missing:
-                elsewhere = set().union(*self._cluster.disks(without=self.machine).values())
-                missing = [version for version in missing if version.fingerprint not in elsewhere]
+            disks = self._cluster.disks(without=self.machine) if missing else {}
+            for version in missing:
+                holders[version].update(label for label, disk in disks.items() if version.fingerprint in disk)
+            destroyed = sum(machine.destroyed for machine in self._cluster.machines.values())
+            missing = [version for version in missing if len(holders[version]) < max(1, copies - destroyed)]
+        self._oracle.acknowledged(versions, command)
         for version in missing:
             is_database = version.name == self._database_name
-            if is_database and self._cluster.restored(version.name, self.machine) == version.fingerprint:
+            if is_database and self._cluster.restored(version.name, self.machine.label) == version.fingerprint:
                 continue
-            detail = f"`{command}` on {self.machine.label} succeeded while no other machine had {version}"
+            detail = f"`{command}` on {self.machine.label} succeeded while too few other machines had {version}"
             log.info(detail)
             self._oracle.report(Rule.PREMATURE, detail)

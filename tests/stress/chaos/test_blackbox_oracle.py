@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 
 from tests.stress.blackbox import faults, fingerprints
 from tests.stress.blackbox.cluster import ISSUER, SLOTS
-from tests.stress.blackbox.oracle import KEEP, Observation, Oracle, Rule, Version
+from tests.stress.blackbox.oracle import KEEP, MODEL_VERSIONS, Observation, Oracle, Rule, Version
 from tests.stress.blackbox.run_history import EXTRA_MAX, RunHistory, Snapshot
 from tests.stress.blackbox.scenario import random_plan
 from tests.stress.blackbox.tree_history import TreeHistory
@@ -23,10 +24,13 @@ NAME = "model/models/best.pth"
 RUN = "checkpoint/checkpoints/run"
 
 
-def judged(oracle: Oracle, fetched: dict[str, str], copies: int = 2, newest: str | None = None) -> list[Rule]:
-    """Judge a cluster in which `get` returns `fetched`, and in which `copies` disks have those contents."""
+def judged(
+    oracle: Oracle, fetched: dict[str, str], copies: int = 2, newest: str | None = None, made_room: Collection[str] = ()
+) -> list[Rule]:
+    """Judge a cluster in which `get` returns `fetched`, and in which `copies` remote disks have those contents."""
     disks = {f"machine-{number}": set(fetched.values()) for number in range(copies)}
-    seen = Observation(fetched, {RUN: newest} if newest else {}, disks)
+    disks["a"] = set(fetched.values())  # the origin
+    seen = Observation(fetched, {RUN: newest} if newest else {}, disks, older={NAME: ["second"]}, made_room=made_room)
     return [violation.rule for violation in oracle.judge(seen)]
 
 
@@ -67,8 +71,8 @@ def test_a_version_that_was_never_acknowledged_may_be_lost() -> None:
 
 
 def test_a_late_acknowledgement_of_an_older_version_does_not_lower_the_expectation(oracle: Oracle) -> None:
-    oracle.acknowledged([Version(0, NAME, "a", "first")], "wait")
-    assert judged(oracle, {NAME: "first"}) == [Rule.STALE]
+    oracle.acknowledged([Version(0, NAME, "a", "first", machine="a")], "wait")
+    assert Rule.STALE in judged(oracle, {NAME: "first"})
 
 
 def test_a_version_of_another_writer_must_leave_a_conflict_copy(oracle: Oracle) -> None:
@@ -85,28 +89,69 @@ def test_a_lost_manifest_allows_a_conflict_copy_only_of_a_version_that_was_not_y
     oracle.acknowledged([fourth], "safe")
     assert judged(oracle, {NAME: "second", f"{NAME}~a": "fourth"}) == []
     assert judged(oracle, {NAME: "second"}) == [Rule.STALE]
+    assert judged(oracle, {NAME: "first", f"{NAME}~a": "fourth"}) == [Rule.STALE]
 
 
-def test_one_copy_is_too_few(oracle: Oracle) -> None:
+def test_a_conflict_copy_does_not_excuse_a_missing_name(oracle: Oracle) -> None:
+    oracle.wrote(NAME, "b", "foreign")
+    assert judged(oracle, {f"{NAME}~a": "second"}) == [Rule.STALE]
+
+
+def test_a_version_that_follows_another_writers_acknowledged_one_gets_the_name(oracle: Oracle) -> None:
+    oracle.acknowledged([oracle.wrote(NAME, "b", "foreign")], "safe")
+    assert judged(oracle, {NAME: "foreign", f"{NAME}~a": "second"}) == []
+    assert judged(oracle, {NAME: "third", f"{NAME}~b": "foreign"}) == []  # it may have been ingested later
+    assert Rule.STALE in judged(oracle, {NAME: "second", f"{NAME}~b": "foreign"})
+
+
+@pytest.mark.parametrize(("later", "expected"), [(MODEL_VERSIONS - 1, [Rule.LOST]), (MODEL_VERSIONS, [])])
+def test_an_acknowledged_model_stays_in_the_history(later: int, expected: list[Rule]) -> None:
+    oracle = Oracle()
+    first, *_, last = (oracle.wrote(NAME, "a", str(number)) for number in range(1 + later))
+    oracle.acknowledged([first, last], "safe")
+    assert judged(oracle, {NAME: last.fingerprint}) == expected
+
+
+def test_the_origin_and_one_remote_copy_are_too_few(oracle: Oracle) -> None:
     assert judged(oracle, {NAME: "second"}, copies=1) == [Rule.UNDER_REPLICATED]
 
 
-@pytest.mark.parametrize(("successors", "expected"), [(KEEP - 1, [Rule.UNDER_REPLICATED]), (KEEP, [])])
-def test_a_superseded_checkpoint_needs_one_copy(successors: int, expected: list[Rule]) -> None:
+@pytest.mark.parametrize(
+    ("holder", "durable", "expected"),
+    [("b", KEEP, []), ("b", KEEP - 1, [Rule.UNDER_REPLICATED]), ("a", KEEP, [Rule.UNDER_REPLICATED])],
+)
+def test_a_checkpoint_with_durable_successors_needs_one_remote_copy(
+    holder: str, durable: int, expected: list[Rule]
+) -> None:
     oracle = Oracle()
-    oldest, *_, newest = save_checkpoints(oracle, 1 + successors)
+    oldest, *later = save_checkpoints(oracle, 1 + KEEP)
     oracle.acknowledged([oldest], "safe")
-    assert judged(oracle, {oldest.name: oldest.fingerprint}, copies=1, newest=newest.fingerprint) == expected
+    disks = {machine: {version.fingerprint for version in later[:durable]} for machine in "abc"}
+    disks[holder].add(oldest.fingerprint)
+    seen = Observation({oldest.name: oldest.fingerprint}, {RUN: later[0].fingerprint}, disks)
+    assert [violation.rule for violation in oracle.judge(seen)] == expected
 
 
-def test_a_full_disk_excuses_only_the_checkpoints_that_were_superseded_by_then() -> None:
+@pytest.mark.parametrize(
+    ("full", "written", "durable", "is_logged", "expected"),
+    [
+        ("b", KEEP, KEEP, True, []),
+        ("a", KEEP, KEEP, True, [Rule.LOST]),
+        ("b", KEEP - 1, KEEP, True, [Rule.LOST]),
+        ("b", KEEP, KEEP - 1, True, [Rule.LOST]),
+        ("b", KEEP, KEEP, False, [Rule.LOST]),
+    ],
+)
+def test_a_full_holder_excuses_only_the_logged_deletion_of_a_checkpoint_that_was_superseded_by_then(
+    full: str, written: int, durable: int, is_logged: bool, expected: list[Rule]
+) -> None:
     oracle = Oracle()
-    checkpoints = save_checkpoints(oracle, KEEP + 1)
-    oracle.acknowledged(checkpoints, "safe")
-    assert oracle.required() == checkpoints
-    oracle.disk_was_full()
-    oracle.wrote(f"{RUN}/step-99", "a", "weights 99", RUN)
-    assert oracle.required() == checkpoints[1:]
+    oldest, *later = save_checkpoints(oracle, 1 + written)
+    oracle.acknowledged([oldest], "safe")
+    oracle.disk_was_full(full)
+    later.append(oracle.wrote(f"{RUN}/step-99", "a", "weights 99", RUN))
+    fetched = {version.name: version.fingerprint for version in later[:durable]}
+    assert judged(oracle, fetched, newest="weights 1", made_room=[oldest.name] * is_logged) == expected
 
 
 @pytest.mark.parametrize(
