@@ -290,6 +290,8 @@ class World:
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
             self.convergence.poll_uplinks()
+            for job in self.writers.without_copy():
+                self.operators.adopt_reported(job.node, job.stream)
             if self.schedule.now_ms <= self.env.network.clogged_until_ms or self._unconverged():
                 steady = self.quiet_ms = None
             elif steady is None:

@@ -119,28 +119,8 @@ class SnapshotRules:
         last = next((each for each in line if self._was_replicated(each, head, former_store)), None)
         if last is None or last.released or not all(map(self.oracle.elsewhere, last.digests)):
             return False
-        if self._awaits_adoption(last, disk):
-            return False
         later = (each for each in self.snapshots.values() if last in each.lineage())
         return not any(self._copies_of(each, disk.catalog.tables.names) for each in later)
-
-    def _awaits_adoption(self, snapshot: TrueSnapshot, disk: LocalDisk) -> bool:
-        """Whether a snapshot needs `spore adopt` from the bucket, which still has all of it.
-
-        Either a single node lacks its records, or faults have destroyed all of a cluster's copies of a part.
-        """
-        oracle = self.oracle
-        records = oracle.documents.get(snapshot.name, ())
-        is_unknown = any(record.key not in oracle.committed_by(snapshot.writer) for record in records)
-        is_retired = snapshot.name in oracle.retired_ms or any(is_retired_on(disk, record) for record in records)
-        is_whole = all(map(oracle.in_bucket, snapshot.digests))
-        is_needed = is_unknown if len(oracle.stores) == 1 else any(map(self._has_lost_all_copies, records))
-        return is_needed and is_whole and not is_retired
-
-    def _has_lost_all_copies(self, record: Record) -> bool:
-        oracle = self.oracle
-        is_held = any(store.holds(record.digest) for store in oracle.distinct_stores())
-        return not is_held and len(self._destroyed(record.digest)) >= oracle.needed(record)
 
     def deleting(self, stream: str, node: NodeId) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""

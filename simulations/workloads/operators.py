@@ -13,7 +13,8 @@ from random import Random
 
 from protocol.effects import Answer, PrivateCopy, Source
 from protocol.events import Adopt, AdoptRecords, Await, Cancel, FleetChanged, Follow, Sync, Want
-from protocol.names import is_composite
+from protocol.names import called, is_composite
+from protocol.retention.stranded import is_stranded
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
@@ -167,6 +168,18 @@ class Operators:
         found = self.oracle.salvage.pop(0)
         for record in found[:ADOPT_RECORDS_MAX]:
             node.later(self.random.randint(0, 500), self._adopt_one, node, record)
+
+    def adopt_reported(self, node: SimNode, stream: str) -> None:
+        """Adopt those of a stream's snapshots for which `not_delivered` says that only the bucket has them."""
+        oracle = self.oracle
+        for name, records in oracle.documents.items():
+            if called(name) != stream or name in oracle.retired_ms or not node.is_ready():
+                continue
+            is_whole = all(oracle.in_bucket(record.digest) for record in records)
+            if is_whole and is_stranded(node.core.streams, node.core.adoption, records[-1]):
+                node.count_hit("stranded_snapshot_adopted")
+                for record in records:
+                    node.later(0, self._adopt_one, node, record)
 
     def _adopt_one(self, node: SimNode, record: Record) -> None:
         if is_composite(record.name) and node.core.adoption.has_content(record):

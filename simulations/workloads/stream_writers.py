@@ -295,15 +295,19 @@ class StreamWriters:
 
     # --- the end of the run ---
 
+    def without_copy(self) -> list[Job]:
+        """Return the jobs of replaced machines whose last snapshot has no copy `NAME~…`."""
+        replaced = (job for job in self.jobs if job.successor and not job.successor.closed)
+        return [job for job in replaced if job.head is not None and self.rules.lacks_copy(job.head, job.node.disk)]
+
     def unconverged(self, living: list[SimNode]) -> list[str]:
         """Describe the writers that are not done, the garbage that is left, and the history that is too long."""
         jobs = [job for job in self.jobs if not job.closed]
         problems = [f"the writer of {job.stream} on {job.node.name} is not done" for job in jobs if not job.settled]
         for node in (node for node in living if node.is_recent and self._sources):
             problems += self.rules.garbage(node.name, node.disk, node.clock_ms())
-        for job in self.jobs:
-            if job.head is not None and job.successor in jobs and self.rules.lacks_copy(job.head, job.node.disk):
-                problems.append(f"the last snapshot of {job.stream} on the former {job.node.name} has no copy")
+        for job in self.without_copy():
+            problems.append(f"the last snapshot of {job.stream} on the former {job.node.name} has no copy")
         if self._expiry_ms and self.env.schedule.now_ms < self.options.busy_ms + self._expiry_ms + EXPIRY_MS:
             problems.append("the databases have not expired yet")
         return problems or [problem for job in jobs for problem in self._problems_of(job)]

@@ -36,10 +36,12 @@ def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -
 
 @pytest.mark.soak
 @pytest.mark.usefixtures("public_rentals")
-def test_a_single_nodes_former_database_can_be_adopted_from_its_bucket_days_after_its_disk() -> None:
+def test_a_single_nodes_former_database_can_be_adopted_from_its_bucket_days_after_its_disk(monkeypatch) -> None:
+    assert not run("streams", seed=715542112137).violations
+    monkeypatch.setattr("simulations.workloads.operators.is_stranded", lambda *_: False)  # nothing is reported
     world = build_case(Case("streams", 715542112137))
     world.run()
-    assert world.oracle.violations == []
+    assert ["has no copy" in str(violation) for violation in world.oracle.violations] == [True]
     (job,) = (job for job in world.writers.jobs if job.successor)
     node = job.node
     assert job.head in node.core.streams.snapshots(job.stream)

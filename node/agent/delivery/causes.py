@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 REMEDIES = {
     Code.DISK_FULL: "free space (see `spore doctor` and `spore du`), or raise max_bytes or max_disk_usage_percent",
     Code.STORE_UNAVAILABLE: "repair the root's disk or mount",
-    Code.HOLDERS_DOWN: "start a holder (see `{where}`), or give the file up with `spore rm`",
+    Code.HOLDERS_DOWN: "start a holder (see `{where}`), `spore adopt` a backup, or give the file up with `spore rm`",
     Code.PEER_NOT_ACCEPTING: "run `spore drain --undo`",
     Code.IN_PROGRESS: "wait, or run `{sync_first}`",
     Code.QUEUED: "run `{sync}`",

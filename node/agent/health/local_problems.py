@@ -28,7 +28,9 @@ from protocol.alerts.values import Event, Inputs, Problem
 from protocol.copies import possible_copies
 from protocol.errors import Code, Reason
 from protocol.fleet import LIVE
+from protocol.names import called
 from protocol.placement.backup import FAILED
+from protocol.placement.ranking import wanted_by_role
 
 SLOW_BYTES_PER_MS = 1_000  # an upload gets the time that it needs at this rate
 UPLOAD_MS_MAX = 900_000
@@ -120,6 +122,18 @@ def _delivery(agent: Examined) -> Iterator[Problem]:
         is_users_choice = gap.why.code is Code.CONFLICT and not agent.fleet.is_for_replicas(gap.path)
         remedy = command_for(gap.why, gap.name, agent.store.root / gap.path)
         yield Problem(Event.NOT_DELIVERED, node, message, remedy, gap.path, is_warning=is_users_choice)
+
+
+def _stranded(agent: Examined) -> Iterator[Problem]:
+    """Find the artifacts that only a bucket has. That is a warning unless a running node wants their kind."""
+    for storage, uploads in agent.external.buckets.each.items():
+        if records := uploads.survey.stranded():
+            roles = {member.role for member in (agent.core.members.own, *agent.core.members.alive.values())}
+            kinds = filter(None, (agent.fleet.kind(record.kind) for record in records))
+            is_wanted = any(wanted_by_role(kind, role) for kind in kinds for role in roles)
+            message = f"{storage.url} has data that no running node has, such as {called(records[0].name)}"
+            remedy = shell.command("spore", "adopt", storage.url)
+            yield Problem(Event.NOT_DELIVERED, agent.node, message, remedy, storage.url, is_warning=not is_wanted)
 
 
 def _extra_files(agent: Examined) -> Iterator[Problem]:
@@ -239,6 +253,7 @@ FINDERS = (
     _root,
     _disk,
     _delivery,
+    _stranded,
     _extra_files,
     _copies,
     _unreadable,

@@ -5,6 +5,7 @@
 For buckets, start at `buckets`, which runs one `uploads.Uploads` per bucket. It queues versions (`backlog`), tracks
 which nodes upload (`uploaders`) and caches results (`verified_cache`). `sending` and `bucket_copy` do the I/O, and
 `objects` defines the keys. `outputs` creates a bucket's local directory, and `shutdown` runs the final uploads.
+`survey` finds the data that only the bucket has.
 
 `streams` backs up composite artifacts to both kinds of target. `contents` opens the bytes for all uploads.
 """

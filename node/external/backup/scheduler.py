@@ -15,7 +15,7 @@ from node.capture.context.polling import next_poll
 from node.config.cron import last_due, next_due
 from node.external.backup.buckets import Buckets, bring
 from node.external.backup.ssh_copy import Item, Outcome, SshBackup
-from node.external.backup.uploaders import price_of
+from node.external.backup.uploaders import eligible_nodes, price_of
 from node.peers.content.client import Job
 from node.peers.content.stream import StreamBrokenError, reason_for
 from node.peers.transports.ssh import reach
@@ -87,13 +87,7 @@ class BackupScheduler:
         return runner(key_of(storage), occurrence, int(time.time()), eligible, self.attempts(storage), prices)
 
     def eligible(self, storage: ExternalStorage) -> list[NodeId]:
-        """Return the live replica-holding nodes allowed to run this backup: the persistent ones, if any exist."""
-        context = self.context
-        members = [*context.core.members.alive.values(), context.core.members.own]
-        allowed = (m for m in members if storage in context.fleet.routing_for(m.node).allowed_external_storage)
-        able = [member for member in allowed if not member.excluded]
-        lasting = [member for member in able if not member.ephemeral]
-        return sorted(member.node for member in lasting or able)
+        return eligible_nodes(self.context, storage)
 
     def attempts(self, storage: ExternalStorage) -> list[Attempt]:
         """Return the status of the latest backup run from each node that may run this backup."""

@@ -73,6 +73,15 @@ class UploaderSet:
         return attempt_of(versions[0]) if versions else None
 
 
+def eligible_nodes(context: AgentContext, storage: ExternalStorage) -> list[NodeId]:
+    """Return the live replica-holding nodes allowed to run a backup: the persistent ones, if any exist."""
+    members = [*context.core.members.alive.values(), context.core.members.own]
+    allowed = (m for m in members if storage in context.fleet.routing_for(m.node).allowed_external_storage)
+    able = [member for member in allowed if not member.excluded]
+    lasting = [member for member in able if not member.ephemeral]
+    return sorted(member.node for member in lasting or able)
+
+
 def price_of(context: AgentContext, node: NodeId, to: Site) -> float | None:
     """Return the egress price per gigabyte from a node to a site."""
     return price(context.fleet, _host(context, node), to)

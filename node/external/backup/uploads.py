@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from node.config.storages import PRIVATE_CLUSTER
 from node.external.backup.backlog import QUEUED, Backlog, Item, QueueKey
 from node.external.backup.contents import NoBytesError
 from node.external.backup.objects import is_aside
@@ -22,7 +23,8 @@ from node.external.backup.sending import BucketIo
 from node.external.backup.store_limits import displaced, weaknesses
 from node.external.backup.streams.copier import StreamCopier
 from node.external.backup.streams.live import BucketStreams
-from node.external.backup.uploaders import PUBLISH_SECONDS, UploaderSet
+from node.external.backup.survey import BucketSurvey
+from node.external.backup.uploaders import PUBLISH_SECONDS, UploaderSet, eligible_nodes
 from node.external.backup.verified_cache import LAST, VerifiedCache
 from node.external.objectstore.values import BucketDeniedError, BucketError, BucketUnavailableError, BucketUnusableError
 from protocol.backoff import backoff
@@ -71,6 +73,7 @@ class Uploads:
         self.sending = BucketIo(context, storage, lambda: self._awaited > 0)
         self.uploader_set = UploaderSet(context, storage, self.sending.site)
         self.streams = BucketStreams(self)
+        self.survey = BucketSurvey(context, storage, self.sending)
         self.trouble = NO_REASON
         self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
         self.refused = False  # like `refuses`, but stays set until the next probe has finished
@@ -86,13 +89,22 @@ class Uploads:
             async with asyncio.TaskGroup() as group:
                 queues = [queue for queue, count in WORKERS.items() for _ in range(count)]
                 workers = [self.context.persist(self._work, queue) for queue in queues]
-                watchers = (self._probe, self._scan_manifest, self.streams.run, *[self._tick] * self.live)
+                survey = partial(self.survey.run, self._is_surveyor)
+                watchers = (self._probe, self._scan_manifest, survey, self.streams.run, *[self._tick] * self.live)
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
             self.trouble, self.refuses = Reason(Code.CANCELLED, "the bucket's configuration changed; try again"), True
             self.backlog.clear()
             self.sending.close()
+
+    def _is_surveyor(self) -> bool:
+        """Whether this is the first node that can use the bucket. Only a live bucket's nodes publish that."""
+        if self.context.fleet.cluster == PRIVATE_CLUSTER:  # it has only runs
+            return False
+        reaching = sorted(each.node for each in self.uploader_set.able) if self.live else []
+        preferred = [node for node in eligible_nodes(self.context, self.storage) if node in reaching or not self.live]
+        return self.usable.is_set() and [*preferred, *reaching][:1] == [self.context.node]
 
     def path_of(self, record: Record) -> str | None:
         """Return the version's path in the bucket, or None if this bucket does not store it.

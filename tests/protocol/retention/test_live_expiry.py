@@ -8,9 +8,11 @@ from protocol.composites import Position, index_name, part_name
 from protocol.fleet import Kind
 from protocol.gossip.sync_progress import UP_TO_DATE_MS
 from protocol.retention.live_expiry import has_expired, state_time
+from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.writer import EpochWriter
 from tests.support.core.cores import NOW, Bench, digest, fleet, only, private, record
+from tests.support.known_faults import known_fault
 
 STREAM, LIMIT_MS = "game/x.db", 7_200_000
 PAGED = (("pages", "sqlite"),)
@@ -114,3 +116,10 @@ def test_a_holder_waits_at_most_a_second_window_for_an_absent_rental():
     for late_ms, expected in ((LIMIT_MS - 1_000, False), (LIMIT_MS + 1_000, True)):
         alpha = witness(connected())
         assert has_expired(alpha.core.streams, snapshot(alpha, "spot-7", LIMIT_MS + late_ms)) is expected
+
+
+def test_a_directory_of_many_files_from_before_the_setting_expires():
+    alpha = witness(connected())
+    index = snapshot(alpha, "alpha", meta=(DIRECTORY_MARK,))
+    with known_fault("New settings for many files"):
+        assert has_expired(alpha.core.streams, index)

@@ -14,6 +14,7 @@ from node.external.backup.streams.live import BucketStreams, Tracked
 from protocol.composites import Retirement, retirement_name
 from protocol.placement.backup import Step
 from tests.support.components.stream_backups import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
+from tests.support.known_faults import known_fault
 
 pytestmark = pytest.mark.system
 
@@ -58,6 +59,15 @@ def test_a_node_that_uploaded_over_the_marker_writes_it_again_when_it_learns_of_
     assert streams._step(tracked) is Step.UPLOAD
     asyncio.run(streams._pass(tracked, Step.UPLOAD, REMOVAL))
     assert not adoptable(target)
+
+
+def test_a_node_that_has_missed_a_deletion_keeps_the_marker() -> None:
+    archive = stored(target := Memory(), NEW)
+    archive.mark_removed(*archive.inventory.verified)
+    streams, _ = node(target)
+    asyncio.run(streams._pass(Tracked(STREAM), Step.UPLOAD, NEW.index))
+    with known_fault("Deleted stream adopted"):
+        assert not adoptable(target)
 
 
 def test_a_node_that_uploaded_nothing_leaves_the_marker_to_the_uploaders() -> None:

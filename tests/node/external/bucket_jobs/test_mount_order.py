@@ -16,6 +16,7 @@ from node.external.objectstore.locations import VOLUME, directory_location
 from node.external.objectstore.opening import open_bucket
 from node.external.objectstore.values import BucketDeniedError
 from tests.support.components.mirrors import write
+from tests.support.known_faults import known_fault
 
 DATA = bytes(100_000)
 
@@ -81,3 +82,14 @@ def test_a_marker_that_is_written_during_the_scan_waits(out: Path, monkeypatch: 
 def test_an_open_log_delays_nothing(out: Path) -> None:
     with (out / "log").open("w"):
         assert "complete" in pushed(write(out, {"complete": b""}))
+
+
+def test_a_small_file_that_changes_in_every_pass_is_uploaded(out: Path) -> None:
+    uploaded = []
+    for step in range(3):
+        write(out, {f"{step}.pt": DATA, "progress": b"1"})
+        os.utime(out / "progress", (1, 1))
+        uploaded += pushed(out, lambda key: write(out, {"progress": b"2"}))
+    assert "2.pt" in uploaded
+    with known_fault("Slow uploads to a mount"):
+        assert "progress" in uploaded

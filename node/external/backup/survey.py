@@ -1,0 +1,158 @@
+"""Finds the artifacts that only a bucket has, also those whose records no running node knows.
+
+One node lists the bucket, and reads only the objects that its manifest does not explain. Runs and watched directories
+are left out, because no node delivers them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.sending import BucketIo
+from node.external.backup.streams.archive import StreamReader
+from node.external.objectstore.values import BucketError, Info
+from node.reader.backups.layout import DOCUMENT, REMOVED, SNAPSHOTS, STREAMS, decode, folder_of
+from protocol.clock import written_ms
+from protocol.fleet import WATCH_KIND, ExternalStorage, Kind
+from protocol.names import folder_name
+from protocol.replication.retention import TOMBSTONE_MS
+from protocol.retention.stranded import has_source, is_stranded
+from protocol.values import Record, State
+
+if TYPE_CHECKING:
+    from node.capture.context.context import AgentContext
+
+PAUSE_SECONDS = 600.0  # before each survey; a new node has its peers' records by then
+LISTED_SECONDS = 0.1  # added for each listed object, so a million are listed about once a day
+READ_SECONDS = 5.0  # added for each object that needed requests of its own
+PAGE = 100  # objects that are compared at once: about 10 ms on the event loop
+FOUND_MAX = 10  # one command adopts all, so examples suffice
+
+
+class BucketSurvey:
+    def __init__(self, context: AgentContext, storage: ExternalStorage, sending: BucketIo) -> None:
+        self._context = context
+        self._storage = storage
+        self._sending = sending
+        self._found: list[Record] = []
+        self._pause_seconds = PAUSE_SECONDS
+
+    def stranded(self) -> list[Record]:
+        """Return the last survey's findings that still hold. This makes no request."""
+        self._found = list(filter(self._is_stranded, self._found))
+        return self._found
+
+    def _is_stranded(self, record: Record) -> bool:
+        return is_stranded(self._context.core.streams, self._context.core.adoption, record)
+
+    async def run(self, is_our_turn: Callable[[], bool]) -> None:
+        while True:
+            await asyncio.sleep(self._pause_seconds)
+            self._pause_seconds = PAUSE_SECONDS
+            if self._kinds() and is_our_turn() and not self._context.core.anti_entropy.is_catching_up():
+                with suppress(BucketError):  # the uploads report a failing bucket
+                    await self.survey()
+
+    async def survey(self) -> None:
+        """Raises BucketError."""
+        copy = await self._sending.open()
+        documents: dict[str, set[str]] = {}  # their names and those of their markers, by the prefix of their stream
+        found: list[Record] = []
+        listing = copy.bucket.objects(copy.keys.prefix)
+        while len(found) < FOUND_MAX and (page := await self._sending.run(lambda: list(islice(listing, PAGE)))):
+            self._pause_seconds += LISTED_SECONDS * len(page)
+            for info in page:
+                path = info.key.removeprefix(copy.keys.prefix)
+                folder, _, document = path.partition(f"/{SNAPSHOTS}")
+                if document and path.startswith(STREAMS) and not path.startswith(f"{STREAMS}{WATCH_KIND}_"):
+                    documents.setdefault(f"{folder}/", set()).add(document)
+                elif not (copy.keys.is_ours(path) or self._is_explained(path, info)):
+                    found += await self._check_file(copy, info)
+        streams = {folder_of(name): name for name, _ in await self._context.manifest.queries.stream_stamps()}
+        for folder, names in documents.items():
+            if len(found) < FOUND_MAX:
+                found += await self._check_stream(copy, folder, streams.get(folder), names)
+        self._found = found[:FOUND_MAX]
+
+    def _kinds(self) -> list[Kind]:
+        fleet = self._context.fleet
+        names = self._storage.kinds or [kind.name for kind in fleet.kinds]
+        return [kind for name in names if name != WATCH_KIND and (kind := fleet.kind(name))]
+
+    def _names_at(self, path: str) -> Iterator[tuple[Kind, str]]:
+        """Yield the names that `protocol.placement.backup.path_in` may have mapped to a path."""
+        folder = self._storage.folder
+        top, _, rest = path.partition("/")
+        for kind in self._kinds():
+            if folder and kind.namespace == "node":
+                yield kind, f"{kind.name}/{top}/{folder}/{rest}"
+            elif folder:
+                yield kind, f"{kind.name}/{folder}/{path}"
+            elif kind.name == top:
+                yield kind, path
+
+    def _is_explained(self, path: str, info: Info) -> bool:
+        """Whether the listing alone shows that the cluster has an object's version, or has given it up."""
+        view = self._context.core.streams
+        kept_ms = 0.0
+        for kind, name in self._names_at(path):
+            versions = view.ctx.versions(name) or view.ctx.versions(folder_name(name.removesuffix(".tar")))
+            if versions and versions[0].state is not State.LIVE:
+                return info.modified * 1000 <= written_ms(versions[0].hlc)
+            if versions:  # a file that gets rewritten may have a later version of the same size
+                return len(versions) == 1 and versions[0].size == info.size and has_source(view, versions[0])
+            kept_ms = max(kept_ms, 1000 * kind.expire_after_seconds if kind.expire_after_seconds else TOMBSTONE_MS)
+        return not kept_ms or info.modified * 1000 + kept_ms < view.ctx.now_ms
+
+    async def _check_file(self, copy: BucketCopy, listed: Info) -> list[Record]:
+        self._pause_seconds += READ_SECONDS
+        record = await self._sending.run(partial(_record_at, copy, listed.key))
+        if record is None or not self._is_stranded(record):
+            return []
+        return [] if await self._sending.run(partial(_is_replaced, copy, listed.key, record)) else [record]
+
+    async def _check_stream(self, copy: BucketCopy, folder: str, stream: str | None, names: set[str]) -> list[Record]:
+        """Return a stranded snapshot. A document's name begins with the timestamp of its index."""
+        view = self._context.core.streams
+        known = {f"{index.hlc:016x}": index for index in view.snapshots(stream)} if stream else {}
+        for name in names:
+            if not name.endswith(DOCUMENT) or name + REMOVED in names:
+                continue
+            await asyncio.sleep(0)
+            index = known.get(name.partition("-")[0])
+            if index is None:
+                self._pause_seconds += READ_SECONDS
+                index = await self._sending.run(partial(_index_at, copy, folder + SNAPSHOTS + name))
+            if index is not None and self._is_stranded(index):
+                self._pause_seconds += READ_SECONDS * len(names)
+                inventory = await self._sending.run(StreamReader(self._sending.target, folder).survey)
+                whole = (snapshot.index for snapshot in inventory.verified.values())
+                return list(islice(filter(self._is_stranded, whole), 1))
+        return []
+
+
+def _record_at(copy: BucketCopy, key: str) -> Record | None:
+    info = copy.bucket.stat(key)
+    return copy.record_of(info) if info else None
+
+
+def _index_at(copy: BucketCopy, path: str) -> Record | None:
+    found = copy.bucket.get(copy.keys.prefix + path)
+    snapshot = decode(found[1], {}) if found else None
+    return snapshot.index if snapshot else None
+
+
+def _is_replaced(copy: BucketCopy, key: str, record: Record) -> bool:
+    """Whether the bucket has a later deletion of a file, or a snapshot of it that is at least as new."""
+    documents = copy.keys.prefix + folder_of(record.name) + SNAPSHOTS
+    if any(info.key >= f"{documents}{record.hlc:016x}" for info in copy.bucket.objects(documents)):
+        return True
+    markers = copy.keys.removed(key, record).rpartition("/")[0]
+    tombstones = filter(None, (_record_at(copy, info.key) for info in copy.bucket.objects(f"{markers}/")))
+    return any(tombstone.name == record.name and tombstone.order > record.order for tombstone in tombstones)

@@ -1,0 +1,133 @@
+"""Data that only a bucket has is on the list of problems. The core is real, and the bucket is a local server."""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from node.agent.health import local_problems
+from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.streams.archive import StreamArchive
+from node.external.backup.streams.targets import BucketTarget
+from node.external.backup.survey import BucketSurvey
+from node.external.objectstore.values import InMemory
+from node.reader.backups.layout import Snapshot, folder_of, part_key
+from protocol.alerts.values import Event, Problem
+from protocol.chunks import digest_of
+from protocol.fleet import LIVE, ExternalStorage, Kind
+from protocol.placement.backup import path_in
+from protocol.values import NO_DIGEST, Record, State
+from tests.support.components.stream_backups import STREAM, records_of
+from tests.support.core.cores import NOW, Bench, fleet, holding
+from tests.support.servers.buckets import STORES, Store
+
+pytestmark = pytest.mark.system
+
+GAMES = Kind("game", namespace="node", strategy="broadcast")
+GAME = Record("game/gamma/games/1.npz", NOW << 16, "gamma", *digest_of(b"1"), 1)
+TOMBSTONE = Record(GAME.name, GAME.hlc + 1, "gamma", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+DATABASE = "game/gamma/games/play.db"
+SNAPSHOT = [replace(each, name=each.name.replace(STREAM, DATABASE), origin="gamma") for each in records_of(1, 0)]
+
+
+@pytest.fixture(scope="module")
+def store() -> Iterator[Store]:
+    with STORES["s3"]() as server:
+        yield server
+
+
+@pytest.fixture
+def copy(store: Store) -> Iterator[BucketCopy]:
+    with store.open(store.new_bucket()) as bucket:
+        yield BucketCopy(bucket)
+
+
+class Surveyor:
+    """The node alpha. Its peer beta is up, and gamma is gone."""
+
+    def __init__(self, copy: BucketCopy, kind: Kind = GAMES, folder: str = "") -> None:
+        self.copy = copy
+        self.storage = ExternalStorage("s3://bucket", "", LIVE, folder=folder)
+        self.bench = Bench("alpha", fleet(kinds=(kind,))).boot().connect("beta")
+        self.agent = Mock(node="alpha", core=self.bench.core, fleet=self.bench.fleet)
+        self.agent.manifest.queries.stream_stamps = lambda: asyncio.sleep(0, [(DATABASE, 0)])
+        sending = Mock(open=lambda: asyncio.sleep(0, copy), run=asyncio.to_thread, target=BucketTarget(copy.bucket))
+        self.survey = BucketSurvey(self.agent, self.storage, sending)
+        self.agent.external.buckets.each = {self.storage: SimpleNamespace(survey=self.survey)}
+
+    def upload(self, record: Record) -> None:
+        self.copy.put(record, path_in(self.storage, record, True), True, InMemory(b"1"))
+
+    def upload_snapshot(self) -> StreamArchive:
+        archive = StreamArchive(BucketTarget(self.copy.bucket), folder_of(DATABASE))
+        for number, record in enumerate(SNAPSHOT):
+            archive.target.write(archive.folder + part_key(record.digest), InMemory(b"%d" % number))
+        archive.add_snapshot(Snapshot(tuple(SNAPSHOT)))
+        return archive
+
+    def learn(self, holder: str, *records: Record) -> None:
+        self.bench.told("beta", *records, *(holding(holder, 0)._replace(digest=record.digest) for record in records))
+        self.bench.settle()
+
+    def problems(self) -> list[Problem]:
+        asyncio.run(self.survey.survey())
+        return list(local_problems._stranded(self.agent))
+
+
+@pytest.mark.parametrize("folder", ["", "games"])
+@pytest.mark.parametrize("is_known", [False, True])
+def test_a_game_file_is_reported_until_a_running_node_has_it(copy: BucketCopy, is_known: bool, folder: str) -> None:
+    alpha = Surveyor(copy, folder=folder)
+    alpha.upload(GAME)
+    alpha.learn("gamma", *[GAME] * is_known)
+    (problem,) = alpha.problems()
+    assert (problem.code, problem.remedy, problem.severity) == (Event.NOT_DELIVERED, "spore adopt s3://bucket", "error")
+    assert GAME.name in problem.message
+    alpha.learn("beta", GAME)
+    assert alpha.survey.stranded() == []
+
+
+@pytest.mark.parametrize("known", [[], SNAPSHOT[1:], SNAPSHOT])
+def test_a_database_is_reported_until_running_nodes_have_it(copy: BucketCopy, known: list[Record]) -> None:
+    alpha = Surveyor(copy)
+    alpha.upload_snapshot()
+    alpha.learn("gamma", *known)
+    (problem,) = alpha.problems()
+    assert DATABASE in problem.message
+    alpha.learn("beta", *SNAPSHOT)
+    assert alpha.survey.stranded() == []
+
+
+def test_a_kind_that_no_node_wants_causes_only_a_warning(copy: BucketCopy) -> None:
+    alpha = Surveyor(copy, Kind("game", namespace="node"))
+    alpha.upload(GAME)
+    assert [problem.severity for problem in alpha.problems()] == ["warning"]
+
+
+def test_data_that_adopt_would_skip_is_not_reported(copy: BucketCopy) -> None:
+    alpha = Surveyor(copy)
+    copy.bucket.put(f"{copy.keys.prefix}game/gamma/foreign.txt", b"text")
+    alpha.upload(GAME)
+    alpha.upload(TOMBSTONE)
+    alpha.upload(replace(GAME, name=DATABASE, hlc=SNAPSHOT[-1].hlc))
+    archive = alpha.upload_snapshot()
+    archive.mark_removed(*archive.inventory.verified)
+    assert alpha.problems() == []
+
+
+def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketCopy, monkeypatch) -> None:
+    alpha = Surveyor(copy, replace(GAMES, expire_after_seconds=60))
+    delivered, expired = (replace(GAME, name=f"game/gamma/games/{name}.npz") for name in "ab")
+    for record in (GAME, delivered, expired):
+        alpha.upload(record)
+    alpha.upload_snapshot()
+    alpha.learn("beta", delivered, *SNAPSHOT)
+    later_ms = alpha.bench.core.ctx.now_ms = int(time.time() + 3600) * 1000
+    alpha.bench.has(replace(TOMBSTONE, hlc=later_ms << 16))
+    for request in ("stat", "get", "read"):
+        monkeypatch.setattr(copy.bucket, request, Mock(side_effect=AssertionError(request)))
+    assert alpha.problems() == []
