@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 from tests.stress.blackbox.cluster import PATIENCE_SECONDS, Cluster, Machine, log, retry
-from tests.stress.blackbox.oracle import Observation, Rule, Violation, base_name
+from tests.stress.blackbox.oracle import MIN_COPIES, Observation, Rule, Violation, base_name
 from tests.stress.blackbox.project import judge_restore
 from tests.stress.blackbox.workload import fetch
 
@@ -54,7 +54,7 @@ def _observe(cluster: Cluster, random: Random) -> Observation:
     names = {version.name for version in required} | oracle.deleted_names()
     for machine in machines:
         names |= _listed(machine)
-    spread = _spread(cluster, names)
+    spread = _spread(cluster, names, disks)
 
     def fetch_all(keys: Iterable[str], pattern: str, *options: str) -> dict[str, str]:
         with ThreadPoolExecutor(PARALLEL_FETCHES) as pool:
@@ -81,11 +81,13 @@ def _versions(machine: Machine, name: str) -> set[str | None]:
     return {fetch(machine, row["name"], "--version", row["digest"], give_up_seconds=FETCH_SECONDS) for row in rows}
 
 
-def _spread(cluster: Cluster, names: Collection[str]) -> set[str | None]:
+def _spread(cluster: Cluster, names: Collection[str], disks: dict[str, set[str]]) -> set[str | None]:
     """Return the fingerprints of the databases that the disks alone restore without the origin and any other one."""
     found: set[str | None] = set()
     for version in (each for each in cluster.oracle.required() if each.name.startswith("game/")):
-        others = {machine.label for machine in cluster.machines.values()} - {version.machine}
+        others = disks.keys() - {version.machine}
+        if sum(version.fingerprint in disks[other] for other in others) >= MIN_COPIES:
+            continue  # the oracle needs no more than these plain files
         for name in (each for each in names if base_name(each) == version.name):
             if all(cluster.restored(name, version.machine, other) == version.fingerprint for other in others):
                 found.add(version.fingerprint)

@@ -296,7 +296,13 @@ def provisioned(
 def _run(command: Sequence[str], limit_seconds: float) -> Result:
     with TemporaryFile("w+") as stdout, TemporaryFile("w+") as stderr:
         process = forkserver.popen(
-            command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=_environment(), cwd=forkserver.ROOT
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            env=_environment(),
+            cwd=forkserver.ROOT,
+            start_new_session=True,
         )
         try:
             code = process.wait(limit_seconds)
