@@ -290,7 +290,7 @@ class World:
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
             self.convergence.poll_uplinks()
-            for job in self.writers.without_copy():
+            for job in self.writers.without_copy() if self.options.bucket else ():
                 self.operators.adopt_reported(job.node, job.stream)
             if self.schedule.now_ms <= self.env.network.clogged_until_ms or self._unconverged():
                 steady = self.quiet_ms = None
