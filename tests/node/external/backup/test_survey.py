@@ -23,6 +23,7 @@ from protocol.placement.backup import path_in
 from protocol.values import NO_DIGEST, Record, State
 from tests.support.components.stream_backups import STREAM, records_of
 from tests.support.core.cores import NOW, Bench, fleet, holding
+from tests.support.known_faults import known_fault
 from tests.support.servers.buckets import STORES, Store
 
 pytestmark = pytest.mark.system
@@ -131,3 +132,12 @@ def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketC
     for request in ("stat", "get", "read"):
         monkeypatch.setattr(copy.bucket, request, Mock(side_effect=AssertionError(request)))
     assert alpha.problems() == []
+
+
+def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
+    alpha = Surveyor(copy)
+    alpha.learn("beta", Record(GAME.name, GAME.hlc - 1, "gamma", *digest_of(b"0"), 1))
+    alpha.upload(GAME)
+    problems = alpha.problems()
+    with known_fault("Unreported version in a bucket"):
+        assert problems
