@@ -89,8 +89,8 @@ class Uploads:
             async with asyncio.TaskGroup() as group:
                 queues = [queue for queue, count in WORKERS.items() for _ in range(count)]
                 workers = [self.context.persist(self._work, queue) for queue in queues]
-                survey = partial(self.survey.run, self._is_surveyor)
-                watchers = (self._probe, self._scan_manifest, survey, self.streams.run, *[self._tick] * self.live)
+                workers.append(self.context.persist(self.survey.run, self._is_surveyor))
+                watchers = (self._probe, self._scan_manifest, self.streams.run, *[self._tick] * self.live)
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
