@@ -20,6 +20,7 @@ from node.base.files.stability import is_database
 from node.base.host.atomic_files import replace_file
 from node.capture.watch.content import has_content
 from node.commands.restore.logs import EVENTS, disguised
+from node.commands.restore.lost_rows import keeps_most_rows
 from node.commands.restore.plan import is_same
 from node.commands.restore.publication import Aside, writable
 from node.saves.checkpoints import checkpoints_in
@@ -94,14 +95,18 @@ class Refresh(Aside):
         record.written -= {path for path in owners if owners[path] in lost}
 
     def _is_still_live(self, path: str, wanted: Listing) -> bool:
-        """Whether a database or a continuous file has not shrunk. Each restore would otherwise leave a copy of it."""
-        if wanted.size_of(path) < self.record.entries[path].size:
-            return False
-        return path in wanted.index.continuous or _test_file(f"{self._root}/{path}", is_database)
+        """Whether a continuous file has not shrunk. Each restore would otherwise leave a copy of it."""
+        return path in wanted.index.continuous and wanted.size_of(path) >= self.record.entries[path].size
 
     def note_staged(self, path: str, staged: str) -> None:
-        """A file is no last copy if its replacement starts with its content."""
-        if path in self._last_copies and _test_file(staged, lambda fd: has_content(fd, self.record.entries[path])):
+        """A file is no last copy if its replacement starts with its content, or is a database with most of its rows."""
+        if path not in self._last_copies:
+            return
+        local = f"{self._root}/{path}"
+        is_extended = _test_file(staged, lambda fd: has_content(fd, self.record.entries[path]))
+        are_databases = _test_file(local, is_database) and _test_file(staged, is_database)
+        may_continue = are_databases and os.path.getsize(staged) >= self.record.entries[path].size
+        if is_extended or (may_continue and keeps_most_rows(local, staged)):
             self.record.written.add(path)
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:

@@ -219,3 +219,28 @@ def test_a_directory_whose_only_file_has_rotated_is_not_unrelated(tmp_path: Path
     first.rename(run.top / "second")
     run.refresh()
     assert os.listdir(run.back) == ["second"]
+
+
+@pytest.mark.parametrize(
+    ("there", "here", "is_kept"),
+    [
+        ("INSERT INTO games VALUES (4); UPDATE games SET id = 0 WHERE id = 3", "", False),
+        ("DELETE FROM games; INSERT INTO games VALUES (1), (5), (6)", "", True),
+        ("DROP TABLE games", "", True),
+        ("INSERT INTO games VALUES (4)", "INSERT INTO games VALUES (9)", True),
+    ],
+)
+def test_the_last_copy_of_a_database_is_kept_after_a_reset_or_an_edit(
+    tmp_path: Path, there: str, here: str, is_kept: bool
+) -> None:
+    def execute(folder: Path, sql: str) -> None:
+        with closing(sqlite3.connect(folder / "games.db")) as database:
+            database.executescript(sql)
+
+    run = Copied(tmp_path)
+    execute(run.top, "PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (1), (2), (3)")
+    run.refresh()
+    run.facts[0] = {"available": False}
+    execute(run.top, there)
+    execute(run.back, here)
+    assert run.refresh().set_aside == ["games.db"] * is_kept
