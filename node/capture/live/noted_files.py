@@ -28,6 +28,7 @@ from node.sqlite.checks import have_same_rows
 from node.sqlite.header import HEADER_BYTES
 from node.sqlite.snapshot import connect_at_rest
 from protocol.chunks import CHUNK_BYTES
+from protocol.clock import written_ms
 from protocol.errors import SporeError
 from protocol.fleet import Fleet
 from protocol.replication.lineage import SMALL_BYTES_MAX
@@ -49,6 +50,7 @@ if TYPE_CHECKING:  # these import numpy, which a node without replicas does not 
 
 WRITER_SECONDS = 2.0  # a switch to WAL mode ends long before this, so a longer transaction is taken for an edit
 WRITER_POLL_SECONDS = 0.05
+SKEW_SECONDS = 300.0  # another node's clock decides that a stream has expired
 
 
 class NoUpdate(Enum):
@@ -355,12 +357,19 @@ class NotedFiles:
         meta = ((MODIFIED, note.mtime_ns), content_mark)
         record = Record(note.stream, note.hlc, note.origin, hashed.digest, hashed.blake3, hashed.size, mode, meta=meta)
         trash = self._blobstore.trash
-        dropped = Dropped(record, TrashReason.DELETED)
+        dropped = Dropped(record, TrashReason.EXPIRED if self._may_have_expired(record) else TrashReason.DELETED)
         with suppress(OtherFileSystemError):
             return trash.move_in(dropped, path)
         with closing(trash.open_file(path, record.digest)) as blob:
             trash.copy_in(dropped, blob)
         return False
+
+    def _may_have_expired(self, record: Record) -> bool:
+        """Whether `expire_after` explains a stream's deletion, whose record does not state its cause."""
+        kind = self._fleet().kind(record.kind)
+        if kind is None or kind.expire_after_seconds is None:
+            return False
+        return time.time() + SKEW_SECONDS > written_ms(record.hlc) / 1000 + kind.expire_after_seconds
 
 
 def check_log(note: Note, status: os.stat_result) -> None:

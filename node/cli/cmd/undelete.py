@@ -25,7 +25,7 @@ def undelete(pattern: str, only_list: bool, version: str, replace: bool, directo
     """List the trash, or restore artifacts from it.
 
     While there is space, the trash keeps superseded and expired versions for seven days. It keeps data that you
-    deleted, and expired live databases and large logs, for 24 hours. NAME is a name, a prefix or a glob (quote it). If
+    deleted for 24 hours. NAME is a name, a prefix or a glob (quote it). If
     the name has a newer version, the restored one is stored beside it as NAME~restored-DIGEST.
     """
     if pattern and not only_list:

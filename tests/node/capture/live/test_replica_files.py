@@ -453,3 +453,12 @@ def test_a_log_grows_in_place_until_it_is_rotated(tmp_path, monkeypatch, rotated
             monkeypatch.undo()
         restart_and_update(3, rotated)
         assert reader.read() == b"one\ntwo\n"
+
+
+@pytest.mark.parametrize(("seconds", "reason"), [(None, "deleted"), (60, "expired"), (10**11, "deleted")])
+def test_an_expired_replica_stays_in_the_trash_as_long_as_other_expired_content(holder, seconds, reason):
+    reasons = []
+    holder.fleet = Fleet("test", kinds=(Kind("game", expire_after_seconds=seconds),))
+    holder.blobstore.trash = SimpleNamespace(move_in=lambda dropped, path: reasons.append(dropped.reason))
+    holder.files.remove(STREAM, to_trash=True)
+    assert reasons == [reason]
