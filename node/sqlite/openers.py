@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 PROC = Path("/proc")
@@ -64,17 +65,23 @@ def _open_files(proc: Path, name: str) -> Iterator[tuple[int, int]]:
 
     This finds a connection that holds no lock at the moment. The name is checked first, to avoid a stat of every file.
     """
+    for link, target in descriptors(proc):
+        if os.path.basename(target).startswith(name):
+            with suppress(OSError):  # closed in the meantime
+                status = os.stat(link)
+                yield status.st_dev, status.st_ino
+
+
+def descriptors(proc: Path = PROC) -> Iterator[tuple[str, str]]:
+    """Yield the link and the target of each descriptor of the other visible processes."""
     for process in _entries(proc):
         if not process.isdecimal() or int(process) == os.getpid():
             continue
         folder = proc / process / "fd"
         for descriptor in _entries(folder):
-            try:
-                if os.path.basename(os.readlink(folder / descriptor)).startswith(name):
-                    status = os.stat(folder / descriptor)
-                    yield status.st_dev, status.st_ino
-            except OSError:
-                continue  # closed in the meantime
+            link = f"{folder}/{descriptor}"
+            with suppress(OSError):  # closed in the meantime
+                yield link, os.readlink(link)
 
 
 def _entries(folder: Path) -> list[str]:

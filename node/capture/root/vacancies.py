@@ -18,10 +18,12 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import PurePosixPath
 
+from node.base.files.paths import parent_of
 from node.capture.root.barrier import ingesting
 from node.capture.root.ingestor import PLACES_PAGE, Ingestor
 from node.capture.root.inotify import LEAVING, Change, FileEvent
 from node.capture.root.patterns import sidecar_base
+from node.capture.root.removers import Removers
 from protocol.effects import Report
 from protocol.errors import SporeError
 from protocol.events import Vacated
@@ -140,12 +142,7 @@ class Vacancies:
 
     async def _end_burst(self) -> None:
         """Wait until the deletions have stopped, and then start their report."""
-        began = time.monotonic()
-        is_emptied = False
-        while time.monotonic() < self._end_of_burst(began):
-            await self._save()
-            await asyncio.sleep(POLL_SECONDS)
-            is_emptied = is_emptied or await asyncio.to_thread(self._is_root_emptied)
+        is_emptied = await self._wait_for_end()
         if self._has_lost_events:
             await self._note_missed_deletions()
         burst = self._burst
@@ -162,6 +159,29 @@ class Vacancies:
         if any(self._propagation.states_at(vacancy.path) for vacancy in burst):
             why = "the root was emptied, which deletes nothing on other nodes; for that, use `spore rm`"
             self._ingestor.report(Report("warning", "delete_refused", why))
+
+    async def _wait_for_end(self) -> bool:
+        """Wait until the deletions have stopped, also in unwatched directories. Return whether the root was emptied."""
+        watcher = self._ingestor.watcher
+        assert watcher is not None, "the root has been scanned"
+        removers = Removers(self._ingestor.root, watcher.is_watched)
+        began = time.monotonic()
+        await asyncio.to_thread(removers.has_freed_inodes)
+        is_emptied = False
+        may_continue = True
+        earliest_end = began
+        while may_continue or time.monotonic() < self._end_of_burst(began):
+            await self._save()
+            await asyncio.sleep(POLL_SECONDS)
+            now = time.monotonic()
+            may_continue = True
+            if now >= max(earliest_end, self._end_of_burst(began)):
+                folders = {parent_of(each.path.removesuffix("/")) for each in self._burst}
+                is_over = is_emptied or now >= began + BURST_SECONDS_MAX
+                may_continue = not is_over and await asyncio.to_thread(removers.may_continue, folders)
+                earliest_end = now + QUIET_SECONDS
+            is_emptied = is_emptied or await asyncio.to_thread(self._is_root_emptied)
+        return is_emptied
 
     def _end_of_burst(self, began: float) -> float:
         longest = BURST_SECONDS_MAX if self._shrinkage > 0 else BURST_SECONDS

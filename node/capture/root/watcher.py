@@ -149,10 +149,11 @@ class Watcher:
         kinds = KindFiles(self._root, self._patterns, self.matcher)
         self.unprotected = Unprotected(kinds, is_known, stats_at, self.logs, ignore_files)
         self._watches = Watches(self._root, is_own_link)
+        self.is_watched = self._watches.__contains__
         self._is_own_link = is_own_link
         self._overwrites = overwrites
         if overwrites is not None:
-            overwrites.is_watched = self._watches.__contains__
+            overwrites.is_watched = self.is_watched
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
         self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
