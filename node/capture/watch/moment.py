@@ -67,7 +67,7 @@ class Moment:
         return deque([entry.path for entry in reversed(newest)], LOGS_MAX)
 
     @cached_property
-    def _has_other_clock(self) -> bool:
+    def has_other_clock(self) -> bool:
         return may_be_remote(Path(self._root))
 
     def clear(self) -> None:
@@ -85,18 +85,18 @@ class Moment:
     def begin(self, live: Collection[str], is_urgent: bool) -> None:
         """Take the moment of a new update. A snapshot that somebody waits for postpones no file."""
         self._take(live)
-        self._may_postpone = bool(self.unread()) and not (is_urgent or self._has_other_clock)
+        self._may_postpone = bool(self.unread()) and not (is_urgent or self.has_other_clock)
 
-    def repeat(self, live: Collection[str], has_busy_file: bool) -> None:
+    def repeat(self, live: Collection[str]) -> None:
         """Begin the second pass, which adds the files from before the moment.
 
-        The moment stays at a database's copy, unless a file is rewritten so often that only a short pass can read it.
+        The moment stays at a database's copy, because a later note could call an item done that the copy lacks.
         """
-        if has_busy_file or not self._copied_ns:
+        if not self._copied_ns:
             self.read_sizes = {}
             self._take(live)
         self.is_repeated = True
-        self._may_postpone = not self._has_other_clock
+        self._may_postpone = not self.has_other_clock
 
     def renew(self, live: Collection[str], databases: Iterable[str]) -> None:
         """Take the moment again if the update has a later change, or has found another live file."""
@@ -121,7 +121,7 @@ class Moment:
                 self._take(live)
                 self.is_after_scan = True
             self._copied_ns[path] = self._time_ns
-            yield is_later and tries < COPY_TRIES and time.monotonic() < deadline and not self._has_other_clock
+            yield is_later and tries < COPY_TRIES and time.monotonic() < deadline and not self.has_other_clock
 
     def _last_commit_ns(self, path: str) -> int:
         return max((status.st_mtime_ns for status in self._stat([path, f"{path}-wal"]).values()), default=0)
@@ -152,7 +152,7 @@ class Moment:
             if seconds_left < 0 or (_sizes(first) == _sizes(self._stats) and not awaits_tick):
                 break
             time.sleep(PAUSE_SECONDS)
-        self._time_ns = 0 if self._has_other_clock else max(clock_ns, min(appended_ns, time.time_ns()))
+        self._time_ns = 0 if self.has_other_clock else max(clock_ns, min(appended_ns, time.time_ns()))
 
     def _stat(self, paths: Collection[str]) -> dict[str, os.stat_result]:
         stats = {}

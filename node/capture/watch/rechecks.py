@@ -44,6 +44,7 @@ class Rechecks:
         self.written: set[str] = set()  # the files that the last `mark_outdated` suspected of a write
         self._suspects: set[str] = set()  # files that had an event since they were last compared
         self._missed_events = True  # also while the agent was not running
+        self._had_missed_events = False  # before the last scan
 
     def note_event(self, path: str) -> None:
         """Note that a file may have been written. The path "" means that events were lost, so any file may have."""
@@ -52,9 +53,13 @@ class Rechecks:
         else:
             self._missed_events = True
 
+    def may_lack_events(self) -> bool:
+        """Whether a file may have been written without an event, just before the last scan or since."""
+        self.read_events()
+        return self._missed_events or self._had_missed_events or not self.has_events
+
     def has_unlisted_writes(self) -> bool:
         """Whether the listing lacks a file that had an event just before the last scan, or since."""
-        self.read_events()
         unlisted = (path for path in self.written | self._suspects if self._listing.get(path) is None)
         return any(os.path.lexists(f"{self._access.root}/{path}") for path in unlisted)
 
@@ -100,6 +105,7 @@ class Rechecks:
             suspects = set(self._files_in_memory())
         suspects |= self._suspects
         self._suspects = set()
+        self._had_missed_events = self._missed_events
         self._missed_events = False
         return suspects
 

@@ -16,7 +16,7 @@ from node.base.files.paths import parent_of, with_parents
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
-from node.capture.watch.deferral import CHANGING, POSTPONED, QUEUED, UNCLOSED
+from node.capture.watch.deferral import POSTPONED, QUEUED, UNCLOSED
 from node.capture.watch.former_checkpoints import FormerCheckpoints
 from node.capture.watch.lost_parts import LostParts
 from node.capture.watch.parts import Parts
@@ -148,10 +148,16 @@ class Snapshotter:
         moment = self.capture.moment
         unclosed = self._scan_and_read(hints, only_for_checkpoints, is_root_replaced)
         must_end = update.partial or update.trouble or self.capture.settings.unstored
-        if must_end or not moment.is_after_scan or not self.rechecks.has_unlisted_writes():
+        relies_on_events = self.capture.settings.is_attempt and moment.read_sizes and not hints.get("")
+        if must_end or not (moment.is_after_scan or relies_on_events):
             return unclosed
-        hints = self.rescans()
-        moment.repeat(self.capture.live, has_busy_file=CHANGING in update.pending.values())
+        if self.rechecks.may_lack_events() and not moment.has_other_clock:
+            hints = {"": True}
+        elif moment.is_after_scan and self.rechecks.has_unlisted_writes():
+            hints = self.rescans()
+        else:
+            return unclosed
+        moment.repeat(self.capture.live)
         pending_before = dict(update.pending)
         update.pending.clear()
         unclosed = self._scan_and_read(hints, False, is_root_replaced)

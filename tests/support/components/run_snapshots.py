@@ -13,6 +13,10 @@ OLD, NEW = b"\1" * 5000, b"\2" * 5000
 
 
 class Run(Watched):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.snapshotter.rechecks.has_events = True
+
     def snapshot(self, *arguments, **options):
         """Begin in a later clock tick than the test's writes. A snapshot may postpone the new files of its own tick."""
         written_ns = time.time_ns()

@@ -5,7 +5,7 @@ import random
 import shutil
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
@@ -18,7 +18,8 @@ from node.saves.unclosed import PAUSE_SECONDS, Mark
 from protocol.runs.local_files import Attempt
 from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
 from tests.support.components.run_snapshots import NEW, OLD, Run
-from tests.support.disks.trees import write
+from tests.support.disks.trees import save_checkpoint, write
+from tests.support.known_faults import known_fault
 from tests.support.programs.checkpoints import saved
 
 LINE = b"x" * 50 + b"\n"
@@ -208,7 +209,10 @@ def test_files_that_grow_during_an_update_are_stored_as_they_were_at_one_moment(
 
 
 @pytest.mark.parametrize("note", ["queue", "marker", "counter"])
-def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note):
+@pytest.mark.parametrize("events", ["complete", "overflow", "none", "network"])
+def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note, events):
+    run.snapshotter.rechecks.has_events = events in ("complete", "overflow")
+    run.snapshotter.capture.moment.has_other_clock = events == "network"
     run.saved_earlier("a/first.png", "z/position", *(f"z/{item}.queue" for item in range(9)))
     items = list(range(9))
 
@@ -221,16 +225,69 @@ def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note)
             (run.top / f"z/{item}.queue").unlink()
         else:
             write(run.top / ("z/position" if note == "counter" else f"z/{item}.marker"), bytes([item]) * len(OLD))
-        for path in (f"a/{item}.png", "z/position"):
+        for path in {"complete": [f"a/{item}.png", "z/position"], "overflow": [""]}.get(events, []):
             run.snapshotter.rechecks.note_event(path)
         time.sleep(0.02)  # a tick of the clock
 
     monkeypatch.setattr(run.snapshotter.scanner, "_entering", do_item)
-    run.update()
+    hints = None if events == "complete" else {"a": False, "z": False}  # these are scanned in this order
+    run.snapshot(hints, settings=Settings(0, 3600, 0, is_supervised=True, is_attempt=True))
     files = run.files()
     done = [item for item in range(9) if f"z/{item}.queue" not in files or f"z/{item}.marker" in files]
     last = files["z/position"][0] if note == "counter" else max(done)
-    assert f"a/{last}.png" in files
+    with known_fault("Done without a result") if events == "network" else nullcontext():
+        assert f"a/{last}.png" in files
+
+
+def test_a_polled_log_names_no_file_that_a_directory_without_events_hides(run):
+    run.saved_earlier("done.log", "out/first.png")
+    run.snapshotter.rechecks.has_events = False
+    write(run.top / "out/second.png", NEW)
+    append(run.top / "done.log")
+    run.snapshot({"": False}, settings=Settings(0, 0, 0, is_supervised=True, is_attempt=True))
+    assert "out/second.png" in run.files()
+
+
+def test_a_partial_snapshot_has_the_files_that_its_log_names(run, monkeypatch):
+    run.saved_earlier("done.log")
+    write(run.top / "out/1.png", NEW)
+    append(run.top / "done.log")
+    monkeypatch.setattr(snapshotter, "UPDATE_SECONDS", -1)
+    monkeypatch.setattr(snapshotter, "SCAN_FACTOR", -1)
+    assert run.update().partial
+    files = run.files()
+    with known_fault("Done without a result"):
+        assert files["done.log"] == OLD or "out/1.png" in files
+
+
+def test_a_busy_counter_does_not_let_a_log_get_ahead_of_a_database(run, monkeypatch):
+    capture = run.snapshotter.capture
+    items = []
+
+    def do_item():
+        items.append(f"out/{len(items)}.png")
+        database.execute(f"PRAGMA user_version={len(items)}")
+        write(run.top / items[-1], NEW)
+        run.snapshotter.rechecks.note_event(items[-1])
+        append(run.top / "done.log")
+        write(run.top / "position", NEW * len(items))
+        time.sleep(0.02)  # a tick of the clock
+
+    def before(step):
+        return lambda *arguments, **options: do_item() or step(*arguments, **options)
+
+    with closing(sqlite3.connect(run.top / "results.db", isolation_level=None)) as database:
+        database.execute("PRAGMA journal_mode=WAL")
+        do_item()
+        run.update()
+        monkeypatch.setattr(capture, "read", before(capture.read))
+        monkeypatch.setattr(capture.moment, "repeat", before(capture.moment.repeat))
+        do_item()
+        run.snapshot(settings=Settings(0, 0, 0, is_supervised=True, is_attempt=True))
+    files = run.files()
+    assert int.from_bytes(files["results.db"][60:64]) >= files["done.log"].count(LINE) > 1
+    with known_fault("Old counter file"):
+        assert len(files["position"]) > len(NEW)
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])
@@ -397,3 +454,13 @@ def test_a_failure_keeps_the_files_beside_frozen_weights(run, folder, rewritten)
     assert not interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63))
     assert not run.update(ended=True).pending
     assert run.files() == expected
+
+
+def test_a_checkpoint_that_is_first_seen_partly_deleted_is_not_whole(run):
+    write(save_checkpoint(run.top, 1) / "optimizer.pt", saved(1))
+    run.update()
+    write(save_checkpoint(run.top, 2) / "optimizer.pt", saved(1)).unlink()
+    run.update(ended=True)
+    assert "checkpoint-1/optimizer.pt" in run.files()
+    with known_fault("Partly deleted checkpoint"):
+        assert "checkpoint-2" not in run.listing.index.checkpoints
