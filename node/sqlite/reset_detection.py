@@ -34,6 +34,7 @@ class ResetCheck:
     note: Meta = ()  # for the new version's record: "<row sample>/<the versions that it was compared with>"
     apart: tuple[tuple[Record, str], ...] = ()  # the earlier versions to keep, each with the suffix of its new name
     message: str = ""  # for the log, if there are such versions
+    is_last: bool = False  # further resets will get no copies
 
     @property
     def has_sample(self) -> bool:
@@ -83,7 +84,7 @@ class ResetDetector:
         if self._rewrites_rows:
             message += f"; after {RESETS_MAX} resets in an hour, its rows are being rewritten"
             message += ", so no more such copies are kept"
-        return ResetCheck(note, apart, message)
+        return ResetCheck(note, apart, message, self._rewrites_rows)
 
     def _count_reset(self) -> None:
         """Note a reset. RESETS_MAX consecutive ones within an hour mean that the application rewrites its rows."""

@@ -9,6 +9,7 @@ from protocol.clock import stamp_ms
 from protocol.composites import needs_of, position_of
 from protocol.names import called
 from protocol.replication.lineage import NOTE
+from protocol.retention import rewrites
 from protocol.streams.marks import size_of
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record, State, text_in
@@ -31,7 +32,9 @@ class LivePolicy:
     def kept(self, snapshots: Sequence[Record], epochs: Mapping[str, Epoch], now_ms: int) -> list[Record]:
         """Return the snapshots to keep. `EpochWriter.prune` keeps the newest and the newest durable one regardless."""
         affordable = within_space([*snapshots[:1], *self.by_age(snapshots, now_ms)], epochs, self.spare_bytes)
-        return [*affordable, *last_compared(snapshots)]
+        rewritten = rewrites.preceding(snapshots, now_ms)  # a budget of their own, so they displace no recent snapshot
+        affordable += within_space([*snapshots[:1], *rewritten], epochs, self.spare_bytes)
+        return [*affordable, *rewritten[:1], *last_compared(snapshots)]
 
     def by_age(self, snapshots: Sequence[Record], now_ms: int) -> list[Record]:
         """Return the snapshots that would stay if space were free."""

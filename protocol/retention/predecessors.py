@@ -19,6 +19,7 @@ from protocol.events import Declare
 from protocol.names import called, is_composite, name_apart
 from protocol.replication import conflicts
 from protocol.replication.lineage import PAGES, descends, is_outranked_by_predecessor, kept_label, session_of, states_of
+from protocol.retention import rewrites
 from protocol.retention.live_retention import STEADY_MARK, LivePolicy, last_compared
 from protocol.retention.shrinking import data_bytes
 from protocol.streams import pruning
@@ -127,8 +128,10 @@ def retire_history(view: StreamView, stream: str, policy: LivePolicy) -> list[De
     day_ago = utc_label((ctx.now_ms - pruning.GRACE_MS) // 1000)
     old_sessions = {session_of(state): state for state in states if "" < session_of(state) < day_ago}
     for state in last:
+        rewritten = rewrites.preceding([state, *former], ctx.now_ms)
+        staying.update(rewritten)
         successors = (each for each in old_sessions.values() if each.order > state.order and not descends(each, state))
-        if state not in safe or not any(successors):
+        if rewritten or state not in safe or not any(successors):
             staying.add(state)
     leaving = (state for state in former if is_index(state.name) and state not in staying)
     surplus = [index for index in leaving if any(index == s or conflicts.continues(ctx, s, index) for s in safe)]
@@ -159,7 +162,8 @@ def thin_departed(view: StreamView, stream: str) -> list[Declare]:
         is_checked = STEADY_MARK in newer.meta or any(index.order >= newer.order for index in sampled)
         if (is_checked or (PAGES, "log") in newer.meta) and data_bytes(older) <= data_bytes(newer):
             outgrown.append(older)
-    return pruning.retire_snapshots(view, stream, [index for index in outgrown if index not in sampled])
+    staying = sampled + rewrites.preceding(history, view.ctx.now_ms)
+    return pruning.retire_snapshots(view, stream, [index for index in outgrown if index not in staying])
 
 
 def _is_durable(view: StreamView, state: Record) -> bool:

@@ -126,6 +126,7 @@ class Capture:
         self._last_state: _FileState | None = None  # of the last snapshot
         self.may_compact = True
         self.written_bytes = 0
+        self.changed_bytes = 0  # of those, the pages with new content since the last commit; the caller resets this
         self.header = b""  # the beginning of the file; the full scan after `resume` reads it
 
     def close(self) -> None:
@@ -257,7 +258,10 @@ class Capture:
             if page == 0:
                 self.header = bytes(content[:HEADER_BYTES])
             hashed = page_hash(content)
-            if hashed != row.hash_of(page) or row.owner_of(page) in self._rewriting:
+            has_changed = hashed != row.hash_of(page)
+            if has_changed:
+                self.changed_bytes += len(content)
+            if has_changed or row.owner_of(page) in self._rewriting:
                 segment = self._ensure_open_segment()
                 segment.add(page, content, hashed)
                 self._table.assign(row, page, hashed, segment.layer)

@@ -338,6 +338,7 @@ class Follower:
         else:
             self._report_failure(tracker.damage)
         self.lag.caught_up(began, new_index)
+        tracker.capture.changed_bytes = 0
         if isinstance(tracker.source, LogSource):
             _, file_bytes, _ = tracker.source.stat
             if file_bytes == tracker.saved_bytes:  # no partial line was left out
@@ -460,7 +461,7 @@ class Follower:
             meta += (marks.AWAITED_MARK,)
         previous_head = self.head
         try:
-            meta += await self._check_for_reset(tracker, began)
+            meta += await self._check_for_reset(tracker, snapshot, began)
             self.head = await self._commit(snapshot, meta)
         except MissingPartsError as missing:
             if not may_retry:
@@ -492,8 +493,8 @@ class Follower:
                 self.pacing.delay_next_scan(began, tracker.scan_seconds, self._shared.scanning_files(now))
                 self._resets.check_soon()  # a recreated database is one cause of a full scan
 
-    async def _check_for_reset(self, tracker: Tracker, began: float) -> Meta:
-        """Check whether a database was recreated, if that is due. Return any new sample of its rows.
+    async def _check_for_reset(self, tracker: Tracker, snapshot: Snapshot, began: float) -> Meta:
+        """Check whether a database was recreated, if that is due. Return the fields that retention needs.
 
         After a reset, pruning would drop the only snapshots with the old rows, so the check keeps one under a new name.
         """
@@ -502,7 +503,7 @@ class Follower:
         self._resets.note_changes(tracker, self.head)
         await self._resets.note_rewrite(tracker, self._shared.quick, self.head)
         sample = await self._resets.check_if_due(tracker, self._shared.quick, began)
-        return sample or self._resets.steadiness()
+        return (sample or self._resets.steadiness()) + self._resets.rewrite_marks(tracker, self.head, snapshot.meta)
 
     async def _commit(self, snapshot: Snapshot, meta: Meta) -> Record:
         """Record a snapshot in the stream, and return its index. Raises MissingPartsError if a segment is lost.

@@ -19,14 +19,15 @@ from node.capture.context.context import AgentContext
 from node.capture.live import marks
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
-from node.sqlite.reset_detection import ResetCheck, label_of
+from node.sqlite.reset_detection import RESETS_MAX, ResetCheck, label_of
 from protocol.composites import AFTER, NEEDS, Meta
 from protocol.effects import Report
 from protocol.errors import Code, Reason, SporeError
 from protocol.names import called, name_apart
 from protocol.replication.lineage import LINEAGE, NOTE, states_of
-from protocol.retention import live_retention
-from protocol.values import ROTATED_MARK, STAND_IN, Record, text_in
+from protocol.retention import live_retention, rewrites
+from protocol.retention.shrinking import data_bytes
+from protocol.values import ROTATED_MARK, STAND_IN, USED, Record, number_in, text_in
 from storage.segments.format import Description, trailer
 
 CHECK_SECONDS = 60.0  # between checks for a reset while no gap suggests one
@@ -64,6 +65,7 @@ class ResetGuard:
         self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
+        self._is_new_file = False  # another file has taken the path since the last snapshot
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it.
@@ -79,6 +81,7 @@ class ResetGuard:
         """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
         candidates = self._candidates
         if tracker.was_replaced():
+            self._is_new_file = True
             candidates.before_replacement = candidates.before_replacement or head
         has_new_schema = tracker.has_new_schema()
         if has_new_schema or tracker.scan_seconds is not None:
@@ -101,12 +104,22 @@ class ResetGuard:
             self._candidates.before_rewrite = self._candidates.before_rewrite or head
             self.check_soon()
 
+    def rewrite_marks(self, tracker: Tracker, head: Record | None, file_meta: Meta) -> Meta:
+        """Return the fields that keep the snapshots before large rewrites, whatever a check has concluded."""
+        if head is None:
+            return ()
+        before_bytes = data_bytes(head)
+        growth_bytes = (number_in(file_meta, USED) or 0) - before_bytes
+        lost_bytes = tracker.capture.changed_bytes - growth_bytes
+        return rewrites.meta_after(head, lost_bytes, before_bytes, self._is_new_file, self._context.now_ms())
+
     def steadiness(self) -> Meta:
         """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""
         return () if self._candidates.snapshots() else (live_retention.STEADY_MARK,)
 
     def note_commit(self, index: Record) -> None:
         """Make a new snapshot the one that the next check compares with, if it has a row sample."""
+        self._is_new_file = False
         if text_in(index.meta, NOTE):
             self._sampled = index
 
@@ -152,6 +165,9 @@ class ResetGuard:
         self._has_failed = check is None
         if check is None:
             return ()
+        if check.is_last:
+            why = f"was reset {RESETS_MAX} times in an hour, so further resets get no copies; give each file a new name"
+            self._context.report(Report("warning", "begun_anew", f"{self._name} {why}"))
         if check.apart:  # the database lacks the sampled rows
             self._has_failed = not await self._preserve_all(self._unchecked())
             if self._has_failed:

@@ -14,6 +14,7 @@ import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, holds, logged, running, started, written
+from tests.support.known_faults import known_fault
 from tests.support.programs.checkouts import commit_player, run_in
 
 pytestmark = pytest.mark.processes
@@ -127,3 +128,15 @@ def test_a_deleted_checkout_can_be_cloned_again_and_fills_again(tmp_path: Path, 
         for name in "ab":
             for holder in "ab":
                 holds(fleet, holder, f"models/{name}.pth", name.encode() * 100_000)
+
+
+@pytest.mark.slow
+def test_a_database_that_outlives_its_writers_store_is_delivered_once() -> None:
+    with running({"a": TRAINER, "player": {}}, {"kinds": KINDS}, flush_seconds=2) as fleet:
+        play(fleet, 1)
+        reads(fleet, {1}, "a")
+        delete_stores(fleet, "player")
+        play(fleet, 2)
+        reads(fleet, {1, 2}, "a")
+        with known_fault("Rows found twice"):
+            assert len(list(fleet.nodes["a"].root.glob("synced/**/*.db"))) == 1

@@ -18,6 +18,7 @@ from node.sqlite.row_sample import SAMPLED, Sample, continues, sample
 from protocol.names import NAME_BYTES_MAX
 from protocol.values import Record
 from protocol.wire.fields import META_BYTES_MAX, as_meta
+from tests.support.known_faults import known_fault
 
 TABLE = "CREATE TABLE games(n INTEGER PRIMARY KEY, moves BLOB)"
 
@@ -420,3 +421,17 @@ def test_a_reset_of_a_live_file_during_a_check_is_found_by_the_next(story: Story
         story.snapshot(live, kept_here=False)
     story.snapshot(live)
     assert list(story.kept.values()) == ["2"]
+
+
+def test_a_new_database_that_repeats_two_rows_is_a_reset(tmp_path: Path) -> None:
+    path = made(tmp_path / "a", rows=400)
+    is_continued = still_running(path, "UPDATE games SET moves = randomblob(20) WHERE n < 399")
+    with known_fault("Missed reset"):
+        assert not is_continued
+
+
+def test_deleting_short_rows_and_updating_the_rest_is_no_reset(tmp_path: Path) -> None:
+    path = changed(made(tmp_path / "a", rows=400), "UPDATE games SET moves = n")
+    is_continued = still_running(path, "DELETE FROM games WHERE n > 300", "UPDATE games SET moves = 0 WHERE n < 150")
+    with known_fault("False reset"):
+        assert is_continued

@@ -24,6 +24,7 @@ from protocol.replication.lineage import (
     lineage_of,
     states_of,
 )
+from protocol.retention import rewrites
 from protocol.retention.live_retention import HOUR_MS, STEADY_MARK, LivePolicy
 from protocol.retention.predecessors import retire_history, thin_departed
 from protocol.retention.survivors import Standing, is_covered, judge, version_for
@@ -399,3 +400,15 @@ def test_an_adopted_survivor_does_not_outrank_a_later_state_to_get_above_a_tombs
     low, high = (version_for(view, replace(each, name=NAME, digest=bytes([9]) * 32)) for each in (older, newer))
     assert (low.conflict_of, high.name) == (NAME, NAME)
     assert low.hlc < newer.hlc < tombstone.hlc < high.hlc
+
+
+@pytest.mark.parametrize("days", [6, 8])
+def test_a_departed_writers_snapshot_before_a_rewrite_stays_for_seven_days(days: int) -> None:
+    beta = machine("old")
+    before, last = write(beta, "snapshot", 1), write(beta, "snapshot", 2)
+    last = replace(last, meta=(*last.meta, STEADY_MARK, *rewrites.meta_after(before, 1, 1, False, beta.now_ms)))
+    alpha = trainer(before, last)
+    alpha.told("gamma", member("beta", ephemeral=True))
+    alpha.tick(days * 24 * HOUR_MS)
+    alpha.compares("gamma", "delta")
+    assert bool(thin_departed(alpha.core.streams, NAME)) == (days > 7)

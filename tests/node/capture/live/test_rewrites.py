@@ -1,0 +1,102 @@
+"""Tests that a database's rows stay in its history for seven days after a loss that no other rule notices."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from node.capture.live.follower import Follower, Shared
+from node.capture.live.resets import ResetGuard
+from node.sqlite.reset_detection import ResetCheck
+from protocol.composites import Position, index_name
+from protocol.retention.live_retention import HOUR_MS, LivePolicy
+from protocol.values import Record
+from tests.support.components.live_files import MemoryStore, tracker_of
+from tests.support.core.cores import NOW
+from tests.support.known_faults import known_fault
+
+CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
+DAY_MS = 24 * HOUR_MS
+
+
+def fill(rows):
+    numbers = f"WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < {rows})"
+    return f"{numbers} INSERT INTO games(moves) SELECT randomblob(100) FROM n"
+
+
+class History:
+    """A database whose follower never detects a reset, and its pruned snapshots."""
+
+    def __init__(self, folder):
+        self.path = folder / "live.db"
+        self.now_ms = NOW
+        self.snapshots = []
+        self.tracker = tracker_of(self.path.name, MemoryStore(folder))
+        context = MagicMock(now_ms=lambda: self.now_ms)
+        context.loop.time = lambda: 0.0
+        context.loop.run_in_executor = AsyncMock(side_effect=lambda threads, work: work())
+        self.follower = Follower(Shared(context, None, None, None), "game/live.db", self.path.name, asyncio.Lock())
+        self.follower._resets.check_if_due = AsyncMock(return_value=())
+        self.follower._commit = self._commit
+
+    async def _commit(self, snapshot, meta):
+        name = index_name("game/live.db", Position("0" * 16, 1))
+        return Record(name, self.now_ms << 16, "a", snapshot.index.digest, b"", snapshot.index.size, meta=meta)
+
+    def run(self, sql, pause_ms=1_000):
+        with closing(sqlite3.connect(self.path)) as database:
+            database.executescript(f"PRAGMA synchronous=OFF; {sql}")
+        self.now_ms += pause_ms
+        self.tracker.may_have_changes()
+        asyncio.run(self.follower._snapshot(self.tracker, 0.0, True))
+        snapshots = [self.follower.head, *self.snapshots]
+        kept = LivePolicy().kept(snapshots, {}, self.now_ms)
+        self.snapshots = [index for index in snapshots if index in kept]
+        return self.follower.head
+
+
+@pytest.fixture
+def history(tmp_path):
+    made = History(tmp_path)
+    with closing(made.tracker):
+        yield made
+
+
+@pytest.mark.parametrize("loss", ["DELETE FROM games WHERE id % 2", f"DELETE FROM games; {fill(3000)}"])
+def test_only_the_snapshot_before_a_loss_stays_and_for_seven_days(history, loss):
+    history.run(f"{CREATE}; {fill(1000)}")
+    before = history.run(fill(1000))
+    history.run(loss, 30 * DAY_MS)
+    for _ in range(3):
+        history.run(fill(100), 2 * DAY_MS)
+    assert history.snapshots[1:] == [before]
+    history.run(fill(1), 2 * DAY_MS)
+    assert not history.snapshots[1:]
+
+
+def test_routine_rewrites_keep_four_snapshots_and_do_not_displace_a_replaced_tiny_file(history):
+    before = history.run(f"{CREATE}; {fill(3)}")
+    history.path.rename(history.path.with_name("old"))
+    history.run(f"{CREATE}; {fill(200)}")
+    for _ in range(6):
+        history.run("UPDATE games SET moves = randomblob(100)")
+    history.run(fill(1), 6 * DAY_MS)
+    assert history.snapshots[5:] == [before]
+
+
+def test_the_rows_from_before_a_deletion_in_many_small_commits_stay(history):
+    before = history.run(f"{CREATE}; {fill(2000)}")
+    for end in range(200, 2001, 200):
+        history.run(f"DELETE FROM games WHERE id % 2 AND id < {end}")
+    history.run(fill(1), 2 * DAY_MS)
+    with known_fault("Gradual loss of rows"):
+        assert before in history.snapshots
+
+
+def test_the_log_says_when_further_resets_get_no_copies():
+    context = MagicMock()
+    context.loop.run_in_executor = AsyncMock(return_value=ResetCheck(is_last=True))
+    asyncio.run(ResetGuard(context, "game/live.db", "live.db").check_if_due(MagicMock(), None, 0.0))
+    assert "further resets get no copies" in str(context.report.call_args)
