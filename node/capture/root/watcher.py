@@ -149,7 +149,6 @@ class Watcher:
         kinds = KindFiles(self._root, self._patterns, self.matcher)
         self.unprotected = Unprotected(kinds, is_known, stats_at, self.logs, ignore_files)
         self._watches = Watches(self._root, is_own_link)
-        self.is_watched = self._watches.__contains__
         self._is_own_link = is_own_link
         self._overwrites = overwrites
         if overwrites is not None:
@@ -214,6 +213,9 @@ class Watcher:
     async def caught_up(self) -> None:
         """Wait until `overwrites` knows of every writer that has closed a file so far."""
         await self._watches.caught_up()
+
+    def is_watched(self, folder: str) -> bool:
+        return folder in self._watches
 
     async def handled_events(self) -> None:
         """Wait until the files of all events so far are queued, including those in new directories."""
