@@ -28,6 +28,7 @@ from node.external.mirror.ignore_rules import Rules
 from node.external.mirror.outputs import outputs
 from tests.support.components.mirrors import everything, far_end, mirrored, read, state_of, write
 from tests.support.disks.loop_disks import MIB, small_disk
+from tests.support.known_faults import known_fault
 
 LARGE = Random(1).randbytes(4 * MIB)
 
@@ -336,3 +337,11 @@ def test_a_destination_needs_no_writable_parent(has_home: bool, monkeypatch: pyt
         finally:
             os.seteuid(0)
         assert set(os.listdir(disk / "there")) == ({"a"} if has_home else {"a", STATE})
+
+
+@pytest.mark.root
+def test_the_top_of_a_volume_has_only_the_copied_directories(here: Path, volume: Path) -> None:
+    facts = mirrored(here, volume / "cat").facts()
+    assert "one level deeper" in next(remarks(facts))
+    with known_fault("Hidden directory on a volume"):
+        assert set(os.listdir(volume)) - {"lost+found"} == {"cat"}
