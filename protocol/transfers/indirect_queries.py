@@ -4,7 +4,7 @@ A holder counts only after it has acknowledged the record (see replication/pendi
 route, because both only dial out or a firewall separates them. A node that reaches both then forwards the query and its
 answer.
 
-A query also stands in for the offer that such a store cannot get: if the record lacks copies, the store fetches it.
+A query also replaces the offer that such a store cannot get: if the record lacks copies, the store fetches it.
 """
 
 from __future__ import annotations
