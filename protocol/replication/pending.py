@@ -75,6 +75,7 @@ class PendingReplication:
     part_holders: PartHolders | None = None  # of a new index: they must answer an offer of it
     tried_ms: int = 0  # when a save's part was first offered, or last seen on its way
     was_taken: bool = False  # of a save's part: a holder has accepted an offer of it
+    taken_by: tuple[NodeId, ...] = ()  # nodes that accepted an offer: they may have it, even if no receipt arrives
     forwarding_tries: int = 0  # on a guest: requests to download it from another holder that were not accepted
     no_space: dict[NodeId, tuple[int, Reason]] | None = None  # of a part: when and why each node last lacked space
     no_space_count: int = 0  # all such refusals

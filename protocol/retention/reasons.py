@@ -29,12 +29,9 @@ def reasons_for(
     durable_at = next((at for at, index in enumerate(history) if view.is_durable(index)), len(history))
     needed = {index.key for index in (*history[:durable_at], *policy(history[durable_at:]))}
     continued = {index.key for index in history}
-    for index in (each for each in snapshots if not reasons[each.key]):
-        if index.key in needed:
-            rule = Rule.REPLICATING
-        elif index.key in continued:
-            rule = Rule.SURPLUS
-        else:
-            rule = Rule.OTHER_WRITER
-        reasons[index.key].append(Kept(index, rule))
+    for index in snapshots:
+        if index.key not in continued:  # also beside another rule, which `spore rm --history` may override
+            reasons[index.key].append(Kept(index, Rule.OTHER_WRITER))
+        elif not reasons[index.key]:
+            reasons[index.key].append(Kept(index, Rule.REPLICATING if index.key in needed else Rule.SURPLUS))
     return reasons

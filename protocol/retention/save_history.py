@@ -14,12 +14,12 @@ from protocol.events import Declare
 from protocol.holds import Cause, Hold
 from protocol.retention import keeping
 from protocol.retention.keeping import Authorship, Kept, Point, Protected, Rule
-from protocol.retention.starts import starts_in
+from protocol.retention.starts import starts_among, starts_in
 from protocol.retention.watch_retention import wants_age_rule
 from protocol.shares.saves import Save
 from protocol.steps import is_behind, series_key, step_of
 from protocol.streams import holding
-from protocol.streams.save_order import by_series, run_of
+from protocol.streams.save_order import by_series, is_run, run_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
@@ -153,6 +153,28 @@ class SaveHistory:
                 durable = [save for save in saves[at:] if self.is_durable(save.records[-1])]
                 for save in (before, *durable[:1]):
                     yield save, cause, since_ms
+
+
+def kept_for_adoption(view: StreamView, series: Sequence[Save]) -> set[tuple[str, str]]:
+    """Return the keys of a run's incomplete saves that its history would keep if a backup has the rest of them.
+
+    `spore adopt` may have found only some of a save's records, and a retirement would also delete it from the backup.
+    """
+    whole = [save for save in series if save.is_whole]
+    if not whole or not is_run(whole[0].name) or not view.has_backups():
+        return set()
+    now_ms = view.ctx.now_ms
+    saves = {next(iter(save.known.values())): save for save in series}
+    points = [point_of(save, record) for record, save in saves.items()]
+    # Most preempted jobs leave a torn save, from which no attempt has started.
+    starts = starts_among(points, lambda record: saves[record].is_announced, now_ms)
+    aged = points if wants_age_rule(whole[0].terms.keep_last) else ()
+    kept = [saves[each.index] for each in keeping.choose((), aged, (), now_ms, lambda _: True, starts)]
+    best = max(series, key=progress_of)
+    later_ms = min((save.time_ms for save in whole if save.order > best.order), default=now_ms)
+    if now_ms < later_ms + holding.PROTECTED_MS:
+        kept.append(best)
+    return {save.key for save in kept if not save.is_whole}
 
 
 def _key_of(hold: Hold) -> tuple[str, str]:

@@ -20,7 +20,7 @@ from protocol.replication.save_parts import is_save_part
 from protocol.replication.space_check import would_fit
 from protocol.retention import making_space
 from protocol.retention.keeping import Kept, Rule
-from protocol.retention.save_history import SaveHistory, point_of, progress_of
+from protocol.retention.save_history import SaveHistory, kept_for_adoption, point_of, progress_of
 from protocol.retention.save_rollback import is_replaced
 from protocol.shares.saves import Save
 from protocol.streams import holding, upload_order
@@ -79,9 +79,10 @@ def plan(view: StreamView, folder: str) -> Pruning:
     """Decide which saves in a directory of names are no longer needed."""
     saves, history = _run_around(view, folder)
     kept = history.kept_keys()
-    replaced = [each for series in _series_among(saves, folder) for each in _surplus(view, series)]
-    retired = {save.key: (save, why) for save, why in replaced}
+    retired: dict[tuple[str, str], tuple[Save, str]] = {}
     for series in _series_among(saves, folder):
+        adoptable = kept_for_adoption(view, series)
+        retired |= {save.key: (save, why) for save, why in _surplus(view, series) if save.key not in adoptable}
         retired |= {save.key: (save, SKIPPED) for save in _skipped(view, series)}
     return Pruning(history.decisions(), [each for key, each in retired.items() if key not in kept])
 
@@ -259,6 +260,10 @@ def _sacrifice_history(view: StreamView, rotation: Rotation, folder: str) -> Pru
     shortage = making_space.shortage_among(view, rotation, records, heads) if is_waiting else None
     if shortage is None:
         return Pruning()
+    surplus = (save for series in by_series(saves) for save, _ in _surplus(view, series))
+    held = {(hold.stream, hold.position.epoch) for hold in view.retirements.holds_below(run_of(saves[0].name))}
+    if incomplete := [save for save in surplus if not (save.is_whole or save.key in held or _is_ahead(save, history))]:
+        return Pruning((), [(incomplete[-1], FOR_SPACE)])  # only `kept_for_adoption` keeps it
     kept = list(history.kept().values())
     for series in by_series(history.whole):
         durable = next((save for save in series if history.is_durable(save.records[-1])), series[-1])
@@ -271,6 +276,10 @@ def _sacrifice_history(view: StreamView, rotation: Rotation, folder: str) -> Pru
         return Pruning(is_blocked=True)
     released = [holding.released(hold) for hold in dict.fromkeys(sacrifice.protections)]
     return Pruning(released, [(save, FOR_SPACE) for save in history.whole if save.records[-1] in sacrifice.snapshots])
+
+
+def _is_ahead(save: Save, history: SaveHistory) -> bool:
+    return all(progress_of(save) > progress_of(whole) for whole in history.whole)
 
 
 def _oldest_beyond_keep(view: StreamView, rotation: Rotation, folder: str) -> list[Save]:

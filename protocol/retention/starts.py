@@ -23,12 +23,15 @@ def starts_in(view: StreamView, points: Sequence[Point]) -> list[Start]:
 
     A start may lack copies or be damaged, so the last durable snapshot of the same attempt counts as one too.
     """
-    durable = _ranked(_ends(points, view.was_replicated, view.ctx.now_ms))
-    available = _ranked(
-        _ends(points, lambda index: view.is_available(index) or view.was_stored(index), view.ctx.now_ms)
-    )
+    durable = starts_among(points, view.was_replicated, view.ctx.now_ms)
+    available = starts_among(points, lambda index: view.is_available(index) or view.was_stored(index), view.ctx.now_ms)
     uploading = [start for start in available if start.is_preferred and not view.was_replicated(start.point.index)]
     return [*durable, *uploading]
+
+
+def starts_among(points: Sequence[Point], is_usable: Callable[[Record], bool], now_ms: int) -> list[Start]:
+    """Return the starts among the usable snapshots, the most valuable first."""
+    return _ranked(_ends(points, is_usable, now_ms))
 
 
 def _ends(points: Sequence[Point], is_usable: Callable[[Record], bool], now_ms: int) -> list[Start]:

@@ -32,7 +32,9 @@ from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.save_order import saves_in
 from protocol.streams.trash import Trash
-from protocol.values import JOB_NODES, Digest, NodeId, Record, State, StoreId, text_in
+from protocol.values import JOB_NODES, Digest, Holding, NodeId, Record, RecordKey, State, StoreId, text_in
+
+UNCONFIRMED_ROUNDS_MAX = 8  # bounds the history beside a holder that accepts every offer and stores nothing
 
 
 @dataclass(slots=True)
@@ -275,6 +277,29 @@ class StreamView:
         present = self._with_more_copies(indexes, lambda record: len(self.backlog.receipts(record)))
         return sorted({*present, *self._with_more_copies(indexes, self.copies_made)})
 
+    def awaiting_receipts(self, indexes: Sequence[Record]) -> list[Record]:
+        """Return the snapshots that would be among `best_replicated` if some of this node's uploads have arrived.
+
+        Their holders may already report them as durable.
+        """
+        confirmed = {indexes[at].key for at in self._with_more_copies(indexes, self.copies_made)}
+        awaiting: dict[RecordKey, Record] = {}
+        for _ in range(UNCONFIRMED_ROUNDS_MAX):
+            others = [index for index in indexes if index.key not in awaiting]
+            best = (others[at] for at in self._with_more_copies(others, self._copies_sent))
+            found = {index.key: index for index in best if index.key not in confirmed}
+            if not found:
+                break
+            awaiting |= found
+        return list(awaiting.values())
+
+    def _copies_sent(self, record: Record) -> int:
+        pending = self.backlog.open.get(record.key)
+        silent = set(pending.taken_by if pending else ())
+        if silent:
+            silent -= {held.node for held in self._stated_copies(record)}
+        return self.copies_made(record) + len(silent)
+
     def _with_more_copies(self, indexes: Sequence[Record], count: Callable[[Record], int]) -> list[int]:
         positions, most = [], 0
         weakest: dict[str, int] = {}  # by epoch, a part with at most `most` copies; this keeps a chain's cost linear
@@ -300,12 +325,16 @@ class StreamView:
 
     def copies_made(self, record: Record) -> int:
         """Count a record's remote copies, including lost ones. A share needs a copy outside its job, or has none."""
-        origin_store, job_nodes = self.backlog.origin_store(record), text_in(record.meta, JOB_NODES)
-        # A retraction from before the record belongs to an earlier record with the same content.
-        stated = (h for h in self.ctx.catalog.statements(record.digest) if h.present or h.seq > record.hlc)
-        copies = [h for h in stated if h.node != record.origin and h.store != origin_store]
+        job_nodes = text_in(record.meta, JOB_NODES)
+        copies = self._stated_copies(record)
         is_outside = any(not in_filter(job_nodes, held.node) for held in copies)
         return len({held.store for held in copies}) if is_outside else 0
+
+    def _stated_copies(self, record: Record) -> list[Holding]:
+        origin_store = self.backlog.origin_store(record)
+        # A retraction from before the record belongs to an earlier record with the same content.
+        stated = (h for h in self.ctx.catalog.statements(record.digest) if h.present or h.seq > record.hlc)
+        return [h for h in stated if h.node != record.origin and h.store != origin_store]
 
     def has_copies(self, records: Sequence[Record]) -> bool:
         return all(map(self._has_copies, reversed(records)))

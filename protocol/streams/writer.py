@@ -230,6 +230,7 @@ class EpochWriter:
 
         - the newest;
         - the one after the newest durable one, and the one whose large parts are being uploaded;
+        - those after the newest durable one that were sent, and may only lack their receipts;
         - each of `_restore_points`, with what the policy keeps of the history up to that point.
         """
         self._leave_foreign_retirement()
@@ -247,6 +248,7 @@ class EpochWriter:
         history = [index for index in history if index.key not in leaving]
         durable = next((at for at, index in enumerate(ours) if self.view.is_durable(index)), len(ours))
         required = [*ours[:1], *ours[max(0, durable - 1) : durable]]
+        required += self.view.awaiting_receipts(ours[:durable])
         if (begun := upload_order.uploading(self.view, self.stream)) is not None and begun.key not in leaving:
             required.append(begun)
         for at in self._restore_points(ours, durable):

@@ -544,6 +544,8 @@ class Outbound:
             pending = self.backlog.open.get(record.key)
             if pending is None:
                 continue
+            if offer.peer not in pending.taken_by:
+                pending.taken_by += (offer.peer,)
             if pending.no_space:
                 pending.no_space.pop(offer.peer, None)
             # A part whose file is lost is still offered, in case the disk returns. It must not keep its save's turn.

@@ -56,6 +56,16 @@ def test_the_target_of_a_rollback_stays():
     assert clean(run) == clean(run, target) == [2, 3]
 
 
+def test_a_save_that_a_rollback_abandoned_stays_although_it_was_handed_to_a_guest():
+    run = Run(keep_last=9)
+    target = run.train(1, 2)
+    best = run.train(3)
+    run.post(holding.declared(holding.protection(best, Cause.HANDED_OVER, run.bench.now_ms)))
+    run.end_with(target)
+    assert clean(run) == [2, 3]
+    assert clean(run, best) == [2]
+
+
 @pytest.mark.parametrize("state", ["finished", "running", "interrupted", "preempted", "failed", "stopped", "unsafe"])
 def test_age_selects_only_a_finished_run_and_counts_from_its_last_save(state):
     run = Run()

@@ -11,7 +11,7 @@ from protocol.streams import holding, save_order
 from protocol.streams.holding import PROTECTED_MS
 from tests.support.core.cores import record
 from tests.support.core.job_history import HOLDERS, Run
-from tests.support.core.shares import RUN
+from tests.support.core.shares import JOB, RUN, share_of
 
 
 @pytest.mark.parametrize(
@@ -111,6 +111,14 @@ def test_a_rollback_outranks_later_snapshots_and_one_to_a_snapshot_abandons_the_
     assert run.kept() == [("6", Rule.CURRENT), ("5", Rule.PROTECTED)]
 
 
+def refuse_and_make_space(run):
+    for peer in HOLDERS:
+        for transfer, offer in list(run.bench.core.outbound.lanes[peer].offers.items()):
+            refusals = ("the disk is 91% used and its cap is 90%",) * len(offer.records)
+            run.bench.hears(peer, m.Take(transfer, refusals, ((),) * len(refusals)))
+    run.post(save_retention.make_space(run.view, run.bench.core.rotation, RUN))
+
+
 @pytest.mark.parametrize(("step", "left"), [(4, ["4", "3", "10", "8"]), (11, ["11", "3", "8"])])
 def test_history_gives_way_unless_it_is_held_or_has_more_progress(step, left):
     run = Run(keep_last=9)
@@ -120,9 +128,18 @@ def test_history_gives_way_unless_it_is_held_or_has_more_progress(step, left):
     run.save("second", step, holders=())
     assert not save_retention.make_space(run.view, run.bench.core.rotation, RUN)
     for _ in range(8):
-        for peer in HOLDERS:
-            for transfer, offer in list(run.bench.core.outbound.lanes[peer].offers.items()):
-                refusals = ("the disk is 91% used and its cap is 90%",) * len(offer.records)
-                run.bench.hears(peer, m.Take(transfer, refusals, ((),) * len(refusals)))
-        run.post(save_retention.make_space(run.view, run.bench.core.rotation, RUN))
+        refuse_and_make_space(run)
     assert [name for name, _ in run.kept()] == left
+
+
+@pytest.mark.parametrize(("step", "stays"), [(1, False), (9, True)])
+def test_an_incomplete_save_gives_way_unless_it_has_more_progress(step, stays, monkeypatch):
+    run = Run(keep_last=3)
+    monkeypatch.setattr(run.view, "has_backups", lambda: True)
+    run.bench.has(*share_of(JOB, f"{RUN}/step-{step}", 500))
+    run.save("second", 2, 3, 4)
+    run.save("second", 5, holders=())
+    assert not run.saves()[-1].is_whole
+    for _ in range(8):
+        refuse_and_make_space(run)
+    assert run.saves()[-1].is_whole != stays

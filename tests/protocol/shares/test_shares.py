@@ -202,6 +202,26 @@ def test_a_partly_adopted_save_does_not_expire(adopted, has_backup, has_successo
     assert "step-1" in history.pruned()
 
 
+@pytest.mark.parametrize("has_backup", [True, False])
+@pytest.mark.parametrize(
+    ("keep_last", "step", "adopted"),
+    [(3, 1, (0, 1)), (3, 1, (0,)), (1, 9, (0, 1)), (1, 1, (1, 3))],
+    ids=["age", "age without an index", "progress", "start"],
+)
+def test_the_history_keeps_a_partly_adopted_save_for_seven_days(keep_last, step, adopted, has_backup):
+    backups = (ExternalStorage("s3://bucket", "", "live"),) * has_backup
+    history = History(keep_last, fleet(routing=Routing(allowed_external_storage=backups)))
+    job, name = replace(JOB, id="earlier"), f"step-{step}"
+    records = [*share_of(job, f"{RUN}/{name}"), *share_of(second(job), f"{RUN}/{name}", 3)]
+    history.bench.has(*(records[at] for at in adopted))
+    for later in range(2, 6):
+        history.add(f"step-{later}")
+    history.bench.tick(pruning.GRACE_MS)
+    assert (name in history.pruned()) == has_backup
+    history.bench.tick(7 * pruning.GRACE_MS)
+    assert name not in history.pruned()
+
+
 def test_saves_on_an_absent_disk_are_not_displaced_by_saves_without_copies():
     history = History(3)
     for step in range(1, 7):

@@ -7,10 +7,13 @@ import pytest
 
 from node.capture.streams.writer import StreamError, wait_for_copies
 from protocol import effects as f
+from protocol import messages as m
 from protocol.errors import Code
 from protocol.streams import pruning
 from protocol.streams.durability import Demand, is_durable
+from protocol.streams.view import UNCONFIRMED_ROUNDS_MAX
 from tests.support.core.streams import STREAM, Writing, newest, unsent_snapshots
+from tests.support.known_faults import known_fault
 
 
 def test_a_stated_number_of_copies_applies_to_every_part():
@@ -46,3 +49,45 @@ def test_a_wait_fails_for_a_snapshot_that_is_retired_while_its_last_part_gets_it
     with pytest.raises(StreamError) as failure:
         asyncio.run(wait_for_copies(SimpleNamespace(core=alpha.bench.core, ask=ask), index))
     assert failure.value.code is Code.SUPERSEDED
+
+
+def send_without_receipts(alpha, number):
+    """Commit a snapshot whose offers both holders accept, after which the writer gives up waiting."""
+    index = alpha.commit(number)
+    outbound = alpha.bench.core.outbound
+    for peer in ("gamma", "delta"):
+        offer = outbound.offer_now(peer, [index], "normal", must_pull=False)
+        alpha.bench.hears(peer, m.Take(offer.transfer, ("",), ((),)))
+        outbound.abandon(peer, offer.transfer, "")
+    return index
+
+
+def test_snapshots_whose_receipts_were_lost_stay_until_a_later_one_is_durable():
+    alpha, (first, _) = unsent_snapshots(2)
+    sent = [send_without_receipts(alpha, number) for number in (103, 104)]
+    alpha.commit(105)
+    last = alpha.commit(106)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.view.snapshots(STREAM)[::-1] == [first, *sent, last]
+    last = send_without_receipts(alpha, 107)
+    alpha.replicate(last)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.view.snapshots(STREAM) == [last]
+
+
+def test_holders_that_never_send_receipts_leave_a_bounded_history():
+    alpha = Writing()
+    for number in range(101, 121):
+        send_without_receipts(alpha, number)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert len(alpha.view.snapshots(STREAM)) == 1 + UNCONFIRMED_ROUNDS_MAX
+
+
+def test_a_snapshot_stays_if_a_second_node_may_have_downloaded_it_from_its_holder():
+    alpha = Writing()
+    indexes = [alpha.commit(number) for number in (101, 102, 103)]
+    for index in indexes:
+        alpha.bench.receipt("gamma", index)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    with known_fault("Missed announcement"):
+        assert indexes[1] in alpha.view.snapshots(STREAM)
