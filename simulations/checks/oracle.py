@@ -30,6 +30,7 @@ from protocol.values import (
     StoreId,
 )
 from simulations.checks import retention
+from simulations.checks.destroyed_copies import DestroyedCopies
 from simulations.checks.failures import Failure
 from simulations.checks.headroom import TrainerDisk
 from simulations.engine.disks import LocalDisk, StoreDisk, is_users
@@ -99,6 +100,7 @@ class Oracle(retention.History):
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self.salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
+        self.destroyed_copies = DestroyedCopies()
         self.trainers: dict[NodeId, TrainerDisk] = {}  # those that write their saves to a node's disk
         self.unpublished: set[tuple[StoreId, RecordKey]] = set()  # writing this version's file failed
         self.evicted: set[tuple[NodeId, Digest]] = set()  # after the node had asked the holders
@@ -285,6 +287,7 @@ class Oracle(retention.History):
     def _note_destroyed(self, store: StoreDisk, digests: Iterable[Digest]) -> None:
         for digest in digests:
             self.destroyed.setdefault(digest, []).append((self.schedule.now_ms, store))
+            self.destroyed_copies.add(digest, store, self._distinct, self.schedule.now_ms)
 
     def names_with(self, digest: Digest) -> list[str]:
         """Every name under which these bytes were ever accepted."""

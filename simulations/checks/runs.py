@@ -9,23 +9,23 @@
 - A deleted run does not return, unless a user undoes the deletion.
 - Few checkpoints are kept besides the last saves.
 
-A snapshot need not stay if faults destroy as many copies of a part as its policy asks for.
+A snapshot need not stay if faults destroy all remote copies of a part before they can be repaired.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from protocol.composites import position_of
-from protocol.names import is_composite
 from protocol.values import Digest, NodeId, Record
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
-from simulations.checks.snapshots import SnapshotRules
+from simulations.checks.snapshots import SnapshotRules, is_listed
 from simulations.engine.disks import LocalDisk
 
 WEEK_MS = 7 * 24 * 3_600_000
+FULL_SHARE = 0.25  # of a disk or a quota; caps, reservations and saves that were just deleted may account for the rest
 EXTRA_MAX = 4  # checkpoints besides the last saves and the held ones
 GUEST_EXTRA_MAX = 2  # members keep what was handed to a guest, and release no protection because of its steps
 
@@ -214,6 +214,16 @@ class RunRules:
             if each.name not in staying and any(saves.issuperset(each.content.saves) for saves in deleted):
                 self._cleaned.add(each)
 
+    def giving_way(self, leaving: Iterable[Record], save_bytes: int, quota_bytes: int | None) -> None:
+        """Note that a writer retires history for space. This excuses nothing while there is plenty."""
+        stores = [self.oracle.stores[node] for node in self.oracle.fleet.hosts]
+        is_short = any(store.used_bytes() + save_bytes > FULL_SHARE * store.capacity_bytes for store in stores)
+        if quota_bytes is not None:
+            sizes = {file.digest: file.size for store in stores for file in store.files.values()}
+            is_short |= sum(sizes.values()) + save_bytes > FULL_SHARE * quota_bytes
+        if is_short:
+            self.gave_way.update(index.name for index in leaving)
+
     def undeleted(self, roots: list[RunSnapshot]) -> None:
         self._deleted = [root for root in self._deleted if root not in roots]
 
@@ -227,20 +237,24 @@ class RunRules:
                 self.oracle.violation(f"{node} shows {snapshot} of a deleted run", Failure.WRONG_CONTENT)
 
     def chose(self, node: NodeId, index: Record | None) -> None:
-        """Check the snapshot that an up-to-date node would restore."""
+        """Check the snapshot that an up-to-date node would restore. A loss excuses only the lost ones."""
         floor, chosen = self._floor, self.snapshots[index.name] if index else None
-        if floor is None or self._is_destroyed(floor) or self._is_deleted(floor):
+        rank = self._floor_rank
+        if floor is not None and self._is_destroyed(floor):
+            floor = next(filter(self._is_intact, floor.lineage()), None)
+            rank = floor.attempt.rank if floor else 0
+        if floor is None or self._is_deleted(floor):
             return
-        if chosen is not None and (chosen.content == floor.content or self._follows(chosen, floor)):
+        if chosen is not None and (chosen.content == floor.content or self._follows(chosen, floor, rank)):
             return
         self.oracle.violation(
             f"{node} restores {chosen or 'nothing'}, and the run had reached {floor}", Failure.WRONG_CONTENT
         )
 
-    def _follows(self, chosen: RunSnapshot, floor: RunSnapshot) -> bool:
-        if chosen.attempt.rank > self._floor_rank or chosen.attempt.node == self.intruder:
+    def _follows(self, chosen: RunSnapshot, floor: RunSnapshot, rank: int) -> bool:
+        if chosen.attempt.rank > rank or chosen.attempt.node == self.intruder:
             return True
-        return chosen.attempt.rank == self._floor_rank and floor in list(chosen.lineage())
+        return chosen.attempt.rank == rank and floor in list(chosen.lineage())
 
     # --- the disks ---
 
@@ -248,25 +262,21 @@ class RunRules:
         oracle = self.oracle
         return [oracle.disks[node] for node in oracle.fleet.hosts if node not in oracle.gone]
 
-    def is_listed(self, snapshot: RunSnapshot, disk: LocalDisk) -> bool:
-        """Whether a manifest has a snapshot's index, and a record of its epoch for each part."""
-        if not disk.catalog.versions(snapshot.name):
-            return False
-        epoch = position_of(snapshot.name).epoch
-        sharers = (disk.catalog.sharers(digest) for digest in snapshot.digests)
-        return all(any(is_composite(r.name) and position_of(r.name).epoch == epoch for r in each) for each in sharers)
-
     def _is_restorable(self, snapshot: RunSnapshot) -> bool:
-        is_listed = any(self.is_listed(snapshot, disk) for disk in self._members())
-        return is_listed and all(map(self.oracle.elsewhere, snapshot.digests))
+        is_known = any(is_listed(snapshot.name, snapshot.digests, disk) for disk in self._members())
+        return is_known and all(map(self.oracle.elsewhere, snapshot.digests))
 
     def _restorable(self) -> Iterator[RunSnapshot]:
         return filter(self._is_restorable, reversed(self.snapshots.values()))
 
     def _is_destroyed(self, snapshot: RunSnapshot) -> bool:
-        oracle = self.oracle
-        losses = (len({store for _, store in oracle.destroyed.get(digest, ())}) for digest in snapshot.digests)
-        return max(losses) >= oracle.fleet.routing.min_copies
+        true = self.parts.snapshots[snapshot.name]
+        needed = self.oracle.fleet.routing.min_copies
+        return any(self.parts.is_destroyed(true, digest, needed) for digest in snapshot.digests)
+
+    def _is_intact(self, snapshot: RunSnapshot) -> bool:
+        is_promised = self.parts.snapshots[snapshot.name].promised
+        return is_promised and self._is_restorable(snapshot) and not self._is_destroyed(snapshot)
 
     def _required_starts(self) -> list[RunSnapshot]:
         """Return the start of the newest attempt, and the end of the longest if the run descends from that.

@@ -149,9 +149,10 @@ class SaveRules:
         return [save for save in self._promised.values() if not (save.is_retired or self._has_lost(save))]
 
     def _has_lost(self, save: TrueSave) -> bool:
-        """Whether faults destroyed all the promised copies of a part outside the job."""
-        lost = ((len(self._destroyed(d).difference(save.stores)), had) for d, had in save.outside.items())
-        return any(count >= max(1, had) for count, had in lost)
+        """Whether faults destroyed all the promised copies of a part outside the job, with no time for repair."""
+        outside = [store for store in self.oracle.distinct_stores() if store not in save.stores]
+        faults = self.oracle.destroyed_copies
+        return any(faults.outran_repair(digest, max(1, had), outside) for digest, had in save.outside.items())
 
     def _destroyed(self, digest: Digest) -> set[StoreDisk]:
         return {store for _, store in self.oracle.destroyed.get(digest, ())}

@@ -2,7 +2,7 @@
 
 A snapshot is *promised* once its writer reports it as durable. It is *released* once a user deletes its stream, or a
 writer that descends from it prunes it and has a replicated snapshot. A promised snapshot that is not released must be
-whole on the disks, unless faults destroyed as many copies of a part as its policy asks for.
+whole on the disks, unless faults destroyed all remote copies of a part before they could be repaired.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ class TrueSnapshot:
 
     name: str
     writer: NodeId
+    store: StoreDisk  # the writer's at that time
     digests: tuple[Digest, ...]
     parent: TrueSnapshot | None
     promised: bool = False
@@ -62,7 +63,9 @@ class SnapshotRules:
     # --- what writers and users do ---
 
     def committing(self, name: str, writer: NodeId, digests: tuple[Digest, ...], parent: str) -> None:
-        self.snapshots[name] = TrueSnapshot(name, writer, digests, self.snapshots.get(parent))
+        self.snapshots[name] = TrueSnapshot(
+            name, writer, self.oracle.stores[writer], digests, self.snapshots.get(parent)
+        )
         self.digests.update(digests)
 
     def counted_for_pruning(self, index: Record) -> None:
@@ -112,15 +115,23 @@ class SnapshotRules:
         return [name for name in last.values() if position_of(name) == snapshot.position]
 
     def lacks_copy(self, head: Record, disk: LocalDisk) -> bool:
-        """Whether a manifest has no copy of a replaced machine's last replicated snapshot, or of a later one."""
+        """Whether a manifest has no copy of a replaced machine's last surviving snapshot, or of a later one."""
         epoch = position_of(head.name).epoch
         line = (each for each in self.snapshots[head.name].lineage() if each.position.epoch == epoch)
-        former_store = self.oracle.written_on(head)
-        last = next((each for each in line if self._was_replicated(each, head, former_store)), None)
-        if last is None or last.released or not all(map(self.oracle.elsewhere, last.digests)):
+        last = next((each for each in line if self._survives(each, head, disk)), None)
+        if last is None or last.released:
             return False
         later = (each for each in self.snapshots.values() if last in each.lineage())
         return not any(self._copies_of(each, disk.catalog.tables.names) for each in later)
+
+    def _survives(self, snapshot: TrueSnapshot, head: Record, disk: LocalDisk) -> bool:
+        """Whether a replaced machine's snapshot can be assembled. One remote copy is enough if its records arrived."""
+        oracle = self.oracle
+        if self._was_replicated(snapshot, head, oracle.written_on(head)):
+            return all(map(oracle.elsewhere, snapshot.digests))
+        stores = [store for node, store in oracle.stores.items() if node not in (*oracle.gone, snapshot.writer)]
+        is_held = all(any(store.holds(digest) for store in stores) for digest in snapshot.digests)
+        return is_held and is_listed(snapshot.name, snapshot.digests, disk)
 
     def deleting(self, stream: str, node: NodeId) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""
@@ -169,6 +180,14 @@ class SnapshotRules:
         oracle = self.oracle
         return len(oracle.stores) == 1 and (oracle.in_bucket(digest) or digest in oracle.lost_backups)
 
+    def is_destroyed(self, snapshot: TrueSnapshot, digest: Digest, needed: int) -> bool:
+        """Whether faults left no time to repair a part. The writer's copy counts only if no others were promised."""
+        stores = self.oracle.distinct_stores()
+        remote = [store for store in stores if store is not snapshot.store]
+        if self.oracle.destroyed_copies.outran_repair(digest, needed, remote):
+            return True
+        return not snapshot.promised and self.oracle.destroyed_copies.outran_repair(digest, needed, stores)
+
     def _destroyed(self, digest: Digest) -> set[StoreDisk]:
         return {store for _, store in self.oracle.destroyed.get(digest, ())}
 
@@ -196,7 +215,7 @@ class SnapshotRules:
         """Whether the faults exceeded the promise. From then on, the snapshot may be retired like an incomplete one."""
         oracle = self.oracle
         for digest in snapshot.digests:
-            beyond = len(self._destroyed(digest)) >= oracle.needed(index) or self._is_backed_up(digest)
+            beyond = self.is_destroyed(snapshot, digest, oracle.needed(index)) or self._is_backed_up(digest)
             snapshot.released |= beyond and not oracle.elsewhere(digest)
         return snapshot.released
 
@@ -211,7 +230,7 @@ class SnapshotRules:
             }
             for snapshot, index in self._kept():
                 whole = all((snapshot.position.epoch, digest) in listed for digest in snapshot.digests)
-                is_forgotten = any(len(self._destroyed(d)) >= oracle.needed(index) for d in snapshot.digests)
+                is_forgotten = any(self.is_destroyed(snapshot, d, oracle.needed(index)) for d in snapshot.digests)
                 # A single node's new machine gets the records with `adopt` from the bucket, which is not simulated.
                 is_earlier = oracle.written_on(index) is not store or index.key not in oracle.committed_by(node)
                 is_unknown = oracle.has_forgotten(node) and is_earlier
@@ -240,6 +259,15 @@ class SnapshotRules:
         if len(rows) > len(set(rows)):
             problems.append(f"{node} still has {len(rows)} retirements of {len(set(rows))} epochs")
         return self.oracle.waste(problems)
+
+
+def is_listed(index_name: str, digests: Iterable[Digest], disk: LocalDisk) -> bool:
+    """Whether a manifest has a snapshot's index, and a record of its epoch for each part."""
+    if not disk.catalog.versions(index_name):
+        return False
+    epoch = position_of(index_name).epoch
+    sharers = (disk.catalog.sharers(digest) for digest in digests)
+    return all(any(is_composite(r.name) and position_of(r.name).epoch == epoch for r in each) for each in sharers)
 
 
 def is_retired_on(disk: LocalDisk, record: Record, clock_ms: int = 0) -> bool:

@@ -191,7 +191,7 @@ class RunWatch:
             return
         self.node.count_hit("run_made_space")
         leaving = sacrifice.snapshots
-        self.rules.gave_way.update(index.name for index in leaving)
+        self.rules.giving_way(leaving, self.layout.save_bytes, self.node.scope.quota_bytes if self.node.scope else None)
         accepted((yield [holding.released(hold) for hold in sacrifice.protections]))
         accepted((yield making_space.retirements_for(self.writer, policy, sacrifice)))
         earlier = [index for index in leaving if not self.writer.has_written(index)]
