@@ -25,7 +25,7 @@ from simulations.checks.snapshots import SnapshotRules, is_listed
 from simulations.engine.disks import LocalDisk
 
 WEEK_MS = 7 * 24 * 3_600_000
-FULL_SHARE = 0.25  # of a disk or a quota; caps, reservations and saves that were just deleted may account for the rest
+FULL_SHARE = 0.25  # a fuller disk or quota may refuse a save, because of its cap and its reservations
 EXTRA_MAX = 4  # checkpoints besides the last saves and the held ones
 GUEST_EXTRA_MAX = 2  # members keep what was handed to a guest, and release no protection because of its steps
 
