@@ -142,6 +142,7 @@ class Savers:
         if self._is_over() or self.random.random() >= OLDER_MISHAP:
             return
         node, stores = self.random.choice((receiver, source)), self.env.oracle.distinct_stores()
+        assert isinstance(node, SimNode)
         others = [s for s in stores if s is not node.store and not s.ephemeral and s.holds(older)]
         unreplicated = any(each.disk.protects(older) for each in self.clients.nodes.values())
         if len(others) < 2 or unreplicated or not node.store.holds(older) or any(older in s.rotten for s in stores):
