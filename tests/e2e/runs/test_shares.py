@@ -161,6 +161,27 @@ def test_watches_share_the_checkpoints_of_their_job(fleet: LocalFleet, tmp_path:
     assert (fleet.ask("c", "saves", name="watch/job/"), fleet.ask("c", "watches")) == ([], [])
 
 
+@pytest.mark.slow
+def test_a_file_in_a_running_jobs_retired_save_is_not_safe(fleet: LocalFleet, tmp_path: Path) -> None:
+    for host, name in enumerate(("late", "late/host-1")):
+        write(tmp_path / HOSTS[host] / "train.log", name)
+        terms = {"name": name, "keep_last": 2, "job": job(host), "series": "late"}
+        fleet.ask(HOSTS[host], "watch", path=str(tmp_path / HOSTS[host]), **terms)
+    for step in (1, 2, 3):
+        for host, node in enumerate(HOSTS):
+            write(tmp_path / node / f"step-{step}/model-rank{host}.bin", f"{step} {host}")
+            fleet.ask(node, "snapshot", name=str(tmp_path / node), ended=True, timeout_seconds=GENEROUS_SECONDS)
+        shutil.rmtree(tmp_path / "a/step-1", ignore_errors=True)
+    saves(fleet, "b", "watch/late", ("step-3", True), ("step-2", True))
+    export = tmp_path / "b/step-1/export.bin"
+    write(export, b"only here")
+    assert "step-1" in fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["why"]
+    export.rename(tmp_path / "b/export.bin")
+    assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+    for node in HOSTS:
+        fleet.ask(node, "unwatch", name=str(tmp_path / node))
+
+
 def test_restored_files_from_a_faster_clock_are_not_shared_again(fleet: LocalFleet, tmp_path: Path) -> None:
     restored, later = tmp_path / "step-1/model-rank1.bin", time.time() + 3_600
     write(restored, b"of the previous job")
