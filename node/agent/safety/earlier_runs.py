@@ -44,6 +44,7 @@ from storage.snapshots.entries import ASIDE
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
+POLL_SECONDS = 0.05
 ALIVE_SECONDS_MAX = 5.0  # ten signs of life; with a larger clock error, a live run is checked like an ended one
 # A mount's type and point: those of the kernel, triggers that would mount something, and programs' temporary mounts.
 _NO_VOLUME = re.compile(r"\S+ /((proc|sys|dev)(/.*)?)?|(autofs|nsfs|squashfs|overlay) .*|fuse\S* /tmp/.*")
@@ -92,7 +93,11 @@ async def earlier_runs(agent: Agent, projects: Collection[str], ignore: Sequence
     found = await in_thread(partial(_recorded_runs, projects, own, volumes, agent.directory))
     unlabelled = await in_thread(lambda: set(filter(_keeps_no_label, volumes)))
     view = agent.core.streams
-    for run in list(agent.run_monitor.index.names()) if unlabelled else ():
+    while (found or unlabelled) and agent.core.members.has_contact():  # a new node must first learn of the snapshots
+        if view.is_up_to_date() or view.level_with(since_ms=1):
+            break
+        await asyncio.sleep(POLL_SECONDS)
+    for run in agent.run_monitor.index.names() if unlabelled else ():
         for stream in view.names(stream_of(run), shared=False):
             for path in unlabelled & {Summary.of(index).path for index in view.snapshots(stream)}:
                 found.setdefault(path, short_name(stream))

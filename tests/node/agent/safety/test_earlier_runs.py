@@ -29,7 +29,10 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def runs_found(data: Path, *projects: Path, stored: str = "") -> dict[str, str]:
     """Search as a new node, whose cluster has a snapshot of the directory `stored`."""
     agent = MagicMock(directory=data)
-    agent.run_monitor.index.names.return_value = ["run7"]
+    agent.core.streams.is_up_to_date.return_value = False
+    level_with = agent.core.streams.level_with
+    level_with.side_effect = [set(), {"home"}]
+    agent.run_monitor.index.names = lambda: ["run7"] if level_with.call_count == 2 else []
     agent.core.streams.names.return_value = ["watch/run7"]
     agent.core.streams.snapshots.return_value = [record("file/index", 1, meta=Summary(path=stored).meta())]
     return asyncio.run(earlier_runs.earlier_runs(agent, [*map(str, projects)]))
