@@ -14,6 +14,7 @@ from simulations.fakes.uplinks import Uplinks
 from simulations.workloads.options import Options
 from simulations.world import World, gc_disabled
 from tests.support.core.rentals import GRACE_SECONDS, Rental, draw_rental
+from tests.support.known_faults import known_fault
 
 PAYLOAD_SHARE = 0.955  # the rest of a link carries the headers of Ethernet, IP, TCP and TLS
 FLUSH_MS = int((GRACE_SECONDS * (1 - EXIT_SHARE) + OVERTIME_SECONDS) * 1000)
@@ -21,7 +22,7 @@ START_MS = 5_000  # by then the nodes have connected
 
 
 @gc_disabled()
-def lost_sizes(rental: Rental, seed: int, has_hub: bool = True) -> list[int]:
+def lost_sizes(rental: Rental, seed: int, has_hub: bool = True, other_bytes: int = 0) -> list[int]:
     random = Random(f"{seed}/cluster")
     hosts = {"rental": Host("rental", None if rental.is_behind_nat else "10.0.1.1:7946", ephemeral=True)}
     for number in range(rental.holders):
@@ -42,7 +43,12 @@ def lost_sizes(rental: Rental, seed: int, has_hub: bool = True) -> list[int]:
         world.clients.ask_put(node, f"npz/training/{digest.hex()}.npz", digest, size)
     world.schedule.run_until(START_MS + rental.head_start_ms)
     node.handle(Flush(0, node.clock_ms() + FLUSH_MS, leave=True))
-    world.schedule.run_until(world.schedule.now_ms + GRACE_SECONDS * 1000)
+    end_ms = world.schedule.now_ms + GRACE_SECONDS * 1000
+    if other_bytes:  # another program uses the link for a moment
+        world.schedule.run_until(world.schedule.now_ms + random.randint(0, 12_000))
+        for _ in range(4):
+            uplinks.send("rental", "holder-0", other_bytes // 4, lambda: None)
+    world.schedule.run_until(end_ms)
     assert not node.up
     assert world.oracle.violations == []
     holders = [each for each in world.nodes.values() if each is not node]
@@ -65,6 +71,14 @@ def test_games_come_first_if_all_holders_are_behind_nat(games: int, saves: tuple
 @pytest.mark.parametrize("seed", [14, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(15, 45))])
 def test_no_backlog_is_lost_if_only_the_rental_has_an_address(seed: int) -> None:
     assert lost_sizes(replace(draw_rental(seed), is_behind_nat=False), seed, has_hub=False) == []
+
+
+def test_a_short_drop_of_a_slow_links_rate_loses_nothing() -> None:
+    rental = Rental(2_000_000, is_behind_nat=True, holders=1, head_start_ms=0, sizes=(4 << 20, 800_000))
+    assert lost_sizes(rental, 8, other_bytes=400_000) == []  # so the link has the time
+    lost = lost_sizes(replace(rental, holders=4), 8, other_bytes=400_000)
+    with known_fault("Final flush on a slow link"):
+        assert lost == []
 
 
 @pytest.mark.soak
