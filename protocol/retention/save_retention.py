@@ -260,9 +260,9 @@ def _sacrifice_history(view: StreamView, rotation: Rotation, folder: str) -> Pru
     shortage = making_space.shortage_among(view, rotation, records, heads) if is_waiting else None
     if shortage is None:
         return Pruning()
-    surplus = (save for series in by_series(saves) for save, _ in _surplus(view, series))
+    replaced = (save for series in by_series(saves) for save, _ in _surplus(view, series))
     held = {(hold.stream, hold.position.epoch) for hold in view.retirements.holds_below(run_of(saves[0].name))}
-    if incomplete := [save for save in surplus if not (save.is_whole or save.key in held or _is_ahead(save, history))]:
+    if incomplete := [save for save in replaced if not (save.is_whole or save.key in held or _is_ahead(save, history))]:
         return Pruning((), [(incomplete[-1], FOR_SPACE)])  # only `kept_for_adoption` keeps it
     kept = list(history.kept().values())
     for series in by_series(history.whole):
