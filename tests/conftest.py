@@ -90,7 +90,7 @@ def pytest_configure(config):
     config.add_cleanup(home.cleanup)
     imitate_home(Path.home(), Path(home.name))
     os.environ["HOME"] = home.name
-    if config.option.tier == "long" and not hasattr(config, "workerinput"):
+    if config.option.tier is not None and not hasattr(config, "workerinput"):
         config.pluginmanager.register(EarlyFailures())
 
 
