@@ -82,7 +82,7 @@ def test_a_module_on_pythonpath_does_not_hide_the_agents_packages(tmp_path, shad
 
 def test_every_requirement_is_pinned_without_an_index():
     lines = [line for line in (ROOT / "requirements-dev.txt").read_text().splitlines() if not line.startswith("#")]
-    assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+", line)] == []
+    assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+(; python_version .*)?", line)] == []
     extras = [requirement for group in PROJECT["project"]["optional-dependencies"].values() for requirement in group]
     assert declared([*PROJECT["project"]["dependencies"], *extras]) - declared(lines) == set()
 
