@@ -25,6 +25,7 @@ def names_of(requirements: list[str]) -> set[str]:
         released.BEFORE_HOLDS,
         released.BEFORE_CATALOG,
         released.BEFORE_ROLES,
+        released.BEFORE_AGES,
     ],
 )
 def test_the_dev_extra_installs_every_dependency_of_a_release(commit: str) -> None:

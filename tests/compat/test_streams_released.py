@@ -1,4 +1,4 @@
-"""Streams that releases 0.3.0 to 0.5.0 wrote: a watched directory, a live database and a directory of many files."""
+"""Streams that releases 0.3.0 to 0.6.0 wrote: a watched directory, a live database and a directory of many files."""
 
 from __future__ import annotations
 
@@ -21,10 +21,16 @@ from tests.support.paths import ROOT
 pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 
 
-@pytest.mark.slow(cases=["8068889", "679cbc4"])
+@pytest.mark.slow(cases=["8068889", "679cbc4", "6661125", "4bfd290"])
 @pytest.mark.parametrize(
     "commit",
-    [released.WITH_STREAMS, released.BEFORE_HOLDS, released.BEFORE_CATALOG, released.BEFORE_ROLES],
+    [
+        released.WITH_STREAMS,
+        released.BEFORE_HOLDS,
+        released.BEFORE_CATALOG,
+        released.BEFORE_ROLES,
+        released.BEFORE_AGES,
+    ],
     ids=lambda commit: commit[:7],
 )
 def test_streams_reach_an_upgraded_node_and_open_on_a_holder_that_is_upgraded_after_a_kill(

@@ -74,6 +74,7 @@ def test_deleted_databases_and_open_logs_stay_deleted_and_are_not_safe_until_the
 
 
 @pytest.mark.slow
+@pytest.mark.release("upgrades")
 @pytest.mark.parametrize("older", ["a", "c"], ids=["older operator", "older player"])
 def test_only_old_databases_expire_in_a_half_upgraded_fleet(tmp_path, older):
     with running(sections=KINDS, only=("b",)) as fleet:

@@ -19,3 +19,9 @@ def test_the_roots_equal_a_plain_directory_after_a_short_history() -> None:
 def test_the_roots_equal_a_plain_directory_after_random_histories(seed: int) -> None:
     outcome = run(seed, Plan())
     assert not outcome.failure, str(outcome)
+
+
+@pytest.mark.soak
+def test_the_roots_equal_a_plain_directory_after_an_upgrade_from_the_last_release() -> None:
+    outcome = run(1, Plan(released=("learner", "holder")))
+    assert not outcome.failure, str(outcome)
