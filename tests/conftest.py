@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, find, settings, strategies
 
 from node.base.host.fast_start import YOUNG_OBJECTS_MAX
 from node.cli.demo import local_fleet
@@ -154,6 +154,9 @@ def pytest_collection_modifyitems(config, items):
 
 
 def pytest_collection_finish():
+    # Hypothesis creates its random generator on first use, and warns unless `gc.get_referrers` finds its owner, which
+    # is impossible once that owner is frozen.
+    find(strategies.none(), lambda _: True, settings=settings(database=None))
     gc.freeze()  # the modules and the collected tests are permanent, so the collector can skip them
 
 
