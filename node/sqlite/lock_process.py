@@ -21,6 +21,7 @@ import os
 import select
 import shutil
 import signal
+import socket
 import sqlite3
 import sys
 import time
@@ -171,16 +172,27 @@ class LockProcess:
 
         SQLite runs in a child, because it would take this process's locks for its own. Only the database's owner runs
         it, because the files that it creates could otherwise lock the owner out.
+
+        Recent versions of SQLite also keep the WAL while another process holds CONNECTED (`unixIsSharingShmNode` in
+        os_unix.c). This process therefore unlocks it between the child's checkpoint and the child's close.
         """
         if os.fstat(self._database).st_uid != os.geteuid() or not is_at(self._database, path):
             return
+        parent, child = socket.socketpair()
         if os.fork():
+            child.close()
+            with parent:
+                if parent.recv(1):
+                    fcntl.lockf(self._index, fcntl.LOCK_UN, *CONNECTED)
             os.wait()
             return
         try:
+            parent.close()
             connection = sqlite3.connect(f"file:{quote(os.fsencode(path))}?mode=rw", uri=True)
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
             if closes:
+                child.send(b"\n")
+                child.recv(1)
                 connection.close()
         finally:
             os._exit(0)

@@ -151,6 +151,8 @@ class WalTransaction(Transaction):
         self._connection.execute("PRAGMA schema_version").fetchall()
         self._wal_fd = descriptors.enter_context(opened(FileLayer(), Path(f"{path}-wal"), READ_WRITE))
         self._index_fd = descriptors.enter_context(opened(FileLayer(), Path(f"{path}-shm"), READ_WRITE))
+        # Recent versions of SQLite keep the WAL while this lock is held (`unixIsSharingShmNode` in os_unix.c).
+        cleanup.callback(locks.unlock, self._index_fd, locks.CONNECTED)
         if not (locks.try_lock(self._index_fd, locks.CONNECTED, shared=True) and self._take_write_lock()):
             raise InUseError
         super().__init__(path, fd)

@@ -106,6 +106,7 @@ def test_a_copy_that_lost_its_locks_is_retried(source: Path, destination: Path) 
             looks += 1
             if looks == 5:
                 source.open("rb").close()  # other agent code may do this, which drops the process's locks
+                Path(f"{source}-shm").open("rb").close()  # recent versions of SQLite also consult this file's locks
                 writer.tell("fill")
                 writer.end("leave")
             return False

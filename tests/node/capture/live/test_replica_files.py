@@ -155,6 +155,19 @@ def test_readers_in_wal_mode_get_every_update_and_scans_keep_their_snapshot(hold
     assert os.listdir(holder.path.parent) == ["live.db"]
 
 
+def test_the_wal_is_deleted_if_the_last_reader_leaves_during_an_update(holder, monkeypatch):
+    finish = transactions.WalTransaction.finish
+
+    def finish_without_reader(transaction, mtime_ns):
+        holder.reader.run("close", None)
+        finish(transaction, mtime_ns)
+
+    monkeypatch.setattr(transactions.WalTransaction, "finish", finish_without_reader)
+    holder.reader.run(WAL)
+    assert holder.update() == holder.path
+    assert os.listdir(holder.path.parent) == ["live.db"]
+
+
 @pytest.mark.parametrize("holder", [512], indirect=True)
 def test_a_long_scan_lets_the_wal_outgrow_the_first_blocks_of_its_index(holder):
     holder.reader.run(f"{WAL}; {SCAN}")
