@@ -136,8 +136,12 @@ def connect_reader(path: Path, *, any_thread: bool = False) -> sqlite3.Connectio
         timeout=BUSY_SECONDS,
         check_same_thread=not any_thread,
     )
-    connection.execute("PRAGMA query_only=1")
-    connection.execute(f"PRAGMA cache_size=-{READER_CACHE_KIB}")
+    try:
+        connection.execute("PRAGMA query_only=1")
+        connection.execute(f"PRAGMA cache_size=-{READER_CACHE_KIB}")
+    except sqlite3.Error:
+        connection.close()
+        raise
     return connection
 
 
