@@ -23,8 +23,9 @@ def test_the_port_serves_only_metrics() -> None:
         shown = MetricsPort(lambda: asyncio.sleep(0, b"spore_accepting 1.0\n"), lambda report: None)
         await shown.start(port)
         assert await asyncio.to_thread(fetch, port) == b"spore_accepting 1.0\n"
-        with pytest.raises(urllib.error.HTTPError, match="404"):
+        with pytest.raises(urllib.error.HTTPError, match="404") as refused:
             await asyncio.to_thread(fetch, port, "/v1/healthz")
+        refused.value.close()
         await shown.stop()
         with pytest.raises(OSError, match="refused"):
             await asyncio.to_thread(fetch, port)
