@@ -8,6 +8,7 @@ import pickle
 import struct
 import zipfile
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from random import Random
 
 import numpy as np
@@ -21,12 +22,12 @@ Check = Callable[..., State | None]
 
 
 @pytest.fixture
-def check() -> Iterator[Check]:
-    fd = os.memfd_create("save")
+def check(tmp_path: Path) -> Iterator[Check]:
+    fd = os.open(tmp_path / "save", os.O_RDWR | os.O_CREAT)
 
     def state(content: bytes, name: str = "any") -> State | None:
-        os.ftruncate(fd, 0)
         os.pwrite(fd, content, 0)
+        os.ftruncate(fd, len(content))
         return state_of(fd, len(content), name)
 
     yield state

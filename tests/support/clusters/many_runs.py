@@ -8,7 +8,7 @@ guest's run also gets a guest of its own, with that guest's member row and recor
 from __future__ import annotations
 
 import asyncio
-import os
+import tempfile
 import time
 from dataclasses import replace
 
@@ -105,7 +105,7 @@ class Copy:
 
 
 def _hashed(content):
-    with open(os.memfd_create("content"), "w+b", buffering=0) as file:
+    with tempfile.TemporaryFile(buffering=0) as file:
         file.write(content)
         file.seek(0)
         return hash_file(FileLayer(), file.fileno())
