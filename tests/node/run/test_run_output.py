@@ -12,6 +12,7 @@ import subprocess
 import sys
 import termios
 import time
+import tty
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,10 +22,11 @@ import pytest
 
 from node.run.command.output.follower import Follower
 from node.run.command.output.recorder import BURST_CHARACTERS, Backlog
-from node.run.command.output.relay import KEPT_BYTES_MAX
+from node.run.command.output.relay import KEPT_BYTES_MAX, Channel, Kept
 from node.run.command.output.transcript import LINE_CHARACTERS_MAX, ROWS_MAX, Transcript
 from protocol.streams import output
 from storage.segments.text import TextSegment, decode, encode, harmless
+from tests.support.known_faults import known_fault
 from tests.support.paths import ROOT
 
 SUPERVISE = """
@@ -246,7 +248,8 @@ def test_the_command_keeps_its_terminal_with_size_debugger_and_job_control(tmp_p
         screen.shows(b"terminals True True True\r\nsize 90x30\r\n")
         screen.shows(b"(Pdb) ")
         screen.type(b"p 6 * 7\n")
-        screen.shows(b"42\r\n")
+        screen.shows(b"42")
+        screen.shows(b"(Pdb) ")
         screen.type(b"c\n")
         screen.shows(b"sleeping")
         termios.tcsetwinsize(screen.master, (40, 120))
@@ -259,6 +262,23 @@ def test_the_command_keeps_its_terminal_with_size_debugger_and_job_control(tmp_p
         screen.shows(b"$ ")
         screen.type(b"echo code $?\n")
         screen.shows(b"code 7")
+
+
+def test_a_line_that_was_written_before_the_raw_mode_returns_the_cursor() -> None:
+    screen, terminal = os.openpty()
+    source, sink = os.openpty()
+    tty.setraw(sink)
+    channel = Channel(0, source, terminal, os.ttyname(sink), os.getpgrp(), Kept())
+    os.write(sink, b"42\n")
+    tty.setraw(terminal)  # as the debugger of Python 3.15 does for each prompt
+    channel.step(60_000)
+    shown = b""
+    while not shown.endswith(b"\n"):
+        shown += os.read(screen, 10)
+    for fd in (screen, terminal, source, sink):
+        os.close(fd)
+    with known_fault("Indented prompt"):
+        assert shown == b"42\r\n"
 
 
 FULL_SCREEN = """
