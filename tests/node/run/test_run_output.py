@@ -230,10 +230,10 @@ import os, signal, sys, time
 def show(*_):
     os.write(1, b"size %dx%d\\n" % tuple(os.get_terminal_size(1)))
 signal.signal(signal.SIGWINCH, show)
-signal.signal(signal.SIGCONT, lambda *_: os.write(1, b"continued\\n"))
 print("terminals", sys.stdin.isatty(), sys.stdout.isatty(), sys.stderr.isatty())
 show()
 import pdb; pdb.Pdb(nosigint=True).set_trace()
+signal.signal(signal.SIGCONT, lambda *_: os.write(1, b"continued\\n"))
 try:
     print("sleeping")
     while True:
