@@ -120,7 +120,7 @@ def _recorded_runs(
     bases = {base for folder in map(Path, (*projects, *own)) for base in (folder, *folder.parents)}
     for project in map(Path, projects):
         bases.update(_subdirectories(project, project))
-    folders = set()
+    folders: set[Path] = set()
     for base in bases:
         served = map(served_by, _subdirectories(base / ASIDE, base))
         folders.update(folder for folder in served if folder and folder.is_relative_to(base))
