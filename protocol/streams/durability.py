@@ -1,7 +1,7 @@
 """Decides whether a snapshot may be reported as durable.
 
 Every command that waits for a snapshot or lists one asks `is_durable`. Without a `Demand`, the answer is the one that
-pruning uses. A writer keeps each snapshot that was reported here until a later one is.
+pruning uses. A writer keeps each snapshot that was reported on its node until a later one is.
 """
 
 from __future__ import annotations
