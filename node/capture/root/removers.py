@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Collection
+import time
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from node.base.files.paths import parent_of, with_parents
 from node.sqlite.openers import descriptors
 
 FREED_INODES_MIN = 100  # between two calls; `rm` frees thousands a second
+IDLE_SECONDS = 10.0  # a program whose open directories stay unchanged for this long only reads or watches them
 
 
 class Removers:
@@ -21,27 +23,40 @@ class Removers:
         self._root = root
         self._is_watched = is_watched
         self._free_inodes = math.inf
+        self._changed_at = time.time()
 
     def may_continue(self, folders: Collection[str]) -> bool:
         """Whether a program that has deleted entries of these directories may be deleting more. Blocks.
 
-        A recursive deletion works depth first, so it has a directory open below the nearest parent that is left.
-        Consumers list watched directories all the time, so those count only once it has reached the top level. The
-        freed inodes then count too, because another user's descriptors are hidden.
+        Once whole directories are gone, freed inodes count too, because another user's descriptors are hidden.
         """
         parents = set(map(self._existing, folders))
-        is_at_top = "" in parents
-        if self.has_freed_inodes() and is_at_top:
+        if self.has_freed_inodes() and ("" in parents or not parents.issuperset(folders)):
             return True
+        is_open = False
+        for process, path in self._open_folders(parents):
+            is_open = True
+            with suppress(OSError):
+                if (process / "comm").read_bytes() == b"rm\n":
+                    return True  # it may be waiting at a prompt
+                if not self._is_watched(path):
+                    self._changed_at = max(self._changed_at, os.stat(self._root / path).st_mtime)
+        return is_open and time.time() < self._changed_at + IDLE_SECONDS
+
+    def _open_folders(self, parents: set[str]) -> Iterator[tuple[Path, str]]:
+        """Yield each process that has a suspect directory open, with that directory.
+
+        A recursive deletion works depth first, so it has a directory open below the nearest parent that is left.
+        Consumers list watched directories all the time, so those count only once it has reached the top level.
+        """
         prefix = os.path.join(os.path.realpath(self._root), "")
-        for _, target in descriptors():
-            path = target.removeprefix(prefix)
+        for link, target in descriptors():
             if not f"{target}/".startswith(prefix):
                 continue
-            is_suspect = is_at_top or not (self._is_watched(path) or parents.isdisjoint(with_parents(path)))
+            path = target[len(prefix) :]
+            is_suspect = "" in parents or not (self._is_watched(path) or parents.isdisjoint(with_parents(path)))
             if is_suspect and os.path.isdir(target):
-                return True
-        return False
+                yield Path(link).parents[1], path
 
     def has_freed_inodes(self) -> bool:
         """Whether the file system has lost many files since the last call. Blocks."""

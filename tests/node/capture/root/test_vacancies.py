@@ -4,18 +4,20 @@ import asyncio
 import os
 import shutil
 import subprocess
+from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from node.capture.root import vacancies
+from node.capture.root import removers, vacancies
 from node.capture.root.inotify import Change, FileEvent
+from tests.support.known_faults import known_fault
 
 
-def spreads(root, monkeypatch, freed_inodes=0):
-    """Delete `chunks/x` now and the rest of the root a simulated minute later. Return whether the deletion spreads."""
+def spreads(root, monkeypatch, freed_inodes=0, path="chunks/x"):
+    """Delete a path now and the rest of the root a simulated minute later. Return whether the deletion spreads."""
     ingestor = MagicMock(root=root, committed=AsyncMock())
     ingestor.manifest = MagicMock(fact=lambda _: "", set_fact=AsyncMock())
     ingestor.blobstore.revalidator.places.own_removals.by_this_agent.return_value = False
@@ -35,29 +37,58 @@ def spreads(root, monkeypatch, freed_inodes=0):
         return SimpleNamespace(f_ffree=next(free_inodes))
 
     monkeypatch.setattr(vacancies, "time", SimpleNamespace(monotonic=monotonic))
+    monkeypatch.setattr(removers, "time", SimpleNamespace(time=monotonic))
     monkeypatch.setattr(vacancies, "POLL_SECONDS", 0)
     monkeypatch.setattr(os, "statvfs", statvfs)
     collected = vacancies.Vacancies(ingestor, MagicMock(prefixes=lambda: [("chunks/", "")], waiting={}), lambda: 0)
-    collected.on_event(FileEvent(Change.GONE, "chunks/x"))
+    collected.on_event(FileEvent(Change.GONE, path))
     asyncio.run(collected._end_burst())
     return ingestor.spawn.called
 
 
+@contextmanager
+def holding(folder, name):
+    """Run a process of this name that keeps a directory open."""
+    fd = os.open(folder, os.O_RDONLY)
+    command = ["sh", "-c", f"printf {name} > /proc/$$/comm; echo; read line"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[fd]) as process:
+        os.close(fd)
+        process.stdout.readline()
+        yield
+
+
 @pytest.mark.parametrize(
-    ("folders", "expected"),
-    [(["venv/lib"], False), (["chunks/unwatched"], False), (["venv/lib", "chunks"], True), (["chunks"], True)],
+    ("folders", "program", "is_changing", "expected"),
+    [
+        (["venv/lib"], "python", True, False),
+        (["venv/lib"], "rm", False, False),
+        (["venv/lib"], "python", False, True),
+        (["", "venv"], "python", True, True),
+        (["chunks/unwatched"], "python", True, False),
+        (["chunks/unwatched"], "python", False, True),
+        (["venv/lib", "chunks"], "rm", True, True),
+        (["chunks"], "python", True, True),
+    ],
 )
-def test_a_deletion_waits_for_a_program_in_a_nearby_unwatched_directory(tmp_path, monkeypatch, folders, expected):
+def test_a_deletion_waits_only_for_a_nearby_program_that_may_be_deleting(
+    tmp_path, monkeypatch, folders, program, is_changing, expected
+):
     root = tmp_path / "root"
     for folder in folders:
         (root / folder).mkdir(parents=True)
-    fd = os.open(root / folders[0], os.O_RDONLY)
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[fd]):
-        os.close(fd)
+    os.utime(root / folders[0], (0, 60 if is_changing else 0))
+    with holding(root / folders[0], program):
         assert spreads(root, monkeypatch) is expected
 
 
-@pytest.mark.parametrize("freed_inodes", [0, 5_000])
-def test_a_deleted_top_directory_waits_while_an_invisible_program_deletes_files(tmp_path, monkeypatch, freed_inodes):
+@pytest.mark.parametrize(("left", "expected"), [("venv", False), ("chunks/raw", False), ("chunks/old", True)])
+def test_a_deleted_directory_waits_while_an_invisible_program_deletes_files(tmp_path, monkeypatch, left, expected):
+    (tmp_path / "root" / left).mkdir(parents=True)
+    assert spreads(tmp_path / "root", monkeypatch, 5_000, "chunks/old/x") is expected
+
+
+def test_a_deleted_directory_waits_while_an_invisible_program_deletes_few_files(tmp_path, monkeypatch):
     (tmp_path / "root/venv").mkdir(parents=True)
-    assert spreads(tmp_path / "root", monkeypatch, freed_inodes) is (not freed_inodes)
+    has_spread = spreads(tmp_path / "root", monkeypatch, 10)
+    with known_fault("Root deleted by another user"):
+        assert not has_spread
