@@ -1,11 +1,15 @@
-"""Compares the rows of a restored database with those of its replacement."""
+"""Compares a restored database or continuous file with its replacement."""
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
+from storage.portable.no_follow import FILE_FLAGS
+
+PAGE_BYTES = 4096
 _TABLES = "SELECT name FROM old.sqlite_master WHERE type = 'table' AND rootpage > 0"
 
 
@@ -20,6 +24,20 @@ def keeps_most_rows(old: str, new: str) -> bool:
             table = '"' + name.replace('"', '""') + '"'
             total += _count(database, f"SELECT DISTINCT * FROM old.{table}")  # noqa: S608 - the name is quoted
             lost += _count(database, f"SELECT * FROM old.{table} EXCEPT SELECT * FROM main.{table}")  # noqa: S608
+        return not lost or 2 * lost < total
+    return False
+
+
+def keeps_most_pages(old: str, new: str) -> bool:
+    """Whether the file `new` has over half of the pages of `old` unchanged. Pages of zeros do not count."""
+    with suppress(OSError), open(os.open(old, FILE_FLAGS), "rb") as before, open(new, "rb") as after:
+        total = 0
+        lost = 0
+        while page := before.read(PAGE_BYTES):
+            replacement = after.read(len(page))
+            if page != bytes(len(page)):
+                total += 1
+                lost += page != replacement
         return not lost or 2 * lost < total
     return False
 

@@ -20,7 +20,7 @@ from node.base.files.stability import is_database
 from node.base.host.atomic_files import replace_file
 from node.capture.watch.content import has_content
 from node.commands.restore.logs import EVENTS, disguised
-from node.commands.restore.lost_rows import keeps_most_rows
+from node.commands.restore.lost_rows import keeps_most_pages, keeps_most_rows
 from node.commands.restore.plan import is_same
 from node.commands.restore.publication import Aside, writable
 from node.saves.checkpoints import checkpoints_in
@@ -55,6 +55,7 @@ class Refresh(Aside):
         self._file = _records_in(data) / sha256(os.fsencode(root)).hexdigest()
         self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
         self._last_copies: set[str] = set()  # written files that the store lacks, outside the directories of saves
+        self._continuous: Collection[str] = ()
         self.record = RestoreRecord()
         with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
             state, rows, written, saves = json.loads(self._file.read_bytes())
@@ -90,24 +91,26 @@ class Refresh(Aside):
             owners[path] = path if is_log(path) else next(saves, path)
         hashes = {path: record.entries[path].text for path in owners if record.entries[path].type == "f"}
         missing = last_copies(hashes, stored_hashes)
-        lost = {owners[path] for path in missing if owners[path] in tops or not self._is_still_live(path, wanted)}
+        lost = {owners[path] for path in missing}
+        self._continuous = wanted.index.continuous
         self._last_copies = lost & missing
         record.written -= {path for path in owners if owners[path] in lost}
 
-    def _is_still_live(self, path: str, wanted: Listing) -> bool:
-        """Whether a continuous file has not shrunk. Each restore would otherwise leave a copy of it."""
-        return path in wanted.index.continuous and wanted.size_of(path) >= self.record.entries[path].size
-
     def note_staged(self, path: str, staged: str) -> None:
-        """A file is no last copy if its replacement starts with its content, or is a database with most of its rows."""
-        if path not in self._last_copies:
-            return
-        local = f"{self._root}/{path}"
-        is_extended = _test_file(staged, lambda fd: has_content(fd, self.record.entries[path]))
-        are_databases = _test_file(local, is_database) and _test_file(staged, is_database)
-        may_continue = are_databases and os.path.getsize(staged) >= self.record.entries[path].size
-        if is_extended or (may_continue and keeps_most_rows(local, staged)):
+        if path in self._last_copies and self._is_continued(path, staged):
             self.record.written.add(path)
+
+    def _is_continued(self, path: str, staged: str) -> bool:
+        """Whether a replacement starts with a file's content, or has most of a database or of a continuous file."""
+        local = f"{self._root}/{path}"
+        entry = self.record.entries[path]
+        if not _test_file(staged, lambda fd: os.fstat(fd).st_size >= entry.size):
+            return False
+        if _test_file(staged, lambda fd: has_content(fd, entry)):
+            return True
+        if _test_file(local, is_database):
+            return keeps_most_rows(local, staged)
+        return path in self._continuous and keeps_most_pages(local, staged)
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)

@@ -244,3 +244,19 @@ def test_the_last_copy_of_a_database_is_kept_after_a_reset_or_an_edit(
     execute(run.top, there)
     execute(run.back, here)
     assert run.refresh().set_aside == ["games.db"] * is_kept
+
+
+@pytest.mark.parametrize(("changed_bytes", "is_kept"), [(100, False), (40_000, True)])
+def test_the_last_copy_of_a_continuous_file_is_kept_if_most_of_its_data_was_overwritten(
+    tmp_path: Path, changed_bytes: int, is_kept: bool
+) -> None:
+    run = Copied(tmp_path)
+    content = os.urandom(40_000) + bytes(100_000)
+    write(run.top / "buffer", content)
+    run.refresh()
+    run.facts[0] = {"available": False}
+    write(run.top / "buffer", bytes(changed_bytes) + content[changed_bytes:] + b"more")
+    run.snapshot()
+    run.listing.index.continuous.add("buffer")
+    write(run.top / "other")
+    assert run.refresh().set_aside == ["buffer"] * is_kept
