@@ -126,7 +126,8 @@ class Capture:
         self._last_state: _FileState | None = None  # of the last snapshot
         self.may_compact = True
         self.written_bytes = 0
-        self.changed_bytes = 0  # of those, the pages with new content since the last commit; the caller resets this
+        self.changed_bytes = 0  # of those, the pages with new content since the last commit
+        self.knows_old_pages = False  # otherwise `changed_bytes` includes pages that could not be compared
         self.header = b""  # the beginning of the file; the full scan after `resume` reads it
 
     def close(self) -> None:
@@ -169,6 +170,11 @@ class Capture:
         if readable and len(readable) == len(digests):
             newest, _ = readable[-1]
             self._last_state = _FileState(newest.size, newest.checksum)
+            self.knows_old_pages = True
+
+    def note_commit(self) -> None:
+        self.changed_bytes = 0
+        self.knows_old_pages = True
 
     def skip_state_of(self, index: Record) -> None:
         """Take no snapshot while the file equals this one, even if its segments are not here."""

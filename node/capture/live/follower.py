@@ -338,7 +338,7 @@ class Follower:
         else:
             self._report_failure(tracker.damage)
         self.lag.caught_up(began, new_index)
-        tracker.capture.changed_bytes = 0
+        tracker.capture.note_commit()
         if isinstance(tracker.source, LogSource):
             _, file_bytes, _ = tracker.source.stat
             if file_bytes == tracker.saved_bytes:  # no partial line was left out

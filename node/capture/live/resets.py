@@ -11,6 +11,7 @@ Another machine's database is not compared: `protocol.retention.predecessors` al
 
 from __future__ import annotations
 
+import math
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -111,6 +112,8 @@ class ResetGuard:
         before_bytes = data_bytes(head)
         growth_bytes = (number_in(file_meta, USED) or 0) - before_bytes
         lost_bytes = tracker.capture.changed_bytes - growth_bytes
+        if not tracker.capture.knows_old_pages:  # a possible rewrite ranks below the measured ones
+            lost_bytes = min(lost_bytes, math.ceil(rewrites.SHARE_MIN * before_bytes))
         return rewrites.meta_after(head, lost_bytes, before_bytes, self._is_new_file, self._context.now_ms())
 
     def steadiness(self) -> Meta:

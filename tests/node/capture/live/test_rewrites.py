@@ -100,3 +100,12 @@ def test_the_log_says_when_further_resets_get_no_copies():
     context.loop.run_in_executor = AsyncMock(return_value=ResetCheck(is_last=True))
     asyncio.run(ResetGuard(context, "game/live.db", "live.db").check_if_due(MagicMock(), None, 0.0))
     assert "further resets get no copies" in str(context.report.call_args)
+
+
+def test_restarts_without_the_stored_pages_do_not_displace_a_real_rewrite(history, tmp_path):
+    before = history.run(f"{CREATE}; {fill(2000)}")
+    history.run("DELETE FROM games WHERE id % 2 AND id < 1500")
+    for _ in range(4):
+        with closing(tracker_of(history.path.name, MemoryStore(tmp_path))) as history.tracker:
+            history.run(fill(1), DAY_MS)
+    assert before in history.snapshots
