@@ -5,7 +5,8 @@ and only after the old object was copied to a versioned key. So with any number 
 replaces a newer one and no version is lost. If the old object cannot be copied, it stays, and the new version is stored
 under `.spore/newer/`.
 
-A key per version beside the readable one would store everything twice, and bucket versioning is off by default.
+A key per version beside the readable one would store everything twice, and bucket versioning is off by default. Only a
+store without conditional writes gets both keys, because a slow writer can overwrite any version there.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ from storage.archive.layout import read_listing
 RACES_MAX = 5  # consecutive races lost to other writers of a key; then the caller retries later
 STREAMS = 4  # per large version: enough for a fast link, and a crash loses only 32 MiB
 README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
-versions/ has the older ones, and may be emptied. `spore adopt` with the address of the folder above brings all back.
+versions/ has the older ones, and may be emptied if this store has conditional writes.
+`spore adopt` with the address of the folder above brings all back.
 newer/ has versions that could not replace the object under their name. Do not delete them.
 streams/ has the snapshots of watched directories and live databases. Do not delete single objects there.
 """
@@ -134,6 +136,8 @@ class BucketCopy:
             return
         if there is not None and not self._keep(there):
             self._upload(self.keys.newer(newest, version_of(record)), record, source)
+        elif not self.bucket.enforces_conditions:
+            self._by_versioned_key(newest, record, source, there)
         elif self.bucket.location.scheme == "gs" and source.size > WHOLE_BYTES_MAX:
             self._by_temp_file(newest, record, source, there)
         else:
@@ -144,6 +148,18 @@ class BucketCopy:
         version = version_in(there.metadata)
         key = self.keys.kept(there.key, version) if version else self.keys.found(there.key, there.etag)
         return preserve(self.bucket, there, key)
+
+    def _by_versioned_key(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
+        """Store a version in `versions/` first, so that it survives if a slower writer overwrites `key`."""
+        versioned_key = self.keys.kept(key, version_of(record))
+        kept = self.bucket.stat(versioned_key)
+        if kept is None or kept.size != record.size:
+            kept = self._upload(versioned_key, record, source, kept)
+        if self._features is not None and self._features.copies:
+            with suppress(BucketError):  # the upload below checks the condition again, and reports a lasting error
+                copy(self.bucket, kept, key, replaces)
+                return
+        self._upload(key, record, source, replaces)
 
     def _by_temp_file(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
         """Upload to a temp key and copy it: GCS supports conditions on copies, but not on multipart uploads."""

@@ -25,7 +25,7 @@ def require_metadata(location: Location, features: Features) -> None:
 def weaknesses(url: str, features: Features) -> list[Report]:
     found = []
     if not features.conditions:
-        text = "ignores conditions on writes: if two versions of a name arrive at once, one may be lost"
+        text = f"ignores conditions on writes: each file is also stored under {OWN_FOLDER}/versions/; do not expire it"
         found.append(Report("warning", "external_unconditional", f"{url} {text}"))
     if not features.copies:
         text = (

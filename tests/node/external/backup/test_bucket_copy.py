@@ -14,7 +14,7 @@ from node.external.backup.contents import CheckedBytes
 from node.external.backup.objects import Keys, metadata_of, record_in, version_in, version_of
 from node.external.backup.verified_cache import FILE, LAST, VerifiedCache
 from node.external.objectstore.uploads import WHOLE_BYTES_MAX
-from node.external.objectstore.values import InMemory
+from node.external.objectstore.values import ANYTHING, InMemory
 from protocol.chunks import CHUNK_BYTES, Hasher, digest_of
 from protocol.values import NO_DIGEST, Record, RecordKey, State
 from storage.blobstore.blobs import InlineBlob
@@ -84,6 +84,21 @@ def test_a_newer_version_that_wins_a_race_is_not_replaced(place: Place, size: in
     place.store.gate.fail(1, overtaken, gives_the_name)
     assert "/.spore/versions/" in place.put(b"2" * size, 2)
     assert place.holds(b"3", b"1", b"2" * size)
+
+
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_a_confirmed_version_survives_a_slower_writer_without_conditions(place: Place, has_copies: bool) -> None:
+    if has_copies:
+        place.copy.probe()
+    bucket = place.copy.bucket
+    bucket.takes_conditions = bucket.enforces_conditions = False
+    assert place.put(b"3", 3) == f"{place.url}/{PATH}"
+    # The slower writer found the key empty before that upload, and its request arrives now.
+    bucket.put(f"my fleet/{PATH}", b"2", ANYTHING, metadata_of(version(b"2", 2)))
+    found = [place.copy.record_of(bucket.stat(each.key) or each) for each in bucket.objects("")]
+    assert version(b"3", 3) in found
+    place.put(b"3", 3)
+    assert place.store.contents(place.url)[PATH] == b"3"
 
 
 def test_a_foreign_object_is_kept(place: Place) -> None:

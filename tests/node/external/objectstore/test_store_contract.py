@@ -130,7 +130,10 @@ def check_versions(store: Store, url: str) -> None:
             record = record_of(content := b"version %d" % second, second)
             copy.put(record, record.name, True, InMemory(content))
     found = {key: content for key, content in store.contents(f"{url}/backup").items() if "README" not in key}
-    assert (found.pop(record.name), sorted(found.values())) == (b"version 3", [b"version 1", b"version 2"])
+    kept = [b"version 1", b"version 2"]
+    if not bucket.enforces_conditions:
+        kept.append(b"version 3")
+    assert (found.pop(record.name), sorted(found.values())) == (b"version 3", kept)
 
 
 def check_streams(store: Store, url: str) -> None:
