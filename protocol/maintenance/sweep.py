@@ -6,7 +6,7 @@ skips `settled_pages`, so its work follows the changes. If very many records nee
 it uses at most a tenth of the time.
 
 In a long stretch of unread records, as after a start, one old record stands for those that are like it. If any record
-of such a page needs attention, the sweep reads the whole page.
+on such a page needs attention, the sweep reads the whole page.
 """
 
 from __future__ import annotations

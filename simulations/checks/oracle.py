@@ -1,4 +1,4 @@
-"""The oracle's bookkeeping: what the nodes have promised, where the copies are, and what faults have destroyed.
+"""The oracle's bookkeeping: the nodes' promises, the locations of copies, and the data that faults destroyed.
 
 It sees responses, messages and the actual disks, never a node's beliefs. The `rules` are checked when a node acts;
 `simulations.inspection.final` checks the rest at the end. The oracle also counts accepted artifacts, because an empty

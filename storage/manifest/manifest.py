@@ -66,7 +66,7 @@ _SCAN = (
     "SELECT page.*, held.digest, held.node, held.store, held.seq, held.present FROM page "
     "LEFT JOIN holdings AS held ON held.digest = page.digest AND held.present = 1"
 )
-# `likeness` is NULL for a record that must be returned. Of a path, it has only the part that differs from the name.
+# `likeness` is NULL for a record that must be returned. It has only the part of a path that differs from the name.
 # With min(), the other columns come from the row of the minimum: https://sqlite.org/lang_select.html#bareagg
 _SCAN_DISTINCT = f"""
 WITH page AS (

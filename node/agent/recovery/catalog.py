@@ -37,7 +37,7 @@ APPEND_SECONDS_MAX = 0.25  # that a commit waits for its lines
 SYNC_SECONDS = 1.0  # between syncs; the manifest has the same rows on disk meanwhile
 GROWTH_BYTES_MIN = 1 << 20  # a journal is rewritten once it has doubled, and has grown by this much
 LINES_PER_FILE_MAX = 3  # a stored file needs two lines, so up to this many, a rewrite would save little
-FREE_LINES = 20_000  # of the rewrite after a start, which has the earlier journal behind it
+FREE_LINES = 20_000  # the rewrite after a start is throttled beyond these; the earlier journal remains meanwhile
 LINES_PER_SECOND = 100  # for the further lines of that rewrite
 WAITING_LINES_MAX = 50_000  # while the root hangs; beyond that, a rewrite replaces them
 

@@ -32,6 +32,7 @@ from node.run.writer.directories import (
 )
 from protocol.errors import Code
 from tests.support.disks.trees import write
+from tests.support.known_faults import known_fault
 
 KEYS = {"full": "fc.weight param_groups", "weights": "fc.weight", "optimizer": "weight_decay param_groups"}
 PIECES = [*"'\"\\$&|;()<>{}#`\n =", "a", "2", "$N", "${N:-2}", "torchrun ", "--nnodes ", "cd ", "&&"]
@@ -191,6 +192,14 @@ def test_a_directory_whose_name_changes_with_another_dir_is_not_dropped_silently
 def test_several_hosts_protect_the_last_directory() -> None:
     given = [Path("/p/a"), Path("/p/b")]
     assert (main_of_new_run(given, hosts=2), further_directories(given[1], given, hosts=2)) == (given[1], ())
+
+
+def test_several_hosts_protect_every_directory() -> None:
+    given = [Path("/p/checkpoints"), Path("/p/wandb")]
+    main = main_of_new_run(given, hosts=2)
+    further = further_directories(main, given, hosts=2)
+    with known_fault("One directory on several hosts"):
+        assert {main, *further} == set(given)
 
 
 @pytest.mark.parametrize(
