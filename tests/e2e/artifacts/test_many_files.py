@@ -22,6 +22,7 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, line
 from tests.support.clusters.guests import enrol, scope_of
 from tests.support.clusters.many_files import FILES, NAME, PATH, archive_of, hash_of, knows, saved
 from tests.support.disks.folders import read_folder, write_folder
+from tests.support.known_faults import known_fault
 from tests.support.lengths import scaled
 
 pytestmark = pytest.mark.processes
@@ -113,6 +114,21 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         ]
         assert fleet.ask("c", "where", name=NAME)["digest"] == fourth
         no_faults(fleet)
+
+
+@pytest.mark.slow
+def test_undelete_offers_a_superseded_version(tmp_path: Path) -> None:
+    source = write_folder(tmp_path / "set", FILES)
+    with running(HOSTS, {"kinds": {"checkpoint": {"versions": 1}}}) as fleet:
+        put(fleet, "a", source)
+        shows(fleet, "b", source)
+        (source / "new").write_bytes(b"second")
+        second = put(fleet, "a", source)["digest"]
+        shows(fleet, "b", source)
+        fleet.until(lambda: versions(fleet, "b") == [second], "the first version is retired", GENEROUS_SECONDS)
+        offered = fleet.rows("b", "trash", pattern=NAME)[:-1]
+        with known_fault("No undelete for many files"):
+            assert offered
 
 
 @pytest.mark.slow
