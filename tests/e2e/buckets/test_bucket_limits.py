@@ -25,6 +25,9 @@ def test_weaker_guarantees_are_reported_and_the_newest_version_is_restored(store
         for content in (b"old", b"new"):
             written(fleet, "a", "outputs/best.pt", content)
             fleet.spore("a", "safe", "--outside", "--deadline", LONG)
+            if content == b"old":  # leave only the readable key, as 0.6.0 did
+                (kept,) = store.sdk.list_objects_v2(Bucket=url[5:], Prefix=".spore/versions/")["Contents"]
+                store.sdk.delete_object(Bucket=url[5:], Key=kept["Key"])
         logged(fleet, "a", "external_unconditional")
         logged(fleet, "a", "external_limited", "cannot copy objects")
         logged(fleet, "a", "external_limited", "/.spore/newer/best.pt/")
