@@ -242,7 +242,8 @@ class World:
         if self.verdict.has_outdated_paths():  # content that has just arrived gets its other paths on the next tick
             self.schedule.run_until(self.schedule.now_ms + 2 * TICK_MS)
         can_connect = all(obstacle.code is not Code.PEER_UNREACHABLE for obstacle in self.network_obstacles)
-        self.verdict.judge(must_agree=can_connect)
+        is_scripted = self.options.what_if or self.options.script  # such partitions and full disks can last any time
+        self.verdict.judge(must_agree=can_connect, must_repair=not is_scripted)
         self.writers.judge(self.verdict.living())
         self.jobs.judge(self.verdict.living())
         self.runs.judge(self.verdict.living())

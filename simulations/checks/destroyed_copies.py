@@ -1,8 +1,9 @@
-"""Decides whether faults destroyed the remote copies of a part faster than any repair could replace them."""
+"""Decides whether faults destroyed the remote copies of content faster than any repair could replace them."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import pairwise
 from typing import NamedTuple
 
 from protocol.values import Digest
@@ -41,3 +42,12 @@ class DestroyedCopies:
             burst.add(fault.store)
             later_ms = fault.at_ms
         return len(burst) >= copies
+
+    def after_last_pause(self, digest: Digest) -> set[StoreDisk]:
+        """Return the holders that faults destroyed after the last pause that was long enough for a repair, if any."""
+        stores: set[StoreDisk] = set()
+        for later, earlier in pairwise(reversed(self._faults.get(digest, []))):
+            stores.add(later.store)
+            if later.at_ms - earlier.at_ms > REPAIR_MS:
+                return stores
+        return set()

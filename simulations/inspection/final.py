@@ -24,7 +24,7 @@ from protocol.values import (
 )
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Promise
-from simulations.checks.retention import has_expired, is_outgrown
+from simulations.checks.retention import copies_kept, has_expired, is_outgrown
 from simulations.engine.disks import StoreDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
@@ -294,13 +294,15 @@ class Verdict:
 
     # --- safety at the end of the run ---
 
-    def judge(self, must_agree: bool = True) -> None:
+    def judge(self, must_agree: bool = True, must_repair: bool = True) -> None:
         """Check every promise. Nodes need not agree if they cannot connect to each other."""
         if not self.living():
             self.oracle.violation("no node is alive at the end: the run proves nothing")
             return
         for (name, _), promise in sorted(self.oracle.promises.items()):
             self._judge_promise(name, promise)
+            if must_repair:
+                self._judge_repair(self.oracle.newest_with(promise))
         for name in sorted(self.oracle.by_name):
             if must_agree and not (is_composite(name) or retired_epoch(name)):  # the rules for snapshots cover those
                 self._judge_name(name)
@@ -326,6 +328,17 @@ class Verdict:
             self.oracle.violation(
                 f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost", Failure.LOSS
             )
+
+    def _judge_repair(self, record: Record) -> None:
+        """Destroyed holders do not excuse the loss of a durable version if there was time and space to replace one."""
+        oracle = self.oracle
+        last = oracle.destroyed_copies.after_last_pause(record.digest)
+        if not last or oracle.superseded(record) or oracle.elsewhere(record.digest):
+            return
+        last |= {store for store in oracle.distinct_stores() if record.digest in store.by_user}
+        had_too_few = len(last - {oracle.written_on(record)}) < copies_kept(oracle, record)
+        if had_too_few and oracle.kept(record) >= oracle.needed(record) and self._eligible(record):
+            oracle.violation(f"{record.name} is lost, although there was time to repair it", Failure.LOSS)
 
     def _has_lost_only_copy(self, record: Record) -> bool:
         """Whether a user or a fault destroyed a remote copy of an older checkpoint, which needs only one."""
@@ -464,7 +477,9 @@ class Verdict:
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
-        if place is None or place.private or not node.store.is_intact(place) or node.store.files[path].users:
+        if place is None or place.private or not node.store.is_intact(place):
+            return None
+        if node.store.files[path].users and not place.published:
             return None
         if any(self.nodes[name].store is node.store for name in self.oracle.old_nodes):
             return None

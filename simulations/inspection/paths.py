@@ -162,11 +162,11 @@ class PathComparison:
     # --- extra files ---
 
     def _is_extra(self, store: StoreDisk, path: str, file: SimFile) -> bool:
-        if self._live_in(path, file):
+        if self._live_in(path, file) or self._has_missed_deletion(store, path):
             return False
         if self._is_users_own(store, path, file):
             return any(self._is_deleted_original(file, each) for each in self._written_here(store, path, file))
-        return not self._has_missed_deletion(store, path)
+        return True
 
     def _has_missed_deletion(self, store: StoreDisk, path: str) -> bool:
         """Whether a node has rejoined after so long that the cluster has forgotten the deletion of a path's name."""

@@ -8,11 +8,13 @@ from random import Random
 import pytest
 
 from protocol.effects import Answer, Publication, Publish
-from protocol.events import Await
+from protocol.events import Await, Remove
+from protocol.maintenance.sweep import Sweep
 from protocol.replication import series
 from protocol.replication.conflicts import set_apart
 from protocol.replication.policy import Policy
 from protocol.values import NO_DIGEST, Batch, Record, Rows, State
+from simulations.checks.destroyed_copies import REPAIR_MS
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
 from simulations.checks.retention import is_outgrown
@@ -134,6 +136,48 @@ def test_losing_an_older_checkpoint_without_a_fault():
             node.store.remove(path)
     world.verdict.judge()
     assert "is lost" in found(world)
+
+
+@pytest.mark.parametrize(("has_bug", "pause_ms"), [(False, REPAIR_MS + 1), (True, REPAIR_MS + 1), (True, 1_000)])
+def test_losing_the_last_holder_after_there_was_time_for_repair(monkeypatch, has_bug, pause_ms):
+    world = start(4)
+    put(world, A, OLD, "checkpoint/notes")
+    if has_bug:
+        monkeypatch.setattr(Sweep, "_examine", lambda *_: None)
+    origin, first, last = (node for node in world.nodes.values() if node.store.holds(OLD))
+    origin.vanish()
+    first.vanish()
+    wait(world, pause_ms)
+    last.vanish()
+    world.verdict.judge()
+    assert world.oracle.elsewhere(OLD) != has_bug
+    assert ("is lost" in found(world)) == (has_bug and pause_ms > REPAIR_MS)
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_rejoined_writer_keeps_its_deleted_file_only_if_the_deletion_is_forgotten(is_forgotten):
+    world = start()
+    write(world, A, OLD)
+    node = world.nodes[A]
+    original = node.store.files[PATH]
+    world.nodes[B].handle(Remove(0, NAME))
+    wait(world)
+    node.disk.known = False
+    if is_forgotten:
+        node.disk.forget_cluster()
+    comparison = PathComparison(world.env, world.verdict.living(), {})
+    assert comparison._is_extra(node.store, PATH, original) != is_forgotten
+
+
+def test_an_excluded_origin_keeps_bytes_that_another_name_still_needs():
+    world = start(5)
+    for name in (C, "node-03"):
+        world.nodes[name].crash(power=False)
+    for node, name in ((A, "checkpoint/first"), ("node-04", "checkpoint/second")):
+        world.clients.ask_put(world.nodes[node], name, OLD, 300_000)
+        wait(world, 15_000)
+    assert not world.nodes["node-04"].disk.pending()
+    assert found(world) == ""
 
 
 def test_taking_shards_for_a_series(monkeypatch):
