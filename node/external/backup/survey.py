@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 PAUSE_SECONDS = 600.0  # before each survey; a new node has its peers' records by then
 LISTED_SECONDS = 0.1  # added for each listed object, so a million are listed about once a day
 READ_SECONDS = 5.0  # added for each object that needed requests of its own
+RECENT_SECONDS = 300  # the record and the copies of a younger object may still be on their way
 PAGE = 100  # objects that are compared at once: about 10 ms on the event loop
 FOUND_MAX = 10  # one command adopts all, so examples suffice
 
@@ -58,26 +59,29 @@ class BucketSurvey:
             if self._kinds() and is_our_turn() and not self._context.core.anti_entropy.is_catching_up():
                 with suppress(BucketError):  # the uploads report a failing bucket
                     await self.survey()
+            else:
+                self._found = []
 
     async def survey(self) -> None:
         """Raises BucketError."""
         copy = await self._sending.open()
-        documents: dict[str, set[str]] = {}  # their names and those of their markers, by the prefix of their stream
+        documents: dict[str, dict[str, float]] = {}  # their ages and those of their markers, by stream prefix and name
         found: list[Record] = []
         listing = copy.bucket.objects(copy.keys.prefix)
         while len(found) < FOUND_MAX and (page := await self._sending.run(lambda: list(islice(listing, PAGE)))):
             self._pause_seconds += LISTED_SECONDS * len(page)
             for info in page:
                 path = info.key.removeprefix(copy.keys.prefix)
+                age_seconds = self._context.core.ctx.now_ms / 1000 - info.modified
                 folder, _, document = path.partition(f"/{SNAPSHOTS}")
                 if document and path.startswith(STREAMS) and not path.startswith(f"{STREAMS}{WATCH_KIND}_"):
-                    documents.setdefault(f"{folder}/", set()).add(document)
-                elif not (copy.keys.is_ours(path) or self._is_explained(path, info)):
+                    documents.setdefault(f"{folder}/", {})[document] = age_seconds
+                elif not (age_seconds < RECENT_SECONDS or copy.keys.is_ours(path) or self._is_explained(path, info)):
                     found += await self._check_file(copy, info)
         streams = {folder_of(name): name for name, _ in await self._context.manifest.queries.stream_stamps()}
-        for folder, names in documents.items():
+        for folder, ages in documents.items():
             if len(found) < FOUND_MAX:
-                found += await self._check_stream(copy, folder, streams.get(folder), names)
+                found += await self._check_stream(copy, folder, streams.get(folder), ages)
         self._found = found[:FOUND_MAX]
 
     def _kinds(self) -> list[Kind]:
@@ -100,15 +104,18 @@ class BucketSurvey:
     def _is_explained(self, path: str, info: Info) -> bool:
         """Whether the listing alone shows that the cluster has an object's version, or has given it up."""
         view = self._context.core.streams
-        kept_ms = 0.0
+        possible, matching = [], []
         for kind, name in self._names_at(path):
             versions = view.ctx.versions(name) or view.ctx.versions(folder_name(name.removesuffix(".tar")))
             if versions and versions[0].state is not State.LIVE:
                 return info.modified * 1000 <= written_ms(versions[0].hlc)
             if versions:  # a file that gets rewritten may have a later version of the same size
                 return len(versions) == 1 and versions[0].size == info.size and has_source(view, versions[0])
-            kept_ms = max(kept_ms, 1000 * kind.expire_after_seconds if kind.expire_after_seconds else TOMBSTONE_MS)
-        return not kept_ms or info.modified * 1000 + kept_ms < view.ctx.now_ms
+            possible.append(kind)
+            *_, path_in_root = name.split("/", 2 if kind.namespace == "node" else 1)
+            if self._context.fleet.kind_of_path(path_in_root) is kind:
+                matching.append(kind)
+        return _may_be_forgotten(matching or possible, view.ctx.now_ms / 1000 - info.modified)
 
     async def _check_file(self, copy: BucketCopy, listed: Info) -> list[Record]:
         self._pause_seconds += READ_SECONDS
@@ -117,24 +124,33 @@ class BucketSurvey:
             return []
         return [] if await self._sending.run(partial(_is_replaced, copy, listed.key, record)) else [record]
 
-    async def _check_stream(self, copy: BucketCopy, folder: str, stream: str | None, names: set[str]) -> list[Record]:
+    async def _check_stream(
+        self, copy: BucketCopy, folder: str, stream: str | None, ages: dict[str, float]
+    ) -> list[Record]:
         """Return a stranded snapshot. A document's name begins with the timestamp of its index."""
         view = self._context.core.streams
         known = {f"{index.hlc:016x}": index for index in view.snapshots(stream)} if stream else {}
-        for name in names:
-            if not name.endswith(DOCUMENT) or name + REMOVED in names:
+        kinds = [kind for kind in self._kinds() if folder.startswith(folder_of(f"{kind.name}/").rpartition("-")[0])]
+        for name, age_seconds in ages.items():
+            if not name.endswith(DOCUMENT) or name + REMOVED in ages or age_seconds < RECENT_SECONDS:
                 continue
             await asyncio.sleep(0)
             index = known.get(name.partition("-")[0])
-            if index is None:
+            if index is None and not _may_be_forgotten(kinds, age_seconds):
                 self._pause_seconds += READ_SECONDS
                 index = await self._sending.run(partial(_index_at, copy, folder + SNAPSHOTS + name))
             if index is not None and self._is_stranded(index):
-                self._pause_seconds += READ_SECONDS * len(names)
+                self._pause_seconds += READ_SECONDS * len(ages)
                 inventory = await self._sending.run(StreamReader(self._sending.target, folder).survey)
                 whole = (snapshot.index for snapshot in inventory.verified.values())
                 return list(islice(filter(self._is_stranded, whole), 1))
         return []
+
+
+def _may_be_forgotten(kinds: list[Kind], age_seconds: float) -> bool:
+    """Whether an object that has one of these kinds has expired, or is old enough to have outlived its tombstone."""
+    has_expired = all(kind.expire_after_seconds and age_seconds > kind.expire_after_seconds for kind in kinds)
+    return has_expired or age_seconds * 1000 > TOMBSTONE_MS
 
 
 def _record_at(copy: BucketCopy, key: str) -> Record | None:

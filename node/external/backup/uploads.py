@@ -102,6 +102,8 @@ class Uploads:
         """Whether this is the first node that can use the bucket. Only a live bucket's nodes publish that."""
         if self.context.fleet.cluster == PRIVATE_CLUSTER:  # it has only runs
             return False
+        if self.context.core.ctx.scope is not None:  # a guest knows only the records in its scope
+            return False
         reaching = sorted(each.node for each in self.uploader_set.able) if self.live else []
         preferred = [node for node in eligible_nodes(self.context, self.storage) if node in reaching or not self.live]
         return self.usable.is_set() and [*preferred, *reaching][:1] == [self.context.node]

@@ -10,10 +10,12 @@ from unittest.mock import Mock
 import pytest
 
 from node.agent.health import local_problems
+from node.external.backup import survey
 from node.external.backup.bucket_copy import BucketCopy
 from node.external.backup.streams.archive import StreamArchive
 from node.external.backup.streams.targets import BucketTarget
 from node.external.backup.survey import BucketSurvey
+from node.external.backup.uploads import Uploads
 from node.external.objectstore.values import InMemory
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.alerts.values import Event, Problem
@@ -28,7 +30,8 @@ from tests.support.servers.buckets import STORES, Store
 
 pytestmark = pytest.mark.system
 
-GAMES = Kind("game", namespace="node", strategy="broadcast")
+DAY = 24 * 3600
+GAMES = Kind("game", paths=("games/**",), namespace="node", strategy="broadcast")
 GAME = Record("game/gamma/games/1.npz", NOW << 16, "gamma", *digest_of(b"1"), 1)
 TOMBSTONE = Record(GAME.name, GAME.hlc + 1, "gamma", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
 DATABASE = "game/gamma/games/play.db"
@@ -53,7 +56,7 @@ class Surveyor:
     def __init__(self, copy: BucketCopy, kind: Kind = GAMES, folder: str = "") -> None:
         self.copy = copy
         self.storage = ExternalStorage("s3://bucket", "", LIVE, folder=folder)
-        self.bench = Bench("alpha", fleet(kinds=(kind,))).boot().connect("beta")
+        self.bench = Bench("alpha", fleet(kinds=(kind, Kind("model")))).boot().connect("beta")
         self.agent = Mock(node="alpha", core=self.bench.core, fleet=self.bench.fleet)
         self.agent.manifest.queries.stream_stamps = lambda: asyncio.sleep(0, [(DATABASE, 0)])
         sending = Mock(open=lambda: asyncio.sleep(0, copy), run=asyncio.to_thread, target=BucketTarget(copy.bucket))
@@ -74,7 +77,8 @@ class Surveyor:
         self.bench.told("beta", *records, *(holding(holder, 0)._replace(digest=record.digest) for record in records))
         self.bench.settle()
 
-    def problems(self) -> list[Problem]:
+    def problems(self, after_seconds: int = 3600) -> list[Problem]:
+        self.bench.core.ctx.now_ms = int(time.time() + after_seconds) * 1000
         asyncio.run(self.survey.survey())
         return list(local_problems._stranded(self.agent))
 
@@ -127,7 +131,7 @@ def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketC
         alpha.upload(record)
     alpha.upload_snapshot()
     alpha.learn("beta", delivered, *SNAPSHOT)
-    later_ms = alpha.bench.core.ctx.now_ms = int(time.time() + 3600) * 1000
+    later_ms = int(time.time() + 3600) * 1000
     alpha.bench.has(replace(TOMBSTONE, hlc=later_ms << 16))
     for request in ("stat", "get", "read"):
         monkeypatch.setattr(copy.bucket, request, Mock(side_effect=AssertionError(request)))
@@ -141,3 +145,40 @@ def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
     problems = alpha.problems()
     with known_fault("Unreported version in a bucket"):
         assert problems
+
+
+@pytest.mark.parametrize("folder", ["", "games"])
+@pytest.mark.parametrize(
+    ("expire_after", "age"),
+    [(None, 0), (DAY, 2 * DAY), (None, 121 * DAY), (365 * DAY, 121 * DAY)],
+    ids=["record on its way", "expired", "deletion forgotten", "deletion forgotten before expiry"],
+)
+def test_unknown_data_is_not_read_if_its_age_explains_it(
+    copy: BucketCopy, monkeypatch, expire_after: int | None, age: int, folder: str
+) -> None:
+    alpha = Surveyor(copy, replace(GAMES, expire_after_seconds=expire_after), folder)
+    alpha.upload(GAME)
+    alpha.upload_snapshot()
+    for request in ("stat", "get", "read"):
+        monkeypatch.setattr(copy.bucket, request, Mock(side_effect=AssertionError(request)))
+    assert alpha.problems(age) == []
+
+
+def test_a_node_withdraws_its_findings_when_another_takes_over(copy: BucketCopy, monkeypatch) -> None:
+    monkeypatch.setattr(survey, "PAUSE_SECONDS", 0)
+    alpha = Surveyor(copy)
+    alpha.upload(GAME)
+    assert alpha.problems()
+    alpha.survey._pause_seconds = 0
+    with pytest.raises(EOFError):
+        asyncio.run(alpha.survey.run(Mock(side_effect=[False, EOFError])))
+    assert alpha.survey.stranded() == []
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_a_guest_knows_too_few_records_to_survey(is_guest: bool) -> None:
+    bench = Bench().boot()
+    bench.core.ctx.scope = Mock() if is_guest else None
+    uploads = Mock(context=Mock(node="alpha", core=bench.core, fleet=bench.fleet))
+    uploads.uploader_set.able = [Mock(node="alpha")]
+    assert Uploads._is_surveyor(uploads) is not is_guest
