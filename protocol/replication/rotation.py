@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from protocol.context import Context
-from protocol.gossip.members import Membership
+from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.messages import NO_SPACE, Confirm, Confirmed
 from protocol.names import called
 from protocol.replication.acceptance import Acceptance
@@ -146,6 +146,17 @@ class Rotation:
         held = (record.size for record in checkpoints if self._holds(node, record.digest))
         return routing.max_bytes is not None and sum(held) + pending.record.size > routing.max_bytes
 
+    def _awaits_absent_node(self, pending: PendingReplication) -> bool:
+        """Whether a node with space may only be restarting. A checkpoint without any remote copy cannot wait for it."""
+        if not self.backlog.counting(pending.receipts):
+            return False
+        waited_ms = self.ctx.now_ms - pending.since_ms  # limits the wait for a node that still counts as alive
+        unconnected = (node for node in self.members.holders() if node not in self.members.sessions)
+        absent = (node for node in unconnected if (self.members.gone_ms(node) or waited_ms) < REPAIR_GRACE_MS)
+        rows = (self.members.row(node) for node in absent if self.ctx.fleet.receives(node, pending.record.kind))
+        stores = {row.store for row in rows if row is not None and row.accepting and row.node not in pending.refused}
+        return bool(stores - {self.ctx.store, *pending.receipts})
+
     def _holds(self, node: NodeId, digest: Digest) -> bool:
         row = self.members.alive.get(node)
         return row is not None and any(holding.store == row.store for holding in self.ctx.catalog.holdings(digest))
@@ -160,6 +171,8 @@ class Rotation:
         missing_bytes: dict[NodeId, int] = {}
         wanted: list[Record] = []
         for pending in backlog:
+            if self._awaits_absent_node(pending):
+                continue
             full = self.full_nodes(pending, checkpoints)
             if full and self._is_expendable(pending.record):
                 self._abandon(pending)

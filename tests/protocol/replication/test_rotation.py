@@ -10,6 +10,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
+from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.messages import room_in, with_room
 from protocol.replication.lineage import Lineages
 from protocol.replication.undeletion import restored_record
@@ -126,6 +127,19 @@ def test_checkpoints_that_were_lost_with_an_earlier_machine_of_this_name_stay(st
     alpha = trainer([saved(step, store=store) for step in range(1, 7)], on_disk=())
     save(alpha, 7)
     assert deleted(alpha) == expected
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_a_checkpoint_with_one_copy_waits_for_a_holder_that_may_only_be_restarting(has_copy: bool) -> None:
+    alpha = trainer().connect("delta")
+    alpha.loses("delta")
+    made = save(alpha, 7)
+    if has_copy:
+        alpha.receipt("beta", made)
+        assert deleted(alpha) == []
+        alpha.tick(REPAIR_GRACE_MS)
+        alpha.hears("gamma", m.Take(transfer_to(alpha, "gamma"), (FULL,), ((),)))
+    assert deleted(alpha) == [1]
 
 
 def test_a_kind_without_keep_deletes_nothing() -> None:
