@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
-from tests.stress.blackbox import faults, fingerprints
+from tests.stress.blackbox import audit, faults, fingerprints
 from tests.stress.blackbox.cluster import ISSUER, SLOTS
 from tests.stress.blackbox.oracle import KEEP, MODEL_VERSIONS, Observation, Oracle, Rule, Version
 from tests.stress.blackbox.run_history import EXTRA_MAX, RunHistory, Snapshot
 from tests.stress.blackbox.scenario import random_plan
 from tests.stress.blackbox.tree_history import TreeHistory
+from tests.stress.blackbox.workload import User
 from tests.support.disks.folders import write_folder
 
 pytestmark = pytest.mark.system
@@ -110,6 +112,38 @@ def test_an_acknowledged_model_stays_in_the_history(later: int, expected: list[R
     first, *_, last = (oracle.wrote(NAME, "a", str(number)) for number in range(1 + later))
     oracle.acknowledged([first, last], "safe")
     assert judged(oracle, {NAME: last.fingerprint}) == expected
+
+
+@pytest.mark.parametrize("command", [User.save_batch_and_wait, User.put])
+@pytest.mark.parametrize(
+    ("holders", "destroyed", "expected"),
+    [("bc", "", []), ("b", "", [Rule.PREMATURE]), ("b", "d", []), ("", "d", [Rule.PREMATURE])],
+)
+def test_a_wait_for_two_copies_needs_two_remote_disks(
+    tmp_path: Path, command: Callable[[User], None], holders: str, destroyed: str, expected: list[Rule]
+) -> None:
+    machines = {each: Mock(label=each, node=each, root=tmp_path, destroyed=each in destroyed) for each in "abcd"}
+    machines["a"].disk = tmp_path
+    cluster = Mock(oracle=Oracle(), machines=machines)
+    cluster.disks.return_value = {holder: {fingerprints.of_bytes(b"data")} for holder in holders}
+    with (
+        patch("tests.stress.blackbox.workload.Project"),
+        patch.object(User, "_content", return_value=b"data"),
+        closing(User(cluster, machines["a"], 1)) as user,
+    ):
+        while not cluster.oracle.acknowledgements:  # some puts do not wait
+            command(user)
+    assert [violation.rule for violation in cluster.oracle.violations()] == expected
+
+
+@pytest.mark.parametrize(("holders", "expected"), [("bc", []), ("ab", [Rule.UNDER_REPLICATED])])
+def test_the_segments_of_a_database_need_two_remote_disks(holders: str, expected: list[Rule]) -> None:
+    name, oracle = "game/a/play.db", Oracle()
+    oracle.acknowledged([oracle.wrote(name, "a", "rows")], "safe")
+    cluster = Mock(oracle=oracle, restored=lambda _, *without: "rows" if set(holders) - set(without) else None)
+    disks = {machine: set[str]() for machine in "abcd"}
+    seen = Observation({name: "rows"}, {}, disks, audit._spread(cluster, [name], disks))
+    assert [violation.rule for violation in oracle.judge(seen)] == expected
 
 
 def test_the_origin_and_one_remote_copy_are_too_few(oracle: Oracle) -> None:
