@@ -43,6 +43,14 @@ def test_times_and_versions_are_not_rounding_errors(before: object, after: objec
         assert (floats.aligned(saved, call).essentials == call.essentials) == is_same
 
 
+def test_a_typed_number_that_is_exact_in_float32_is_no_rounding_error() -> None:
+    saved = label_of(240101.25)
+    call = label_of(240101.5)
+    essentials = floats.aligned(saved, call).essentials
+    with known_fault("Close settings"):
+        assert essentials != call.essentials
+
+
 @pytest.mark.parametrize(("values", "is_same"), [(["20240101.1", "20240101.2"], False), ([1 / 3, 1 - 2 / 3], True)])
 def test_the_command_line_is_exact_and_a_loop_may_compute(monkeypatch: pytest.MonkeyPatch, values, is_same) -> None:
     monkeypatch.setenv("SPORE_ATTEMPT", "run7/1")
