@@ -17,7 +17,7 @@ from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
 from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.fleet import matches_any
-from protocol.values import NodeId
+from protocol.values import Member, NodeId, Presence
 from protocol.verdict import MemberVerdict
 
 if TYPE_CHECKING:
@@ -31,12 +31,22 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
     """List the other nodes that match the patterns and must agree before the group is destroyed.
 
-    A node is left out only if it has never joined or was removed. The last report of an absent one proves nothing: its
-    machine may still write, or have a last copy.
+    A node is left out if it has never joined, was removed, or has ended.
     """
     members = agent.core.members
     known = {*members.peers, *members.gone, *members.guests}.difference(members.removed)
-    return sorted(node for node in known if matches_any(tuple(patterns), node) and members.row(node))
+    rows = (members.row(node) for node in known if matches_any(tuple(patterns), node))
+    return sorted(row.node for row in rows if row and not _has_ended(agent, row))
+
+
+def _has_ended(agent: Agent, row: Member) -> bool:
+    """Whether an ephemeral node has said goodbye after its final flush, with nothing at risk.
+
+    The last report of any other absent node proves nothing: its machine may still write, or have a last copy.
+    """
+    members = agent.core.members
+    may_be_cut_off = row.node in members.guests and row.presence is not Presence.LEFT
+    return members.is_ephemeral(row.node) and members.has_left(row.node) and not (may_be_cut_off or row.at_risk_count)
 
 
 async def ask_members(
