@@ -127,12 +127,7 @@ COPY_MUTANTS = caught_by(
     ("overlooks an unknown private copy", "root", "if is_ours and ", "if False and "),
     ("overlooks an unknown replica", "root", "unknown.add(path)", "pass"),
     ("remembers a read from within the file's tick", "root", "elif has_tick_ended and ", "elif "),
-    (
-        "asks a bucket for only some parts",
-        "backups",
-        "is_composite(record.name) or uploads.is_newest(record)",
-        "uploads.is_newest(record)",
-    ),
+    ("asks a bucket for only some parts", "backups", "files), *parts]", "files)]"),
     ("counts a bucket that does not answer", "backups", "why_unanswered.get(url)", "None"),
     ("counts a bucket that refuses access", "backups", "missing.append(result)", "pass"),
     (

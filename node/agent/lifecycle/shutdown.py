@@ -129,7 +129,7 @@ class FinalFlush:
             if inspection is self._inspection:  # the early one only starts to move last copies
                 await inspection.verify(deadline, everywhere=self._machine_goes)
             if self._machine_goes:
-                await inspection.audit(deadline - REPORT_SECONDS)
+                await inspection.audit(deadline - REPORT_SECONDS, hurried=True)
 
         await within(agent, deadline, work)
 

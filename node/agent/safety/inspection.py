@@ -115,8 +115,8 @@ class Inspection:
         """Compare the files with what is stored, and repair it. `everywhere` includes the content held for others."""
         await self.files.verify(time.monotonic() + max(VERIFY_SECONDS_MIN, until - time.monotonic()), everywhere)
 
-    async def audit(self, until: float, *, drain: bool = False, copies: int = 0) -> None:
-        """Have all copies confirmed, and send the lost ones again. See `protocol.events.Audit` for the options."""
+    async def audit(self, until: float, *, drain: bool = False, copies: int = 0, hurried: bool = False) -> None:
+        """Have all copies confirmed, and send the lost ones again. See `Audit` and `CopyCheck` for the options."""
         agent = self._agent
         resender = Resender(agent, ())
         while True:
@@ -124,7 +124,7 @@ class Inspection:
             parts = (record.digest for each in resender.directories for record in each.records)
             represented = (*self.files.represented, *self.files.inputs, *parts)
             question = replace(self._question, drain=drain, copies=copies, represented=represented)
-            self._copies = CopyCheck(agent, question)
+            self._copies = CopyCheck(agent, question, hurried)
             if await resender.audit(self._copies, until):
                 break
             self._copies = CopyCheck(agent, question)  # its answers were about the snapshots before the repair

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from heapq import nlargest
 from typing import TYPE_CHECKING, NamedTuple
 
 from protocol.errors import Code, Reason, code_in
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from node.external.backup.buckets import Buckets, UploadResult
     from node.external.backup.uploads import Uploads
 
+SAMPLE_MAX = 1_000  # versions that get a request each; half are the oldest, which a lifecycle rule deletes first
 RECHECK_SECONDS_MIN = 0.5  # for the check of earlier uploads, when uploads have used up the time
 SUPERSEDED = Reason(Code.SUPERSEDED, "a newer version was written during the check; retry")
 
@@ -35,21 +36,23 @@ class Backup(NamedTuple):
 
 
 async def verify(
-    buckets: Buckets, wanted: Mapping[Uploads, Sequence[Record]], until: float, *, patient: bool
+    buckets: Buckets, wanted: Mapping[Uploads, Sequence[Record]], until: float, *, patient: bool, hurried: bool = False
 ) -> Verification:
     """Upload the `wanted` versions that each bucket lacks, and recheck earlier uploads, by monotonic time `until`.
 
     If an earlier upload turns out to be gone, the bucket's cache is invalidated, and everything is checked again.
-    Unless `patient`, an unreachable bucket is not waited for.
+    Unless `patient`, an unreachable bucket is not waited for. If `hurried`, only a sample of the files is rechecked.
     """
     while True:
         invalidations_before = _cache_invalidations(wanted)
-        to_upload = {}
-        to_recheck = {}
+        to_upload: dict[Uploads, list[Record]] = {uploads: [] for uploads in wanted}
+        earlier: dict[Uploads, list[Record]] = {uploads: [] for uploads in wanted}
         for uploads, records in wanted.items():
-            to_upload[uploads] = [record for record in records if not uploads.has(record)]
-            to_recheck[uploads] = _to_recheck(uploads, records)
+            for record in records:
+                (earlier if uploads.has(record) else to_upload)[uploads].append(record)
         uploaded = await buckets.bring(to_upload, until, patient)
+        chosen = await asyncio.gather(*(_to_recheck(*each, until, hurried) for each in earlier.items()))
+        to_recheck = dict(zip(earlier, chosen, strict=True))
         rechecked = await buckets.bring(to_recheck, max(until, time.monotonic() + RECHECK_SECONDS_MIN), patient=False)
         if _cache_invalidations(wanted) == invalidations_before:
             return _unconfirmed(wanted, uploaded, rechecked)
@@ -60,15 +63,18 @@ def _cache_invalidations(uploaders: Iterable[Uploads]) -> int:
     return sum(uploads.cache_invalidations for uploads in uploaders)
 
 
-def _to_recheck(uploads: Uploads, records: Sequence[Record]) -> list[Record]:
+async def _to_recheck(uploads: Uploads, uploaded: Sequence[Record], until: float, hurried: bool) -> list[Record]:
     """Choose the versions to recheck among those that a bucket is believed to have. Each costs a request.
 
-    These are each name's newest version, and all parts of snapshots. The user's lifecycle rule may expire older
-    versions. If there are only such versions, one of them shows whether the bucket answers.
+    These are all parts of snapshots, a sample of the files, and the files that a listing lacks. The user's lifecycle
+    rule may expire replaced versions. If there are only such versions, one of them shows whether the bucket answers.
     """
-    uploaded = [record for record in records if uploads.has(record)]
-    needed = [record for record in uploaded if is_composite(record.name) or uploads.is_newest(record)]
-    return needed or nlargest(1, uploaded, key=lambda record: record.order)
+    parts = [record for record in uploaded if is_composite(record.name)]
+    files = sorted((record for record in uploaded if not is_composite(record.name)), key=lambda record: record.order)
+    between = slice(SAMPLE_MAX // 2, -SAMPLE_MAX // 2)
+    if files[between]:
+        files[between] = [] if hurried else await uploads.unlisted(files[between], until)
+    return [*filter(uploads.is_newest, files), *parts] or files[-1:]
 
 
 def _unconfirmed(
@@ -91,7 +97,7 @@ def _unconfirmed(
     return Verification(missing, unanswered)
 
 
-async def back_up(buckets: Buckets, shortfalls: Sequence[Shortfall], until: float) -> Backup:
+async def back_up(buckets: Buckets, shortfalls: Sequence[Shortfall], until: float, hurried: bool = False) -> Backup:
     """Upload under-replicated versions to buckets. Return those that a bucket confirmed, and why the others failed.
 
     No object counts in a bucket that left a recheck unanswered.
@@ -99,7 +105,7 @@ async def back_up(buckets: Buckets, shortfalls: Sequence[Shortfall], until: floa
     wanted = {}
     for uploads in tuple(buckets.each.values()):
         wanted[uploads] = [shortfall.record for shortfall in shortfalls if _belongs_in(buckets, uploads, shortfall)]
-    verification = await verify(buckets, wanted, until, patient=False)
+    verification = await verify(buckets, wanted, until, patient=False, hurried=hurried)
     why_unanswered = {result.bucket: result.why for result in verification.unanswered}
     why_missing = {(result.bucket, result.record.name): result.why for result in verification.missing}
     backup = Backup(confirmed=set(), troubles={})

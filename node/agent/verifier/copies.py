@@ -20,7 +20,9 @@ FLEET_FIRST_SECONDS = 1.0  # on a node with buckets, the fleet is asked alone fo
 class CopyCheck:
     """Collects the confirmations for one `question` in `evidence`. Times are monotonic."""
 
-    def __init__(self, agent: Agent, question: Audit) -> None:
+    def __init__(self, agent: Agent, question: Audit, hurried: bool = False) -> None:
+        """If `hurried`, a bucket confirms only a sample of its files."""
+        self._hurried = hurried
         self._agent = agent
         self._question = question
         self.evidence = Evidence()
@@ -67,7 +69,8 @@ class CopyCheck:
         self, report: CopyReport, until: float, unless: asyncio.Task[CopyReport] | None = None
     ) -> None:
         """Have backup buckets confirm the report's under-replicated versions. Stops if the task `unless` ends first."""
-        asking = asyncio.create_task(back_up(self._agent.external.buckets, self._not_backed_up(report), until))
+        buckets = self._agent.external.buckets
+        asking = asyncio.create_task(back_up(buckets, self._not_backed_up(report), until, self._hurried))
         tasks: list[asyncio.Task[Any]] = [asking] if unless is None else [asking, unless]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

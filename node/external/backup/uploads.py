@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from node.config.storages import PRIVATE_CLUSTER
 from node.external.backup.backlog import QUEUED, Backlog, Item, QueueKey
 from node.external.backup.contents import NoBytesError
+from node.external.backup.listing import unlisted
 from node.external.backup.objects import is_aside
 from node.external.backup.removal import erase_versions
 from node.external.backup.sending import BucketIo
@@ -132,6 +133,15 @@ class Uploads:
         if not (is_composite(record.name) and self._is_of_stream(record)):
             return False
         return self.streams.has_loose(record) or self.context.core.streams.retirements.covers(record)
+
+    async def unlisted(self, records: Sequence[Record], until: float) -> list[Record]:
+        """Return the versions whose key and size the bucket has not listed by the monotonic time `until`."""
+        with suppress(BucketError, TimeoutError):  # the requests for single versions then say why
+            async with asyncio.timeout_at(until):
+                if not self.trouble:
+                    copy = await self.sending.open()
+                    return await self.sending.run(partial(unlisted, copy, self.path_of, records, until))
+        return list(records)
 
     def count(self, files: int, size_bytes: int) -> None:
         """Add finished uploads to the totals."""

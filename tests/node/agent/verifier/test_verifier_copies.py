@@ -4,6 +4,7 @@ import asyncio
 import math
 import os
 from dataclasses import replace
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -11,6 +12,9 @@ import pytest
 from node.agent.verifier import backups, holding, root
 from node.agent.verifier.copies import CopyCheck
 from node.external.backup.buckets import UploadResult
+from node.external.backup.objects import Keys
+from node.external.backup.uploads import Uploads
+from node.external.objectstore.values import Info
 from protocol.composites import Position, part_name
 from protocol.effects import CheckHeld
 from protocol.errors import Code, Reason
@@ -104,10 +108,24 @@ def test_a_bucket_must_confirm_the_newest_files_and_every_part(faults, confirmed
     assert backup.confirmed == {record.key for record in confirmed}
 
 
-def test_a_bucket_must_confirm_the_oldest_of_many_files():
-    later = [replace(FILE, name=f"file/{number}", hlc=FILE.hlc + number) for number in range(1, 1_100)]
-    shortfalls = [Shortfall(record, WHY) for record in (FILE, *later)]
-    assert FILE.key not in asyncio.run(backups.back_up(Buckets(lost=[FILE]), shortfalls, math.inf)).confirmed
+@pytest.mark.parametrize(
+    ("hurried", "lost", "requests"), [(False, [], 4), (False, [0], 4), (False, [50], 5), (True, [], 4), (True, [0], 4)]
+)
+def test_a_bucket_confirms_many_files_with_few_requests(monkeypatch, hurried, lost, requests):
+    monkeypatch.setattr(backups, "SAMPLE_MAX", 4)
+    files = [replace(FILE, name=f"file/{number}", hlc=FILE.hlc + number) for number in range(100)]
+    buckets = Buckets(lost=[files[number] for number in lost])
+    buckets.bring = AsyncMock(wraps=buckets.bring)
+    copy = Mock(keys=Keys("top"))
+    stored = [each for each in files if each not in buckets.lost]
+    copy.bucket.objects.return_value = [Info(f"top/{each.name}", each.size, "", 0) for each in stored]
+    sending = Mock(open=AsyncMock(return_value=copy), run=asyncio.to_thread)
+    buckets.uploads.configure_mock(trouble="", sending=sending, path_of=lambda record: record.name)
+    buckets.uploads.unlisted = partial(Uploads.unlisted, buckets.uploads)
+    backup = asyncio.run(backups.back_up(buckets, [Shortfall(each, WHY) for each in files], math.inf, hurried))
+    assert len(backup.confirmed) == (0 if lost else len(files))
+    assert len(buckets.bring.call_args.args[0][buckets.uploads]) == requests
+    assert [call.args for call in copy.bucket.objects.call_args_list] == ([] if hurried else [("top/file/",)])
 
 
 def test_an_audit_without_a_report_is_incomplete():
