@@ -36,6 +36,11 @@ class Mount(NamedTuple):
     type: str = ""
     source: str = ""
 
+    @property
+    def is_on_server(self) -> bool:
+        """Whether its files outlive this machine. rclone has a cache, and sandboxes mount local disks with 9p."""
+        return self.type not in (RCLONE, "9p") and _NETWORK_TYPE.fullmatch(self.type) is not None
+
 
 def may_be_remote(path: Path) -> bool:
     """Whether other hosts may write to `path`. One host cannot probe that, so every unknown file system counts."""

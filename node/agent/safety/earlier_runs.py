@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import glob
 import os
 import re
 import stat
@@ -15,7 +16,6 @@ import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -34,10 +34,12 @@ from node.saves.private_directory import (
     served_by,
 )
 from node.saves.provenance import Provenance
+from protocol import shell
+from protocol.errors import Code, Reason
 from protocol.streams.summary import Summary, short_name, stream_of
 from protocol.verdict import ignores_directory
 from storage.checkouts import hide_in_checkout
-from storage.mounts import Mount, all_mounts, mount_at, network_file_system
+from storage.mounts import Mount, all_mounts, is_in_memory, mount_at, network_file_system
 from storage.portable.walk import walk
 from storage.snapshots.entries import ASIDE
 
@@ -47,51 +49,95 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.05
 ALIVE_SECONDS_MAX = 5.0  # ten signs of life; with a larger clock error, a live run is checked like an ended one
 # A mount's type and point: those of the kernel, triggers that would mount something, and programs' temporary mounts.
-_NO_VOLUME = re.compile(r"\S+ /((proc|sys|dev)(/.*)?)?|(autofs|nsfs|squashfs|overlay) .*|fuse\S* /tmp/.*")
+_NO_VOLUME = re.compile(r"\S+ /((proc|sys|dev)(/.*)?)?|(autofs|nsfs|squashfs|overlay) .*|\S+ /tmp/.+/.+")
+LIST_PREFIX = "runs."  # before the user's id
 
 
-def _list_name() -> str:
-    """Each home directory has its own list, because users may share a volume, and all may have one id in containers."""
-    return "runs." + sha256(os.fsencode(os.path.expanduser("~"))).hexdigest()[:12]
+def note_run(folder: Path, data: Path, visible: Collection[Path]) -> str:
+    """List a run's directory at the top of its volume, if that can outlast this node's own records.
 
-
-def note_run(folder: Path, data: Path, visible: Collection[Path]) -> None:
-    """List a run's directory as high on its volume as possible, if the volume can outlast this node's own records."""
+    Returns a warning if a later node may not find the directory.
+    """
     folder = folder.resolve()
     mount = mount_at(folder)
-    if not _is_volume(mount) or all(mount_at(Path(each)) == mount for each in (data, os.path.expanduser("~"))):
-        return
+    is_with_records = all(mount_at(Path(each)) == mount for each in (data, os.path.expanduser("~")))
+    if is_with_records or mount.point == "/" or mount.is_on_server:
+        return ""
+    if _is_volume(mount) and _mark(folder, Path(mount.point), visible):
+        return ""
+    if is_in_memory(folder):  # nobody expects that to outlast a container
+        return ""
+    return (
+        f"warning: {folder} cannot be recorded on its volume, so `spore safe` may miss it once {data} is lost;"
+        " use a subdirectory of a writable volume as --dir"
+    )
+
+
+def _mark(folder: Path, volume: Path, visible: Collection[Path]) -> bool:
+    """Record a directory where `_listed_on` looks. Returns whether it will be found."""
+    if folder == volume:
+        return _takes_label(folder)
     for base in reversed(folder.parents):
         is_visible = any(base.is_relative_to(each.resolve()) for each in visible)
-        if base.is_relative_to(mount.point) and not is_visible:
+        if volume in (base, base.parent) and not is_visible:
             with suppress(OSError):
                 make_trusted(base / ASIDE, base)
                 hide_in_checkout(base / ASIDE)
-                add_to_list(_list_name(), str(folder.relative_to(base)), str(base / ASIDE))
-                if folder in _listed_in(base):
-                    return
+                add_to_list(f"{LIST_PREFIX}{os.geteuid()}", str(folder.relative_to(base)), str(base / ASIDE))
+                if folder in _listed_on(volume):
+                    return True
+    return False
+
+
+def _takes_label(folder: Path) -> bool:
+    with suppress(OSError):
+        os.setxattr(folder, f"{LABEL_PREFIX}probe", b"")
+        with suppress(OSError):  # another host of the job may have removed it
+            os.removexattr(folder, f"{LABEL_PREFIX}probe")
+        return True
+    return False
 
 
 def _is_volume(mount: Mount) -> bool:
-    return not _NO_VOLUME.fullmatch(f"{mount.type} {mount.point}")
+    return not (mount.is_on_server or _NO_VOLUME.fullmatch(f"{mount.type} {mount.point}"))
 
 
-def _listed_in(base: Path) -> list[Path]:
-    """Return the directories that `note_run` has listed in `base`. Raises OSError."""
-    if not (os.path.exists(base / ASIDE) and is_trusted(base / ASIDE, base)):
-        return []
-    paths = ((base / path).resolve() for path in listed(_list_name(), str(base / ASIDE)))
-    return [path for path in paths if path.is_relative_to(base)]
+def _listed_on(volume: Path) -> set[Path]:
+    """Return the directories that this user has listed on a volume, or for root those of all users. Raises OSError."""
+    bases = [volume]
+    if not os.access(volume, os.W_OK) or os.path.exists(volume / ASIDE):  # which may be another user's
+        with suppress(OSError):
+            bases += volume.iterdir()
+    folders: set[Path] = set()
+    for base in bases:
+        if os.path.exists(base / ASIDE) and is_trusted(base / ASIDE, base):
+            for file in filter(os.path.isfile, (base / ASIDE).glob(f"{LIST_PREFIX}{os.geteuid() or '*'}")):
+                paths = ((base / path).resolve() for path in listed(file.name, str(file.parent)))
+                folders.update(path for path in paths if path.is_relative_to(base))
+    return folders
 
 
-async def earlier_runs(agent: Agent, projects: Collection[str], ignore: Sequence[str] = ()) -> dict[str, str]:
-    """Return the watch of each directory of a run that none of the machine's other nodes knows. Raises OSError."""
-    volumes = [
-        mount.point for mount in all_mounts() if _is_volume(mount) and not ignores_directory(mount.point, ignore)
-    ]
+async def earlier_runs(
+    agent: Agent, projects: Collection[str], ignore: Sequence[str], pending: dict[str, Reason]
+) -> dict[str, str]:
+    """Return the watch of each directory of a run that none of the machine's other nodes knows. Raises OSError.
+
+    A volume that fails or hangs stays in `pending`.
+    """
     own = [each.path for each in agent.watches.registry.registrations if each.is_attempt]
-    found = await in_thread(partial(_recorded_runs, projects, own, volumes, agent.directory))
-    unlabelled = await in_thread(lambda: set(filter(_keeps_no_label, volumes)))
+    found = await in_thread(partial(_runs_near, projects, own, agent.directory))
+    unlabelled = set()
+    for volume in {mount.point for mount in all_mounts() if _is_volume(mount)}:
+        if ignores_directory(volume, ignore):
+            continue
+        skip = shell.command("spore", "safe", "--ignore", f"{glob.escape(volume)}/*")
+        shown = os.path.join(volume, ASIDE)
+        pending[shown] = Reason(Code.UNCONFIRMED, f"could not be searched for earlier runs; `{skip}` skips the volume")
+        folders = await in_thread(partial(_listed_on, Path(volume)))
+        found |= await in_thread(partial(_watches_of, folders, {Path(volume)}, agent.directory))
+        if await in_thread(partial(_keeps_no_label, volume)):
+            unlabelled.add(volume)
+        del pending[shown]
     view = agent.core.streams
     while (found or unlabelled) and agent.core.members.has_contact():  # a new node must first learn of the snapshots
         if view.is_up_to_date() or view.level_with(since_ms=1):
@@ -113,10 +159,8 @@ def _keeps_no_label(volume: str) -> bool:
     return False
 
 
-def _recorded_runs(
-    projects: Collection[str], own: Collection[str], volumes: Collection[str], data: Path
-) -> dict[str, str]:
-    """Read the records around the projects, above this node's `own` runs, and in the lists of the volumes."""
+def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> dict[str, str]:
+    """Read the records around the projects, and above this node's `own` runs."""
     bases = {base for folder in map(Path, (*projects, *own)) for base in (folder, *folder.parents)}
     for project in map(Path, projects):
         bases.update(_subdirectories(project, project))
@@ -124,14 +168,11 @@ def _recorded_runs(
     for base in bases:
         served = map(served_by, _subdirectories(base / ASIDE, base))
         folders.update(folder for folder in served if folder and folder.is_relative_to(base))
-    bases.update(map(Path, volumes))
-    tops = {*bases}
-    for volume in map(Path, volumes):
-        if not os.access(volume, os.W_OK) or os.path.exists(volume / ASIDE):  # which may be another user's
-            with suppress(OSError):
-                tops.update(volume.iterdir())
-    for top in tops:
-        folders.update(_listed_in(top))
+    return _watches_of(folders, bases, data)
+
+
+def _watches_of(folders: set[Path], bases: set[Path], data: Path) -> dict[str, str]:
+    """Read the labels of runs' `folders`, and of the `bases` that may be such directories too."""
     found = {}
     for folder in folders | bases:
         record = Provenance.read(folder, data)

@@ -151,7 +151,7 @@ class FileCheck:
 
         found = {}
         if self.covers_machine or self.projects:
-            found = await earlier_runs(self._agent, self.projects, self._ignore)
+            found = await earlier_runs(self._agent, self.projects, self._ignore, self.pending)
         places = Places(self._agent, self._ignore, self.elsewhere, until, found)
         try:
             await in_thread(partial(places.walk, self.covers_machine))

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
@@ -18,11 +19,14 @@ from storage import mounts
 from tests.support.core.cores import record
 from tests.support.known_faults import known_fault
 
+NO_VOLUME = earlier_runs._NO_VOLUME
+
 
 @pytest.fixture(autouse=True)
 def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "mountinfo").write_text(f"1 0 0:1 / / rw - overlay none\n2 1 0:2 / {tmp_path}/volume rw - xfs /dev/b\n")
     monkeypatch.setattr(mounts, "MOUNTS_FILE", tmp_path / "mountinfo")
+    monkeypatch.setattr(earlier_runs, "_NO_VOLUME", re.compile("overlay /"))  # this one is in a temporary directory
     return tmp_path / "volume"
 
 
@@ -35,13 +39,13 @@ def runs_found(data: Path, *projects: Path, stored: str = "") -> dict[str, str]:
     agent.run_monitor.index.names = lambda: ["run7"] if level_with.call_count == 2 else []
     agent.core.streams.names.return_value = ["watch/run7"]
     agent.core.streams.snapshots.return_value = [record("file/index", 1, meta=Summary(path=stored).meta())]
-    return asyncio.run(earlier_runs.earlier_runs(agent, [*map(str, projects)]))
+    return asyncio.run(earlier_runs.earlier_runs(agent, [*map(str, projects)], (), {}))
 
 
 def recorded(folder: Path, data: Path) -> Path:
     folder.mkdir(parents=True)
     private = make_private_directory(folder, data)
-    earlier_runs.note_run(folder, data, [folder])
+    assert not earlier_runs.note_run(folder, data, [folder])
     Provenance("run7", "run7").write(folder, data)
     return private
 
@@ -103,12 +107,46 @@ def test_a_mount_point_without_attributes_is_found_by_its_snapshots(
     tmp_path: Path, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "getxattr", MagicMock(side_effect=OSError(errno.ENOTSUP, "not supported")))
+    monkeypatch.setattr(os, "setxattr", os.getxattr)
     volume.mkdir()
-    earlier_runs.note_run(volume, tmp_path / "lost", [volume])
+    assert "may miss it" in earlier_runs.note_run(volume, tmp_path / "lost", [volume])
     Provenance("run7", "run7").write(volume, tmp_path / "lost")
     assert runs_found(tmp_path / "new", stored=str(volume)) == {str(volume): "run7"}
     with known_fault("Earlier run in a pod"):
         assert runs_found(tmp_path / "new")
+
+
+def test_a_run_of_another_home_is_found(tmp_path: Path, volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    recorded(volume / "a/b/first", tmp_path / "lost")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert runs_found(tmp_path / "new")
+
+
+def test_a_run_that_cannot_be_listed_gets_a_warning(tmp_path: Path, volume: Path) -> None:
+    (volume / "a/b/first").mkdir(parents=True)
+    for base in (volume, volume / "a"):
+        (base / ".spore-aside").touch()
+    assert "may miss it" in earlier_runs.note_run(volume / "a/b/first", tmp_path / "lost", [])
+
+
+def test_a_file_server_gets_no_list_and_is_not_searched(tmp_path: Path, volume: Path) -> None:
+    mounts.MOUNTS_FILE.write_text(mounts.MOUNTS_FILE.read_text().replace("- xfs", "- nfs4"))
+    recorded(volume / "a/b/first", tmp_path / "elsewhere")
+    assert os.listdir(volume) == ["a"]
+    assert not runs_found(tmp_path / "new")
+
+
+def test_the_mounts_of_other_tests_are_not_searched() -> None:
+    assert NO_VOLUME.fullmatch("tmpfs /tmp/pytest-of-root/volume")
+    assert not NO_VOLUME.fullmatch("fuse /tmp/outputs")
+
+
+def test_a_volume_that_fails_is_named(tmp_path: Path, volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(earlier_runs, "_listed_on", MagicMock(side_effect=TimeoutError))
+    pending = {}
+    with pytest.raises(TimeoutError):
+        asyncio.run(earlier_runs.earlier_runs(MagicMock(directory=tmp_path), [], (), pending))
+    assert f"--ignore '{volume}/*'" in pending[f"{volume}/.spore-aside"]
 
 
 def test_the_tests_share_no_list_of_nodes() -> None:
