@@ -404,6 +404,8 @@ class Eviction:
 
         if self.deletions.evict(record.digest, asking.confirmed, report):
             self._freed_bytes += record.size
+            replicas = (each for each in asking.confirmed.values() if each.store != self.backlog.origin_store(record))
+            self.inbound.policy.has_left_to_rentals |= all(each.ephemeral for each in replicas)
 
     # --- confirming ---
 

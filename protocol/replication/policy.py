@@ -50,6 +50,7 @@ class Policy:
         self.capabilities = Capabilities(ctx, members)
         self.lineages = Lineages(ctx)
         self.windows = Windows(ctx, declarations)
+        self.has_left_to_rentals = False  # since the start, we have evicted a copy that only ephemeral nodes confirmed
 
     def boot(self) -> None:
         """Load the pins and broadcasts. Also called after a failed commit, which may have invalidated them."""
@@ -318,7 +319,13 @@ class Policy:
             return False
         stores = (self.ctx.store, self.backlog.origin_store(record))
         replicas = [held for held in holdings if held.store not in stores and members.counts(held.node, held.store)]
-        return bool(replicas) and all(members.is_ephemeral(held.node) for held in replicas) and self.is_target(record)
+        is_exposed = bool(replicas) and all(members.is_ephemeral(held.node) for held in replicas)
+        return is_exposed and self.is_target(record) and not self._was_evicted(record.digest)
+
+    def _was_evicted(self, digest: Digest) -> bool:
+        """Whether we gave up some content for space. Fetching it would fill the disk, which would evict it again."""
+        own = self.ctx.catalog.statements_by(digest, [self.ctx.node]) if self.has_left_to_rentals else ()
+        return any(held.store == self.ctx.store and not held.present for held in own)
 
     def receives_for_store(self) -> bool:
         """Whether this node fetches for its store. In an NFS group, the first eligible node in name order does."""

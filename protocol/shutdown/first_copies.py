@@ -137,8 +137,11 @@ class FirstCopies:
         if any(self._small[route].left_bytes > BESIDE_BYTES for route in small_leader):
             leaders = []
         running = {each.offer.transfer for each in leaders}
+        is_evacuating = self.outbound.held
+        sends_own = is_evacuating and any(not (each.offer.asked or each.is_stalled) for each in self.sending.values())
         for transfer, each in self.sending.items():
-            is_paused = bool(leaders or small_leader) and transfer not in running and not each.is_stalled
+            must_wait = bool(leaders or small_leader) or (sends_own and each.offer.asked)
+            is_paused = must_wait and transfer not in running and not each.is_stalled
             if is_paused != each.is_paused:
                 each.is_paused, each.since_ms = is_paused, self.ctx.now_ms
                 each.rate.samples.clear()
@@ -147,7 +150,7 @@ class FirstCopies:
             pause = PauseSends((*routes, *(small_leader or small)), all_but=True)
         else:
             uploads = [each.offer for each in self.sending.values() if each.is_paused and each.offer.uploading]
-            pause = PauseSends(tuple(offer.route for offer in uploads if not offer.asked))
+            pause = PauseSends(tuple(offer.route for offer in uploads if is_evacuating or not offer.asked))
         if pause != self._pause:
             self._pause = pause
             self.ctx.emit(pause)

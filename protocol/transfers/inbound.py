@@ -307,7 +307,7 @@ class Inbound:
         can_take = self.members.own.accepting and not self.stopping and len(self.wanted) < WANTED_MAX
         is_needless = self.ctx.holds(record.digest) or self.policy.enough(record)
         if can_take and not is_needless and not self.policy.refusal(record):
-            self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms, optional=True))
+            self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms, optional=True, is_for_peer=True))
 
     def fetch_for_user(self, request: int, record: Record, direct: bool = False) -> None:
         """Fetch an artifact into staging for `spore get`, without becoming a holder."""
@@ -400,6 +400,8 @@ class Inbound:
                 continue  # it was deleted since the first attempt, or its save was skipped
             if wanted.optional and self._has_left_window(wanted.record):
                 continue
+            if wanted.is_for_peer and self.policy.enough(wanted.record) and not self._is_placed_here(digest):
+                continue
             self.wanted[digest] = wanted  # moves it to the end of the queue
             sources = holders(self.ctx, self.members, digest, wanted.offered_by)
             if self._awaits_offer(wanted, sources):
@@ -410,9 +412,10 @@ class Inbound:
 
     def _has_left_window(self, record: Record) -> bool:
         """Whether newer artifacts have made a queued download needless, under all names of its content."""
-        if not self.policy.windows.excludes(record):
-            return False
-        return not any(map(self.policy.places_here, self.ctx.catalog.sharers(record.digest)))
+        return self.policy.windows.excludes(record) and not self._is_placed_here(record.digest)
+
+    def _is_placed_here(self, digest: Digest) -> bool:
+        return any(map(self.policy.places_here, self.ctx.catalog.sharers(digest)))
 
     def _choose_source(self, wanted: Wanted, sources: list[NodeId], held_counts: Counter[NodeId]) -> NodeId:
         """Choose the holder to ask. After the first attempt, the holders are tried in turn."""

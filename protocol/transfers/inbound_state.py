@@ -61,6 +61,7 @@ class Wanted:
     tries: int = 0  # attempts so far
     unconnected_ms: int = 0  # when a holder first had no session; 0: never
     optional: bool = False  # see `Incoming`
+    is_for_peer: bool = False  # a peer lacked copies of it, and may have asked other stores too
     is_backlog: bool = False  # we learned of this broadcast artifact late, so it may wait for newer ones
     unbatched_until_ms: int = 0  # it has failed, so it is fetched alone, which tries all holders and transports
 

@@ -9,7 +9,7 @@ from protocol.fleet import Host, Kind
 from protocol.transfers.inbound_state import PUSH_GRACE_MS
 from protocol.transfers.indirect_queries import FETCH_MS
 from tests.support.core.cores import NOW, Bench, fleet, holding, only, private, record, sent
-from tests.support.core.eviction import FULL, questions, swept
+from tests.support.core.eviction import FINE, FULL, confirms, questions, swept
 from tests.support.core.series import name
 from tests.support.known_faults import known_fault
 
@@ -49,6 +49,17 @@ def test_only_a_full_disk_leaves_an_old_checkpoint_to_rentals(is_full):
     assert bool(questions(out)) == is_full
 
 
+def test_a_store_does_not_fetch_again_what_its_full_disk_has_left_to_rentals():
+    holdings = [holding(node, 5) for node in ("alpha", *RENTALS)]
+    alpha = home(Kind("one"), MADE, *holdings, places=[private(5)])
+    swept(alpha, FULL)
+    assert only(confirms(alpha, *RENTALS, "beta"), f.Unlink)
+    assert not alpha.core.ctx.holds(MADE.digest)
+    out = swept(alpha, FINE, after_ms=60_000) + alpha.tick(PUSH_GRACE_MS)
+    assert only(out, f.Scan)
+    assert not sent(out, m.UploadRequest)
+
+
 @pytest.mark.parametrize(
     ("asker", "holder", "is_offered"), [("beta", "gamma", True), ("beta", "zeta", False), ("gamma", "delta", False)]
 )
@@ -58,6 +69,20 @@ def test_a_preempted_rental_hands_a_persistent_store_what_only_rentals_hold(aske
     alpha.boot().connect("beta", "zeta").connect(*RENTALS, ephemeral=True)
     alpha.done(e.Notice(alpha.now_ms + 60_000, "soon"))
     assert bool(sent(alpha.hears(asker, m.UploadRequest(1, (MADE.digest,))), m.Offer)) == is_offered
+
+
+def test_a_preempted_rental_pauses_a_replica_for_the_second_copy_of_its_own_data():
+    alpha = Bench(of=fleet(Host("alpha", ephemeral=True), kinds=(Kind("one"),)))
+    alpha.has(MADE, holding("alpha", 5), places=[private(5)]).boot().connect("beta", "gamma")
+    own = alpha.accepted("one/own", 6)
+    alpha.receipt("beta", own)
+    alpha.done(e.Notice(alpha.now_ms + 60_000, "soon"))
+    alpha.hears("beta", m.UploadRequest(1, (MADE.digest,)))
+    for peer, offered in (("beta", MADE), ("gamma", own)):
+        alpha.hears(peer, m.Take(alpha.offer_of(peer, offered).transfer, ("",), ((),)))
+    assert only(alpha.done(e.SendsMeasured(())), f.PauseSends) == [f.PauseSends((("beta", MADE.digest),))]
+    alpha.receipt("gamma", own)
+    assert only(alpha.done(e.SendsMeasured(())), f.PauseSends) == [f.PauseSends()]
 
 
 def behind_nat() -> Bench:
@@ -84,6 +109,14 @@ def test_a_store_behind_nat_fetches_a_queried_version_that_lacks_copies(holders,
     alpha = behind_nat().has(made, *(holding(node, 5) for node in ("gamma", *holders)))
     out = alpha.hears("beta", m.IndirectQuery("gamma", "alpha", (made.key,), answer=False)) + alpha.tick()
     assert bool(only(out, f.Reserve)) == is_fetched
+
+
+def test_a_store_behind_nat_forgets_a_queried_version_that_gets_its_copies_elsewhere():
+    made = record("one/file", 5, "gamma", NOW - 600_000)
+    alpha = behind_nat().has(made)
+    alpha.hears("beta", m.IndirectQuery("gamma", "alpha", (made.key,), answer=False))
+    out = alpha.told("beta", holding("beta", 5), holding("delta", 5)) + alpha.tick()
+    assert not only(out, f.Reserve)
 
 
 def test_a_store_behind_nat_fetches_a_queried_version_that_its_origin_has_not_announced():
