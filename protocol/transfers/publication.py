@@ -410,7 +410,11 @@ class Publications:
         if place.private and self.policy.is_inherited(record):
             return True
         own = record.origin == self.ctx.node
-        is_delivered = self.policy.is_inherited(record) and record.key not in self._followed
+        if place.private or is_per_node_file(self.ctx, record.name):
+            is_predecessors = self.policy.is_inherited(record)
+        else:
+            is_predecessors = self.policy.lineages.is_from_predecessor(record)  # also if our role does not want it
+        is_delivered = is_predecessors and record.key not in self._followed
         if own and ROTATED_MARK not in record.meta and not is_delivered:
             return False
         before = self.ctx.place(place.path) if own or names_removed(record) else None

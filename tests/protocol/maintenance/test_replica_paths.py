@@ -8,6 +8,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.catalog import SHARERS_MAX
 from protocol.fleet import Kind
+from protocol.replication.lineage import lineage_of
 from protocol.replication.path_rule import deleted_parents, files_of, names_at
 from protocol.values import (
     DELETED_BYTES,
@@ -253,6 +254,16 @@ def test_a_predecessors_put_is_wanted_although_that_machine_announced_no_copy() 
     put = record("net/nets/a", 5, "alpha", meta=(("lineage", "another"),))
     alpha = Bench(of=fleet(kinds=KINDS)).has(put, holding("beta", 5)).boot().connect("beta")
     assert alpha.core.policy.places_here(put)
+
+
+@pytest.mark.parametrize("is_predecessors", [False, True])
+def test_a_predecessors_put_becomes_a_replica_although_the_role_does_not_want_it(is_predecessors: bool) -> None:
+    lineage = "another" if is_predecessors else lineage_of(store_of("alpha"))
+    put = record("brief/brief/a", 5, "alpha", meta=(("lineage", lineage),))
+    alpha = node([put], [private(5)])
+    alpha.has(holding("alpha", 5)._replace(store=store_of("former"), present=False))
+    alpha.handle(e.Published(1, ((put, place("brief/a", 5)),), ()))
+    assert alpha.core.ctx.place("brief/a").published == is_predecessors
 
 
 def test_a_found_original_is_deleted_although_an_equal_file_was_announced_after_the_tombstone() -> None:
