@@ -591,7 +591,8 @@ class Inbound:
             return
         again = not wanted.optional or self.policy.places_here(record)
         if self._failures.should_report(record.digest, why, self.ctx.now_ms):
-            what = "was not fetched and will be tried again" if again else "was not fetched and is not needed here"
+            need = "is not needed here" if self.policy.enough(record) else "still lacks copies"
+            what = f"was not fetched and {'will be tried again' if again else need}"
             self.ctx.report("warning", "fetch_failed", f"{record.name} {what}: {why}")
         if again:
             self.wanted[record.digest] = replace(wanted, due_ms=self.ctx.now_ms + RETRY_MS, offered_by="")

@@ -125,3 +125,17 @@ def test_a_store_behind_nat_fetches_a_queried_version_that_its_origin_has_not_an
     out = alpha.hears("beta", m.IndirectQuery("gamma", "alpha", (made.key,), answer=False)) + alpha.tick()
     with known_fault("Free space only behind NAT"):
         assert only(out, f.Reserve)
+
+
+def test_a_failed_fetch_for_a_peer_says_once_that_the_version_lacks_copies():
+    made = record("one/file", 5, "gamma", NOW - 600_000)
+    alpha = behind_nat().has(made, holding("gamma", 5))
+    reports = []
+    for _ in range(2):
+        out = alpha.hears("beta", m.IndirectQuery("gamma", "alpha", (made.key,), answer=False)) + alpha.tick()
+        (reserve,) = only(out, f.Reserve)
+        out += alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",)))
+        out += alpha.handle(e.Arrived("alpha", reserve.transfer, (), ((made, "every relay is full"),)))
+        reports += [report for report in only(out, f.Report) if report.event == "fetch_failed"]
+    (report,) = reports
+    assert "still lacks copies" in str(report)
