@@ -19,10 +19,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.agent.safety.nodes import other_nodes
+from node.agent.safety.nodes import other_nodes, stands_for_machine
 from node.capture.watch.registry import FILE_NAME, RegistryError, read_registrations
 from node.capture.watch.threads import in_thread
-from node.external.mirror.endpoint.user_lists import add_to_list, listed
+from node.external.mirror.endpoint.user_lists import RUNS, add_to_list, listed
 from node.saves.formats import DamagedError, read_whole
 from node.saves.private_directory import (
     ALIVE,
@@ -54,14 +54,19 @@ LIST_PREFIX = "runs."  # before the user's id
 
 
 def note_run(folder: Path, data: Path, visible: Collection[Path]) -> str:
-    """List a run's directory at the top of its volume, if that can outlast this node's own records.
+    """List a run's directory at the top of its volume if that can outlast the home directory, and else in the latter.
 
     Returns a warning if a later node may not find the directory.
     """
     folder = folder.resolve()
     mount = mount_at(folder)
     is_with_records = all(mount_at(Path(each)) == mount for each in (data, os.path.expanduser("~")))
-    if is_with_records or mount.point == "/" or mount.is_on_server:
+    if mount.is_on_server:
+        return ""
+    if is_with_records or mount.point == "/":
+        with suppress(OSError):
+            if stands_for_machine(data):
+                add_to_list(RUNS, str(folder))
         return ""
     if _is_volume(mount) and _mark(folder, Path(mount.point), visible):
         return ""
@@ -160,11 +165,11 @@ def _keeps_no_label(volume: str) -> bool:
 
 
 def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> dict[str, str]:
-    """Read the records around the projects, and above this node's `own` runs."""
+    """Read the records around the projects, above this node's `own` runs, and of the runs in the user's list."""
     bases = {base for folder in map(Path, (*projects, *own)) for base in (folder, *folder.parents)}
     for project in map(Path, projects):
         bases.update(_subdirectories(project, project))
-    folders: set[Path] = set()
+    folders = set(map(Path, listed(RUNS) if stands_for_machine(data) else ()))
     for base in bases:
         served = map(served_by, _subdirectories(base / ASIDE, base))
         folders.update(folder for folder in served if folder and folder.is_relative_to(base))

@@ -44,6 +44,12 @@ streams/ has the snapshots of watched directories and live databases. Do not del
 """
 
 
+class ObjectUrl(str):
+    """The URL of a verified object, with the ETag that it had then."""
+
+    etag: str
+
+
 class BucketCopy:
     """Reads and writes artifact versions in one bucket. Raises BucketError, and StoreError for local data.
 
@@ -68,7 +74,7 @@ class BucketCopy:
             check_access(self.bucket, self.keys.readme, README)
         return self._features
 
-    def find(self, record: Record, path: str, is_newest: bool) -> str | None:
+    def find(self, record: Record, path: str, is_newest: bool) -> ObjectUrl | None:
         """Return the URL of this version, or of a later one with the same content, or None if there is neither."""
         newest = self.keys.newest(path, record)
         if record.state is not State.LIVE:
@@ -80,11 +86,11 @@ class BucketCopy:
         if is_newest and _may_overwrite(there, record):
             return self._url(self.bucket.stat(newer), record)
         if is_newest and there is not None and _is_like(there, record):
-            return self.bucket.named(there.key)
+            return self._verified(there)
         kept = self.keys.kept(newest, version_of(record))
         return self._url(self.bucket.stat(kept), record) or self._url(self.bucket.stat(newer), record)
 
-    def put(self, record: Record, path: str, is_newest: bool, source: Source) -> str:
+    def put(self, record: Record, path: str, is_newest: bool, source: Source) -> ObjectUrl:
         """Upload a version. Return its URL once the bucket has verified the bytes and a lookup finds the version."""
         assert not is_composite(record.name), "a part must never be stored under the name of its stream"
         newest = self.keys.newest(path, record)
@@ -178,10 +184,20 @@ class BucketCopy:
         with suppress(ObjectConflictError):
             self.bucket.put(key, content)
 
-    def _url(self, there: Info | None, record: Record) -> str | None:
+    def _url(self, there: Info | None, record: Record) -> ObjectUrl | None:
         if there is None or there.size != record.size or version_in(there.metadata) != version_of(record):
             return None
-        return self.bucket.named(there.key)
+        return self._verified(there)
+
+    def _verified(self, there: Info) -> ObjectUrl:
+        url = ObjectUrl(self.bucket.named(there.key))
+        url.etag = etag_of(there)
+        return url
+
+
+def etag_of(info: Info) -> str:
+    """Return a value that changes when an object is overwritten, also on a store without ETags."""
+    return info.etag or str(info.modified)
 
 
 def _may_overwrite(there: Info | None, record: Record) -> bool:

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from itertools import islice
 from os.path import commonpath, dirname, join
 
-from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.bucket_copy import BucketCopy, etag_of
 from protocol.values import Record, State
 
 LISTED_PER_VERSION_MAX = 20  # among more objects of others, parallel requests for single versions are faster
 
 
 def unlisted(
-    copy: BucketCopy, path_of: Callable[[Record], str | None], records: Sequence[Record], until: float
+    copy: BucketCopy, path_of: Callable[[Record], str | None], etags: Mapping[Record, str], until: float
 ) -> list[Record]:
-    """List the common directory of each kind's keys, and return the versions not seen. Blocks; raises BucketError."""
+    """List each kind's keys, and return the versions not seen with their ETags. Blocks; raises BucketError."""
     groups: dict[tuple[str, State], list[tuple[str, Record]]] = defaultdict(list)
     lacking = []
-    for record in records:
+    for record in etags:
         if path := path_of(record):
             newest = copy.keys.newest(path, record)
             key = newest if record.state is State.LIVE else copy.keys.removed(newest, record)
@@ -29,10 +29,10 @@ def unlisted(
             lacking.append(record)
     for group in groups.values():
         prefix = join(commonpath([dirname(key) for key, _ in group]), "")
-        awaited = {(key, record.size) for key, record in group}
+        awaited = {(key, record.size, etags[record]) for key, record in group}
         for info in islice(copy.bucket.objects(prefix), LISTED_PER_VERSION_MAX * len(group)):
-            awaited.discard((info.key, info.size))
+            awaited.discard((info.key, info.size, etag_of(info)))
             if not awaited or time.monotonic() > until:
                 break
-        lacking += [record for key, record in group if (key, record.size) in awaited]
+        lacking += [record for key, record in group if (key, record.size, etags[record]) in awaited]
     return lacking

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.bucket_copy import BucketCopy, ObjectUrl
 from node.external.backup.contents import with_content
 from node.external.backup.streams.targets import BucketTarget
 from node.external.objectstore.configured import location_in
@@ -63,11 +63,11 @@ class BucketIo:
         """Check access to the bucket, and return the store's features."""
         return await self.run((await self.open()).probe)
 
-    async def find(self, record: Record, path: str, is_newest: bool) -> str | None:
+    async def find(self, record: Record, path: str, is_newest: bool) -> ObjectUrl | None:
         assert self._copy is not None
         return await self.run(partial(self._copy.find, record, path, is_newest))
 
-    async def put(self, record: Record, path: str, is_newest: bool) -> str:
+    async def put(self, record: Record, path: str, is_newest: bool) -> ObjectUrl:
         """Upload a version. Content that is not local is fetched first and discarded afterwards."""
         assert self._copy is not None
         put = partial(self._copy.put, record, path, is_newest)

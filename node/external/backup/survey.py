@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
 PAUSE_SECONDS = 600.0  # before each survey; a new node has its peers' records by then
+PAUSE_SECONDS_MAX = 24 * 3600.0
 LISTED_SECONDS = 0.1  # added for each listed object, so a million are listed about once a day
 READ_SECONDS = 5.0  # added for each object that needed requests of its own
 RECENT_SECONDS = 300  # the record and the copies of a younger object may still be on their way
@@ -54,7 +55,7 @@ class BucketSurvey:
 
     async def run(self, is_our_turn: Callable[[], bool]) -> None:
         while True:
-            await asyncio.sleep(self._pause_seconds)
+            await asyncio.sleep(min(self._pause_seconds, PAUSE_SECONDS_MAX))
             self._pause_seconds = PAUSE_SECONDS
             if self._kinds() and is_our_turn() and not self._context.core.anti_entropy.is_catching_up():
                 with suppress(BucketError):  # the uploads report a failing bucket

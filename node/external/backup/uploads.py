@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from node.config.storages import PRIVATE_CLUSTER
 from node.external.backup.backlog import QUEUED, Backlog, Item, QueueKey
+from node.external.backup.bucket_copy import ObjectUrl
 from node.external.backup.contents import NoBytesError
 from node.external.backup.listing import unlisted
 from node.external.backup.objects import is_aside
@@ -135,12 +136,16 @@ class Uploads:
         return self.streams.has_loose(record) or self.context.core.streams.retirements.covers(record)
 
     async def unlisted(self, records: Sequence[Record], until: float) -> list[Record]:
-        """Return the versions whose key and size the bucket has not listed by the monotonic time `until`."""
+        """Return the versions that the bucket has not listed as unchanged by the monotonic time `until`."""
         with suppress(BucketError, TimeoutError):  # the requests for single versions then say why
             async with asyncio.timeout_at(until):
                 if not self.trouble:
                     copy = await self.sending.open()
-                    return await self.sending.run(partial(unlisted, copy, self.path_of, records, until))
+                    etags: dict[Record, str] = {}
+                    for first in range(0, len(records), PAGE):
+                        etags |= {each: self.cache.etag(self.key, each.key) for each in records[first : first + PAGE]}
+                        await asyncio.sleep(0)
+                    return await self.sending.run(partial(unlisted, copy, self.path_of, etags, until))
         return list(records)
 
     def count(self, files: int, size_bytes: int) -> None:
@@ -327,9 +332,10 @@ class Uploads:
         if url is None:
             item.checks += 1
             return self._pause(item, item.checks)
-        item.url = url
+        item.url = str(url)
         self._behind.pop(item.path, None)
         self.cache.add(self.key, record.key)
+        self.cache.set_etag(self.key, record.key, url.etag)
         self.context.post(BackupVerified(self.key, (record.key,)))
         if is_newest and is_aside(url) and self.is_newest(record):
             self.cache.add(self._aside_key, record.key)
@@ -363,7 +369,7 @@ class Uploads:
             )
         return step
 
-    async def _send(self, item: Item, is_newest: bool) -> str:
+    async def _send(self, item: Item, is_newest: bool) -> ObjectUrl:
         record = item.record
         self._in_flight[item.path], item.why = item, NO_REASON
         try:

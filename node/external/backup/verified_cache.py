@@ -22,6 +22,12 @@ PRAGMA synchronous = OFF;
 CREATE TABLE IF NOT EXISTS verified (
     place TEXT, name TEXT, hlc INTEGER, origin TEXT, PRIMARY KEY (place, name, hlc, origin)
 ) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS etags ( -- not a column of `verified`, into which 0.6.0 inserts four values
+    place TEXT, name TEXT, hlc INTEGER, origin TEXT, etag TEXT, PRIMARY KEY (place, name, hlc, origin)
+) WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS forget_etag AFTER DELETE ON verified BEGIN
+    DELETE FROM etags WHERE place = old.place AND name = old.name AND hlc = old.hlc AND origin = old.origin;
+END;
 """
 _ONE = "place = ? AND name = ? AND hlc = ? AND origin = ?"
 _BETWEEN = "place = ? AND (name, hlc, origin) > (?, ?, ?) AND (name, hlc, origin) <= (?, ?, ?)"
@@ -43,6 +49,13 @@ class VerifiedCache:
 
     def add(self, place: str, key: RecordKey) -> None:
         self._run("INSERT OR IGNORE INTO verified VALUES (?, ?, ?, ?)", place, *key)
+
+    def etag(self, place: str, key: RecordKey) -> str:
+        rows = self._run(f"SELECT etag FROM etags WHERE {_ONE}", place, *key)  # noqa: S608
+        return rows[0][0] if rows else ""
+
+    def set_etag(self, place: str, key: RecordKey, etag: str) -> None:
+        self._run("INSERT OR REPLACE INTO etags VALUES (?, ?, ?, ?, ?)", place, *key, etag)
 
     def add_all(self, place: str, keys: Collection[RecordKey]) -> None:
         ordered = list(keys)

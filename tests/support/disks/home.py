@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from node.external.mirror.endpoint.user_lists import DESTINATIONS, NODES
+from node.external.mirror.endpoint.user_lists import DESTINATIONS, NODES, RUNS
 
 
 def imitate_home(real: Path, home: Path) -> None:
@@ -12,7 +12,7 @@ def imitate_home(real: Path, home: Path) -> None:
     home.chmod(0o755)  # some tests run programs as another user
     state = home / ".local/state/spore"
     state.mkdir(parents=True)
-    for name in (NODES, DESTINATIONS):
+    for name in (NODES, DESTINATIONS, RUNS):
         (state / name).symlink_to(os.devnull)
     with suppress(OSError):
         (real / ".cache").mkdir(exist_ok=True)  # so that what the tests build outlasts them

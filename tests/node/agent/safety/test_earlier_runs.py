@@ -122,6 +122,21 @@ def test_a_run_of_another_home_is_found(tmp_path: Path, volume: Path, monkeypatc
     assert runs_found(tmp_path / "new")
 
 
+@pytest.mark.parametrize("disk", ["system", "volume"])
+def test_a_run_on_the_disk_of_a_lost_data_directory_is_found(tmp_path: Path, monkeypatch, disk: str) -> None:
+    monkeypatch.setenv("HOME", f"{tmp_path}/{disk}/home")
+    recorded(tmp_path / disk / "a/b/first", tmp_path / disk / "lost")
+    assert runs_found(tmp_path / "new") == {f"{tmp_path}/{disk}/a/b/first": "run7"}
+
+
+def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> None:
+    folder = volume / "a/b/first"
+    folder.mkdir(parents=True)
+    found = runs_found(tmp_path / "new", stored=str(folder))
+    with known_fault("Earlier run in a pod"):
+        assert found
+
+
 def test_a_run_that_cannot_be_listed_gets_a_warning(tmp_path: Path, volume: Path) -> None:
     (volume / "a/b/first").mkdir(parents=True)
     for base in (volume, volume / "a"):

@@ -118,9 +118,10 @@ def test_a_bucket_confirms_many_files_with_few_requests(monkeypatch, hurried, lo
     buckets.bring = AsyncMock(wraps=buckets.bring)
     copy = Mock(keys=Keys("top"))
     stored = [each for each in files if each not in buckets.lost]
-    copy.bucket.objects.return_value = [Info(f"top/{each.name}", each.size, "", 0) for each in stored]
+    copy.bucket.objects.return_value = [Info(f"top/{each.name}", each.size, "etag") for each in stored]
     sending = Mock(open=AsyncMock(return_value=copy), run=asyncio.to_thread)
     buckets.uploads.configure_mock(trouble="", sending=sending, path_of=lambda record: record.name)
+    buckets.uploads.cache.etag.return_value = "etag"
     buckets.uploads.unlisted = partial(Uploads.unlisted, buckets.uploads)
     backup = asyncio.run(backups.back_up(buckets, [Shortfall(each, WHY) for each in files], math.inf, hurried))
     assert len(backup.confirmed) == (0 if lost else len(files))

@@ -1,11 +1,13 @@
 """Data that only a bucket has is on the list of problems. The core is real, and the bucket is a local server."""
 
 import asyncio
+import math
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -16,6 +18,7 @@ from node.external.backup.streams.archive import StreamArchive
 from node.external.backup.streams.targets import BucketTarget
 from node.external.backup.survey import BucketSurvey
 from node.external.backup.uploads import Uploads
+from node.external.backup.verified_cache import VerifiedCache
 from node.external.objectstore.values import InMemory
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.alerts.values import Event, Problem
@@ -182,3 +185,36 @@ def test_a_guest_knows_too_few_records_to_survey(is_guest: bool) -> None:
     uploads = Mock(context=Mock(node="alpha", core=bench.core, fleet=bench.fleet))
     uploads.uploader_set.able = [Mock(node="alpha")]
     assert Uploads._is_surveyor(uploads) is not is_guest
+
+
+def test_foreign_objects_delay_the_next_survey_by_a_day_at_most(copy: BucketCopy, monkeypatch) -> None:
+    monkeypatch.setattr(survey, "READ_SECONDS", 58 * DAY)
+    alpha = Surveyor(copy)
+    copy.bucket.put(f"{copy.keys.prefix}game/gamma/foreign.txt", b"text")
+    monkeypatch.setattr(copy.bucket, "stat", Mock(wraps=copy.bucket.stat))
+    assert alpha.problems() == alpha.problems() == []
+    monkeypatch.setattr(survey, "asyncio", Mock(sleep=Mock(side_effect=EOFError)))
+    with pytest.raises(EOFError):
+        asyncio.run(alpha.survey.run(Mock()))
+    survey.asyncio.sleep.assert_called_once_with(DAY)
+    with known_fault("Repeated requests to a bucket"):
+        assert copy.bucket.stat.call_count == 1
+
+
+def test_a_listing_confirms_no_object_that_was_overwritten(copy: BucketCopy, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(Uploads, "path_of", lambda *_: GAME.name)
+    monkeypatch.setattr("node.external.backup.sending.BucketIo._open", lambda _: copy)
+    copy.put(GAME, GAME.name, True, InMemory(b"1"))
+
+    async def body() -> None:
+        uploads = Uploads(MagicMock(), ExternalStorage("s3://bucket", "", ""), VerifiedCache(tmp_path))
+        with closing(uploads.sending), closing(uploads.cache), uploads.asking([GAME]) as (item,):
+            await uploads.sending.open()
+            await uploads._advance(item)
+            assert await uploads.unlisted([GAME], math.inf) == []
+            copy.bucket.put(copy.keys.newest(GAME.name, GAME), b"2", replaces="anything")
+            assert await uploads.unlisted([GAME], math.inf) == [GAME]
+            uploads.forget()
+            assert not uploads.cache.etag(uploads.key, GAME.key)
+
+    asyncio.run(body())
