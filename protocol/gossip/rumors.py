@@ -260,6 +260,8 @@ class Rumors:
             return
         self.ctx.clock.remember(holding.seq)
         present = holding.store == self.ctx.store and bool(self.ctx.places(holding.digest))
+        if self.ctx.excluded:  # it announces only the replicas from before its exclusion
+            present = present and (holding.present or self.ctx.states(holding.digest))
         corrected = holding._replace(seq=self.ctx.clock.stamp(self.ctx.now_ms), present=present)
         rows = Rows(holdings=(corrected,))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows))

@@ -159,6 +159,14 @@ def test_a_holding_from_an_earlier_run_is_repeated_if_we_still_have_the_data() -
     assert [(h.present, h.seq > STAMP + 99) for h in batch.rows.holdings] == [(True, True)]
 
 
+def test_an_excluded_node_repeats_its_forgotten_holding_but_announces_no_new_one() -> None:
+    for present in (False, True):
+        alpha = Bench(of=fleet(Host("alpha", excluded=True))).boot().connect("beta")
+        alpha.has(record(NAME, 5), places=[place("checkpoints/a", 5)])
+        alpha.told("beta", holding("alpha", 5, seq=STAMP + 99)._replace(present=present))
+        assert alpha.core.ctx.states(digest(5)) == present
+
+
 def test_correcting_an_earlier_holding_does_not_retract_an_uncommitted_one() -> None:
     """This happens during the rescan after a lost manifest, while peers stream our old rows."""
     for said in (STAMP - 99, STAMP + 99_999):
