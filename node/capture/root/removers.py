@@ -7,9 +7,11 @@ import os
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from node.base.files.paths import parent_of, with_parents
+from node.capture.root.scan import subfolders
 from node.sqlite.openers import descriptors
 
 FREED_INODES_MIN = 100  # between two calls; `rm` frees thousands a second
@@ -22,6 +24,7 @@ class Removers:
     def __init__(self, root: Path, is_watched: Callable[[str], bool]) -> None:
         self._root = root
         self._is_watched = is_watched
+        self._hides_deletions = cache(self._has_unwatched_folder)
         self._free_inodes = math.inf
         self._changed_at = time.time()
 
@@ -29,9 +32,11 @@ class Removers:
         """Whether a program that has deleted entries of these directories may be deleting more. Blocks.
 
         Once whole directories are gone, freed inodes count too, because another user's descriptors are hidden.
+        Any program on the file system frees inodes, so they count only where a deletion could continue without events.
         """
         parents = set(map(self._existing, folders))
-        if self.has_freed_inodes() and ("" in parents or not parents.issuperset(folders)):
+        above_deleted = (self._existing(folder) for folder in folders if folder not in parents)
+        if self.has_freed_inodes() and ("" in parents or any(map(self._hides_deletions, above_deleted))):
             return True
         is_open = False
         for process, path in self._open_folders(parents):
@@ -64,6 +69,12 @@ class Removers:
         with suppress(OSError):
             self._free_inodes = os.statvfs(self._root).f_ffree
         return self._free_inodes - before >= FREED_INODES_MIN
+
+    def _has_unwatched_folder(self, top: str) -> bool:
+        waiting = [top]
+        while waiting and self._is_watched(waiting[-1]):
+            waiting += subfolders(str(self._root), waiting.pop())
+        return bool(waiting)
 
     def _existing(self, folder: str) -> str:
         while folder and not os.path.isdir(self._root / folder):

@@ -176,7 +176,7 @@ class Vacancies:
             now = time.monotonic()
             may_continue = True
             if now >= max(earliest_end, self._end_of_burst(began)):
-                folders = {parent_of(each.path.removesuffix("/")) for each in self._burst}
+                folders = {parent_of(each.path.removesuffix("/")) for each in self._burst if not each.moved}
                 is_over = is_emptied or now >= began + BURST_SECONDS_MAX
                 may_continue = not is_over and await asyncio.to_thread(removers.may_continue, folders)
                 earliest_end = now + QUIET_SECONDS

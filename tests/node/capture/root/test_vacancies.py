@@ -16,12 +16,12 @@ from node.capture.root.inotify import Change, FileEvent
 from tests.support.known_faults import known_fault
 
 
-def spreads(root, monkeypatch, freed_inodes=0, path="chunks/x"):
+def spreads(root, monkeypatch, freed_inodes=0, path="chunks/x", earlier=()):
     """Delete a path now and the rest of the root a simulated minute later. Return whether the deletion spreads."""
     ingestor = MagicMock(root=root, committed=AsyncMock())
     ingestor.manifest = MagicMock(fact=lambda _: "", set_fact=AsyncMock())
     ingestor.blobstore.revalidator.places.own_removals.by_this_agent.return_value = False
-    ingestor.watcher.is_watched = {"", "chunks"}.__contains__
+    ingestor.watcher.is_watched = {"", "chunks", "chunks/new"}.__contains__
     ingestor.spawn.side_effect = lambda report: report.close()
     seconds = count()
     free_inodes = count(0, freed_inodes)
@@ -41,7 +41,8 @@ def spreads(root, monkeypatch, freed_inodes=0, path="chunks/x"):
     monkeypatch.setattr(vacancies, "POLL_SECONDS", 0)
     monkeypatch.setattr(os, "statvfs", statvfs)
     collected = vacancies.Vacancies(ingestor, MagicMock(prefixes=lambda: [("chunks/", "")], waiting={}), lambda: 0)
-    collected.on_event(FileEvent(Change.GONE, path))
+    for event in (*earlier, FileEvent(Change.GONE, path)):
+        collected.on_event(event)
     asyncio.run(collected._end_burst())
     return ingestor.spawn.called
 
@@ -81,10 +82,19 @@ def test_a_deletion_waits_only_for_a_nearby_program_that_may_be_deleting(
         assert spreads(root, monkeypatch) is expected
 
 
-@pytest.mark.parametrize(("left", "expected"), [("venv", False), ("chunks/raw", False), ("chunks/old", True)])
+@pytest.mark.parametrize(
+    ("left", "expected"),
+    [("venv", False), ("chunks/raw", False), ("chunks/new/raw", False), ("chunks/old", True), ("chunks/new", True)],
+)
 def test_a_deleted_directory_waits_while_an_invisible_program_deletes_files(tmp_path, monkeypatch, left, expected):
     (tmp_path / "root" / left).mkdir(parents=True)
     assert spreads(tmp_path / "root", monkeypatch, 5_000, "chunks/old/x") is expected
+
+
+@pytest.mark.parametrize("change", [Change.GONE, Change.FOLDER_MOVED])
+def test_a_save_by_rename_makes_no_deletion_wait_for_other_programs(tmp_path, monkeypatch, change):
+    (tmp_path / "root/chunks").mkdir(parents=True)
+    assert spreads(tmp_path / "root", monkeypatch, 5_000, earlier=[FileEvent(change, "unfinished.tmp", cookie=1)])
 
 
 def test_a_deleted_directory_waits_while_an_invisible_program_deletes_few_files(tmp_path, monkeypatch):
