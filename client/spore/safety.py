@@ -49,7 +49,12 @@ def wait_for_copies(
     agent: Connection, name: str, copies: int, domains: int, limit: Deadline, progress: OnProgress | None
 ) -> int:
     with reporting(agent, name, progress):
-        return int(agent.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=limit.left())["copies"])
+        facts = agent.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=limit.left())
+    if "warning" in facts:
+        import logging
+
+        logging.getLogger("spore").warning("%s: %s", name, facts["warning"])
+    return int(facts["copies"])
 
 
 @contextmanager

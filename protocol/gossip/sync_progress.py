@@ -75,6 +75,15 @@ class SyncProgress:
             if only_ours.compared_ms >= since_ms and wanted.isdisjoint(only_ours.fingerprints)
         }
 
+    def lacked_holdings(self, peer: NodeId, records: Iterable[Record]) -> bool:
+        """Whether a peer may have been unaware of a copy of these records in its last comparison of a catch-up."""
+        if peer not in self._only_ours:
+            return True
+        key = cluster_key(self.ctx.fleet.cluster)
+        holdings = (holding for record in records for holding in self.ctx.catalog.holdings(record.digest))
+        wanted = {holding_fingerprint(key, holding) for holding in holdings}
+        return not wanted.isdisjoint(self._only_ours[peer].fingerprints)
+
     def is_behind(self, peer: NodeId, since_ms: int) -> bool:
         """Whether a comparison after `since_ms` has shown that a peer has rows which have not arrived."""
         return self.level_ms.get(peer, -1) < since_ms <= self._behind_ms.get(peer, -1)

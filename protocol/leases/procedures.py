@@ -12,9 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Protocol, TypeVar
 
+from protocol.composites import position_of
 from protocol.events import CatchUp, Declare
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.leases.quorum import Quorum
+from protocol.names import called
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
 
@@ -93,6 +95,35 @@ def catch_up_with_peers(view: StreamView, anti_entropy: AntiEntropy, timer: Time
             break
         if anti_entropy.is_listing(since_ms) if view.ctx.scope else anti_entropy.is_receiving_backlog():
             advanced_ms = timer.elapsed_ms()
+    return False
+
+
+def inform_writer(
+    view: StreamView, anti_entropy: AntiEntropy, timer: Timer, index: Record, patience_ms: int
+) -> Procedure[bool]:
+    """Give a snapshot's writer the holdings that its pruning needs. Returns False if it should answer, but does not.
+
+    A guest compares no rows, and a node behind NAT cannot be dialed, so such a writer only has to be alive.
+    """
+    members = view.members
+    writer = index.origin
+    if writer == view.ctx.node or view.ctx.scope is not None or members.has_left(writer):
+        return True
+    epoch = view.epochs(called(index.name)).get(position_of(index.name).epoch)
+    if epoch is None or epoch.is_shared or (epoch.retirement is not None and epoch.retirement.ended):
+        return True
+    if not (members.is_alive(writer) and members.can_be_reached(writer)):
+        return members.is_alive(writer)
+    since_ms = timer.now_ms()
+    deadline_ms = timer.elapsed_ms() + patience_ms
+    pause_ms = PROBE_MS_MIN
+    while timer.elapsed_ms() < deadline_ms:
+        yield CatchUp((writer,), since_ms)
+        yield pause_ms
+        pause_ms = min(PROBE_MS_MAX, pause_ms * 3 // 2)
+        has_answered = writer in view.level_with(since_ms)
+        if has_answered and not anti_entropy.progress.lacked_holdings(writer, view.whole(index) or ()):
+            return True
     return False
 
 

@@ -11,18 +11,22 @@ from node.agent.api.handlers.backup import back_up_version
 from node.agent.api.lookup import ask_core, newest_of
 from node.agent.api.snapshots import newest_record
 from node.base.ipc.errors import ApiError
+from node.capture.context import procedures
 from node.capture.live.marks import LARGE_MARK
 from node.capture.streams.writer import StreamError, wait_for_copies
 from node.capture.watch.shares.registry import pause_after
 from protocol import events as e
+from protocol import shell
 from protocol.errors import Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
+from protocol.leases.procedures import inform_writer
 from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
 from protocol.streams.durability import Demand
 from protocol.values import Record
 
 STREAM_POLL_SECONDS = 0.5
+WRITER_MS_MIN, WRITER_MS_MAX = 500, 5_000  # for the answer of a snapshot's writer
 
 
 async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[str, Reason]:
@@ -92,12 +96,24 @@ async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: 
     view = agent.core.streams
     _whole(agent, index)
     await wait_for_copies(agent, index, Demand(copies, domains), until_ms)
-    return {
+    left_ms = max(WRITER_MS_MIN, until_ms - agent.now_ms()) if until_ms else WRITER_MS_MAX
+    timer = procedures.AgentTimer(agent)
+    informing = inform_writer(view, agent.core.anti_entropy, timer, index, min(left_ms, WRITER_MS_MAX))
+    is_informed = await procedures.execute(agent, informing)
+    await wait_for_copies(agent, index, Demand(copies, domains), until_ms)  # the writer may have retired it
+    answer: r.Wait = {
         "name": called(index.name),
         "digest": index.digest.hex(),
         "copies": view.remote_copies(index),
         "durable": True,
     }
+    if not is_informed:
+        get = shell.command("spore", "get", answer["name"], "--version", answer["digest"][:12])
+        answer["warning"] = (
+            f"its writer {index.origin} does not answer; if that node still runs, it may replace this snapshot with "
+            f"one that has fewer copies; `{get}` saves it"
+        )
+    return answer
 
 
 def _whole(agent: Agent, record: Record) -> list[Record]:

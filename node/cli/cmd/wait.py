@@ -41,6 +41,8 @@ def wait(
     if copies:
         with Client(directory) as client, watching(directory, line, ReplicationProgress(name, copies)):
             facts = client.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=timeout)
+    if "warning" in facts:
+        click.echo(plain(f"spore: {name}: {facts['warning']}"), err=True)
     durable = facts.get("durable", True)
     if outside and durable:
         left = timeout and max(LAST_SECONDS, began + timeout - time.monotonic())

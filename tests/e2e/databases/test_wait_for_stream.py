@@ -31,3 +31,22 @@ def test_wait_continues_with_the_stream() -> None:
             started(fleet, "b")
             started(fleet, "c")
             assert waiting.result()["durable"]
+
+
+@pytest.mark.slow
+def test_wait_on_another_node_warns_only_once_the_writer_is_gone() -> None:
+    with (
+        running(sections=KINDS, copy_max="512 KiB") as fleet,
+        closing(sqlite3.connect(fleet.nodes["a"].root / "x.db", isolation_level=None)) as database,
+    ):
+
+        def wait(node: str) -> dict:
+            return fleet.ask(node, "wait", name=NAME, copies=1, timeout_seconds=GENEROUS_SECONDS)
+
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t AS SELECT randomblob(1000000)")
+        for _ in range(3):
+            database.execute("INSERT INTO t VALUES (1)")
+            fleet.ask("a", "wait", name=NAME, copies=2, timeout_seconds=GENEROUS_SECONDS)
+            assert "warning" not in wait("b")
+        fleet.kill("a")
+        assert "its writer a does not answer" in wait("b")["warning"]

@@ -1,14 +1,18 @@
 """Waiting, listing and pruning share one answer to whether a snapshot is durable."""
 
 import asyncio
+from dataclasses import replace
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
 
+from node.agent.api import waiting
 from node.capture.streams.writer import StreamError, wait_for_copies
 from protocol import effects as f
 from protocol import messages as m
 from protocol.errors import Code
+from protocol.sketch.fingerprints import cluster_key, holding_fingerprint
 from protocol.streams import pruning
 from protocol.streams.durability import Demand, is_durable
 from protocol.streams.view import UNCONFIRMED_ROUNDS_MAX
@@ -91,3 +95,25 @@ def test_a_snapshot_stays_if_a_second_node_may_have_downloaded_it_from_its_holde
     alpha.apply(alpha.writer.prune(newest(1)))
     with known_fault("Missed announcement"):
         assert indexes[1] in alpha.view.snapshots(STREAM)
+
+
+@pytest.mark.parametrize("writer", ["informed", "unaware", "silent", "ended"])
+def test_wait_on_another_node_warns_unless_the_writer_knows_the_copies(writer, monkeypatch):
+    alpha = Writing()
+    index = alpha.save(101)
+    alpha.apply(alpha.writer.prune(newest(1), ended=writer == "ended"))
+    core = alpha.bench.core
+    key = cluster_key(core.ctx.fleet.cluster)
+    holdings = [holding_fingerprint(key, each) for each in core.ctx.catalog.holdings(index.digest)]
+
+    def compare(event):
+        if writer in ("informed", "unaware"):
+            core.anti_entropy.progress.on_catch_up_result("gamma", set(), holdings if writer == "unaware" else [1])
+
+    clock = count(0, 2_000)
+    monkeypatch.setattr(waiting.procedures.AgentTimer, "elapsed_ms", lambda _: next(clock))
+    monkeypatch.setattr(waiting, "wait_for_copies", lambda agent, _, *rest: wait_for_copies(agent, index, *rest))
+    monkeypatch.setattr(alpha.view, "whole", lambda _: [index])
+    agent = SimpleNamespace(core=core, post=compare, now_ms=lambda: core.ctx.now_ms)
+    answer = asyncio.run(waiting.wait_for_version(agent, replace(index, origin="gamma"), 1, 0, 0))
+    assert ("spore get" in answer.get("warning", "")) is (writer in ("unaware", "silent"))
