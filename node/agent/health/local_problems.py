@@ -19,6 +19,7 @@ from node.agent.health.database_lags import DatabaseLags
 from node.agent.health.unreadable_files import UnreadableFiles
 from node.agent.recovery.absent_content import AbsentContent
 from node.capture.context.context import AgentContext
+from node.capture.root import vacancies
 from node.capture.root.unprotected import EXTERNAL_LINK, NO_KIND
 from node.capture.watch.service import Watches
 from node.external.backup.scheduler import BackupScheduler
@@ -92,6 +93,12 @@ def _config(agent: Examined) -> Iterator[Problem]:
 
 
 def _root(agent: Examined) -> Iterator[Problem]:
+    if vacancies.is_undoable(agent.manifest.fact(vacancies.SUSPECT_FACT), agent.now_ms()):
+        message = (
+            "deletions may have spread to all nodes before this root lost its store; restore the files with "
+            f"`spore undelete` within 24 hours of their deletion, and then run `{agent.absent_content.remedy}`"
+        )
+        yield Problem(Event.ROOT_CHANGED, agent.node, message, "spore undelete --list", "deletions")
     if alert := agent.absent_content.alert:
         remedy = agent.absent_content.remedy if agent.absent_content.remedy in alert else "spore risk --cluster"
         yield Problem(Event.ROOT_CHANGED, agent.node, alert, remedy, is_warning=alert.code != Code.LOST)

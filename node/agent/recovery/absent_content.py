@@ -68,6 +68,7 @@ class AbsentContent:
         paths = tuple(place.path for place in replicas if not context.pending.protects(place.digest))
         with suppress(ManifestFailedError):
             await context.manifest.set_fact(vacancies.FACT, None)
+            await context.manifest.set_fact(vacancies.SUSPECT_FACT, context.manifest.fact(vacancies.SPREAD_FACT))
             await context.manifest.apply([Batch(forget_places=paths)])
 
     async def _sample(self, stores: Collection[StoreId]) -> None:
@@ -97,6 +98,8 @@ class AbsentContent:
     async def adopt_root(self) -> list[AdoptionRow]:
         """Accept this root as the node's own, and store its surviving replicas."""
         self._warn_until = 0.0
+        with suppress(ManifestFailedError):
+            await self._context.manifest.set_fact(vacancies.SUSPECT_FACT, None)
         return await self._survivors.adopt(Standing.ONLY_COPY, Standing.IN_THE_WAY)
 
     def refresh(self) -> None:

@@ -24,6 +24,7 @@ from node.capture.root.ingestor import PLACES_PAGE, Ingestor
 from node.capture.root.inotify import LEAVING, Change, FileEvent
 from node.capture.root.patterns import sidecar_base
 from node.capture.root.removers import Removers
+from protocol.collector.margins import DELETED_KEPT_MS
 from protocol.effects import Report
 from protocol.errors import SporeError
 from protocol.events import Vacated
@@ -33,13 +34,20 @@ from protocol.names import FOLDER_KIND, INDEX_KIND, InvalidNameError, called, ch
 from storage.files import FileLayer
 
 FACT = "vacated_paths"  # the manifest key of the deletions and moves that have no tombstone yet
-SAVED_MAX = 10_000  # of those: about 1 MB
+SPREAD_FACT = "deletions_spread_ms"  # when deletions were last reported
+SUSPECT_FACT = "deletions_suspect_ms"  # that time, if the store has vanished since
+SAVED_MAX = 10_000  # entries in `FACT`: about 1 MB
 POLL_SECONDS = 0.25
 QUIET_SECONDS = 2.0  # without a deletion; by then, a program that replaces a file has also begun the new one
 BURST_SECONDS = 30.0  # a program may replace old files with new ones all day
 BURST_SECONDS_MAX = 1800.0  # while hardly any file arrives, because the root may be about to be empty
 FLUSH_SECONDS_MAX = 5.0  # the next start reports the rest
 MARKERS_SECONDS = 600.0  # between clean-ups of a shared root's markers
+
+
+def is_undoable(fact: str | None, now_ms: int) -> bool:
+    """Whether the trash may still have what was deleted at the time in `SPREAD_FACT` or `SUSPECT_FACT`."""
+    return now_ms < int(fact) + DELETED_KEPT_MS if fact else False
 
 
 @dataclass(slots=True, eq=False)
@@ -151,13 +159,20 @@ class Vacancies:
         self._new_entries.clear()
         self._shrinkage = 0
         self._new_folder = ""
+        has_names = any(self._propagation.states_at(vacancy.path) for vacancy in burst)
         if not is_emptied:
+            if has_names:
+                with suppress(SporeError, sqlite3.Error):
+                    await self._ingestor.manifest.set_fact(SPREAD_FACT, str(self._now_ms()))
             self._ingestor.spawn(self._report_burst(burst))
             return
         for vacancy in burst:
             del self._unreported[vacancy]
-        if any(self._propagation.states_at(vacancy.path) for vacancy in burst):
+        has_spread = is_undoable(self._ingestor.manifest.fact(SPREAD_FACT), self._now_ms())
+        if has_names or has_spread:
             why = "the root was emptied, which deletes nothing on other nodes; for that, use `spore rm`"
+            if has_spread:
+                why += "; earlier deletions may have spread, and `spore undelete --list` shows them"
             self._ingestor.report(Report("warning", "delete_refused", why))
 
     async def _wait_for_end(self) -> bool:

@@ -11,15 +11,17 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from node.agent.health import local_problems
+from node.agent.recovery.absent_content import AbsentContent
 from node.capture.root import removers, vacancies
 from node.capture.root.inotify import Change, FileEvent
 from tests.support.known_faults import known_fault
 
 
-def spreads(root, monkeypatch, freed_inodes=0, path="chunks/x", earlier=()):
+def spreads(root, monkeypatch, freed_inodes=0, path="chunks/x", earlier=(), manifest=None):
     """Delete a path now and the rest of the root a simulated minute later. Return whether the deletion spreads."""
     ingestor = MagicMock(root=root, committed=AsyncMock())
-    ingestor.manifest = MagicMock(fact=lambda _: "", set_fact=AsyncMock())
+    ingestor.manifest = manifest or MagicMock(fact=lambda _: "", set_fact=AsyncMock())
     ingestor.blobstore.revalidator.places.own_removals.by_this_agent.return_value = False
     ingestor.watcher.is_watched = {"", "chunks", "chunks/new"}.__contains__
     ingestor.spawn.side_effect = lambda report: report.close()
@@ -102,3 +104,24 @@ def test_a_deleted_directory_waits_while_an_invisible_program_deletes_few_files(
     has_spread = spreads(tmp_path / "root", monkeypatch, 10)
     with known_fault("Root deleted by another user"):
         assert not has_spread
+
+
+@pytest.mark.parametrize("freed_inodes", [10, 5_000])
+def test_deletions_that_spread_before_the_store_vanished_are_an_error_for_a_day(tmp_path, monkeypatch, freed_inodes):
+    (tmp_path / "root/venv").mkdir(parents=True)
+    facts = {}
+    manifest = MagicMock(fact=facts.get, set_fact=AsyncMock(side_effect=facts.__setitem__), apply=AsyncMock())
+    agent = MagicMock(manifest=manifest, in_thread=AsyncMock(return_value=[]), store=MagicMock(root=tmp_path))
+    agent.absent_content = AbsentContent(agent, AsyncMock())
+
+    def remedies(hours):
+        agent.now_ms = lambda: hours * 3_600_000
+        return [problem.remedy for problem in local_problems._root(agent) if not problem.is_warning]
+
+    has_spread = spreads(tmp_path / "root", monkeypatch, freed_inodes, manifest=manifest)
+    assert not remedies(0)
+    asyncio.run(agent.absent_content.open([]))
+    assert remedies(23) == ["spore undelete --list"] * has_spread
+    assert not remedies(24)
+    asyncio.run(agent.absent_content.adopt_root())
+    assert not remedies(0)
