@@ -151,7 +151,8 @@ class Snapshotter:
         relies_on_events = self.capture.settings.is_attempt and moment.read_sizes and not hints.get("")
         if must_end or not (moment.is_after_scan or relies_on_events):
             return unclosed
-        if self.rechecks.may_lack_events() and not moment.has_other_clock:
+        is_last_remote_scan = moment.has_other_clock and not self.capture.settings.is_supervised  # nothing writes now
+        if self.rechecks.may_lack_events() and not is_last_remote_scan:
             hints = {"": True}
         elif moment.is_after_scan and self.rechecks.has_unlisted_writes():
             hints = self.rescans()

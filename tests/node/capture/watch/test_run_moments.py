@@ -208,7 +208,7 @@ def test_files_that_grow_during_an_update_are_stored_as_they_were_at_one_moment(
     assert len(files) == has_item_files
 
 
-@pytest.mark.parametrize("note", ["queue", "marker", "counter"])
+@pytest.mark.parametrize("note", ["queue", "marker", "empty marker", "counter"])
 @pytest.mark.parametrize("events", ["complete", "overflow", "none", "network"])
 def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note, events):
     run.snapshotter.rechecks.has_events = events in ("complete", "overflow")
@@ -223,6 +223,8 @@ def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note,
         write(run.top / f"a/{item}.png", NEW)
         if note == "queue":
             (run.top / f"z/{item}.queue").unlink()
+        elif note == "empty marker":
+            write(run.top / f"z/{item}.marker", b"")
         else:
             write(run.top / ("z/position" if note == "counter" else f"z/{item}.marker"), bytes([item]) * len(OLD))
         for path in {"complete": [f"a/{item}.png", "z/position"], "overflow": [""]}.get(events, []):
@@ -235,8 +237,17 @@ def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note,
     files = run.files()
     done = [item for item in range(9) if f"z/{item}.queue" not in files or f"z/{item}.marker" in files]
     last = files["z/position"][0] if note == "counter" else max(done)
-    with known_fault("Done without a result") if events == "network" else nullcontext():
+    with known_fault("Done without a result") if (events, note) == ("network", "empty marker") else nullcontext():
         assert f"a/{last}.png" in files
+
+
+def test_the_final_flush_scans_a_network_file_system_once(run):
+    run.snapshotter.rechecks.has_events = False
+    run.snapshotter.capture.moment.has_other_clock = True
+    write(run.top / "out/1.png", NEW)
+    run.snapshotter.capture.moment.repeat = lambda live: pytest.fail("it scans again")
+    run.snapshot(settings=Settings(0, 0, 0, urgent=True, is_attempt=True))
+    assert "out/1.png" in run.files()
 
 
 def test_a_polled_log_names_no_file_that_a_directory_without_events_hides(run):
