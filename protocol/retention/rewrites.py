@@ -40,6 +40,11 @@ def meta_after(head: Record, lost_bytes: int, data_bytes: int, is_new_file: bool
     return meta
 
 
+def lists(meta: Meta, index: Record) -> bool:
+    """Whether the fields from `meta_after` keep a snapshot."""
+    return any(int(before, 16) == index.hlc for _, text in meta for _, _, before in _ENTRY.findall(str(text)))
+
+
 def preceding(snapshots: Sequence[Record], now_ms: int) -> list[Record]:
     """Return the snapshots that the first and newest one lists, beginning with that before the largest rewrite."""
     if not snapshots:

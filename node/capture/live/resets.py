@@ -21,6 +21,7 @@ from node.capture.live import marks
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
 from node.sqlite.reset_detection import RESETS_MAX, ResetCheck, label_of
+from protocol import shell
 from protocol.composites import AFTER, NEEDS, Meta
 from protocol.effects import Report
 from protocol.errors import Code, Reason, SporeError
@@ -66,6 +67,7 @@ class ResetGuard:
         self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
+        self._logged = rewrites.Rewrite(0, 0, 0)  # the last one in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
@@ -114,7 +116,15 @@ class ResetGuard:
         lost_bytes = tracker.capture.changed_bytes - growth_bytes
         if not tracker.capture.knows_old_pages:  # a possible rewrite ranks below the measured ones
             lost_bytes = min(lost_bytes, math.ceil(rewrites.SHARE_MIN * before_bytes))
-        return rewrites.meta_after(head, lost_bytes, before_bytes, self._is_new_file, self._context.now_ms())
+        now_ms = self._context.now_ms()
+        meta = rewrites.meta_after(head, lost_bytes, before_bytes, self._is_new_file, now_ms)
+        is_news = lost_bytes >= 2 * self._logged.lost_bytes or now_ms >= self._logged.at_ms + live_retention.HOUR_MS
+        if is_news and tracker.capture.knows_old_pages and rewrites.lists(meta, head):
+            self._logged = rewrites.Rewrite(lost_bytes, now_ms, head.hlc)
+            get = shell.command("spore", "get", self._name, "--version", head.digest.hex()[:12])
+            message = f"much of {self._name} was rewritten; for up to seven days, `{get}` fetches the state before"
+            self._context.report(Report("info", "database_rewritten", message))
+        return meta
 
     def steadiness(self) -> Meta:
         """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""

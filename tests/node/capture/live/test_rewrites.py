@@ -72,6 +72,8 @@ def test_only_the_snapshot_before_a_loss_stays_and_for_seven_days(history, loss)
     for _ in range(3):
         history.run(fill(100), 2 * DAY_MS)
     assert history.snapshots[1:] == [before]
+    (report,) = history.follower._context.report.call_args_list
+    assert f"--version {before.digest.hex()[:12]}" in str(report)
     history.run(fill(1), 2 * DAY_MS)
     assert not history.snapshots[1:]
 
@@ -93,6 +95,14 @@ def test_the_rows_from_before_a_deletion_in_many_small_commits_stay(history):
     history.run(fill(1), 2 * DAY_MS)
     with known_fault("Gradual loss of rows"):
         assert before in history.snapshots
+
+
+def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
+    history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(1000)}")
+    history.run(fill(300))
+    history.run(fill(1), 2 * DAY_MS)
+    with known_fault("Needless rewrite history"):
+        assert not history.snapshots[1:]
 
 
 def test_the_log_says_when_further_resets_get_no_copies():
