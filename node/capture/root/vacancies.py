@@ -161,10 +161,10 @@ class Vacancies:
         self._new_folder = ""
         has_names = any(self._propagation.states_at(vacancy.path) for vacancy in burst)
         if not is_emptied:
+            self._ingestor.spawn(self._report_burst(burst))
             if has_names:
                 with suppress(SporeError, sqlite3.Error):
                     await self._ingestor.manifest.set_fact(SPREAD_FACT, str(self._now_ms()))
-            self._ingestor.spawn(self._report_burst(burst))
             return
         for vacancy in burst:
             del self._unreported[vacancy]
