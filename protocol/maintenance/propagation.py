@@ -91,9 +91,6 @@ class Propagation:
             states += found[:1]
         return states
 
-    def is_waiting(self, path: str) -> bool:
-        return any(artifact_name(state.name) in self.waiting for state in self.states_at(path))
-
     # --- events ---
 
     def on_withdrawn(self, event: Withdrawn) -> None:
