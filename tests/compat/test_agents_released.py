@@ -29,6 +29,7 @@ from tests.support.clusters.agents import (
     written,
 )
 from tests.support.clusters.released import (
+    BEFORE_AGES,
     BEFORE_CATALOG,
     BEFORE_HOLDS,
     WITH_DIRECTORIES,
@@ -59,9 +60,9 @@ def half_upgraded(code: Path, **routing: float) -> Iterator[LocalFleet]:
         yield fleet
 
 
-@pytest.mark.slow(cases=["77f4cbb", "4df170a", "679cbc4"])
+@pytest.mark.slow(cases=["77f4cbb", "4df170a", "679cbc4", "6661125"])
 @pytest.mark.parametrize(
-    "commit", [COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG], ids=lambda commit: commit[:7]
+    "commit", [COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG, BEFORE_AGES], ids=lambda commit: commit[:7]
 )
 def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(commit: str, tmp_path: Path) -> None:
     """Each half replicates what the other accepts, and each version can use the data directory that the other left."""
