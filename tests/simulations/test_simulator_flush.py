@@ -55,6 +55,8 @@ def lost_sizes(rental: Rental, seed: int, has_hub: bool = True, other_bytes: int
     return [size for digest, size in sizes.items() if not any(each.store.holds(digest) for each in holders)]
 
 
+@pytest.mark.slow(cases=["[4-9]", "1?"])
+@pytest.mark.release("shutdowns")
 @pytest.mark.parametrize("seed", range(12))
 def test_a_backlog_of_four_fifths_of_the_true_uplink_is_never_lost(seed: int) -> None:
     assert lost_sizes(draw_rental(seed), seed) == []

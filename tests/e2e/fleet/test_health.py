@@ -249,7 +249,6 @@ BLACK_HOLE = Finding("link_broken", PLAYER)
 DIFFERS = Finding("config_differs", "")
 
 IN_CI = {
-    "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only),
     "cleaned checkouts": Row(git_clean, set_up=checkouts),
     "full trainer": Row(fill_trainer, (Finding("holder_full", TRAINER), UNDELIVERED), small_trainer_and_old_games),
     "killed player": Row(partial(stop_player, number=signal.SIGKILL), (PLAYER_DOWN,)),
@@ -258,6 +257,7 @@ IN_CI = {
     ),
 }
 SLOW = {
+    "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only),
     "outdated rental": Row(outdate_rental, (DIFFERS,)),
     "games behind a symlink": Row(move_games_behind_symlink, (Finding("file_not_captured", PLAYER),)),
     "all stores deleted": Row(
@@ -292,6 +292,7 @@ TABLE = IN_CI | SLOW
 
 
 @pytest.mark.slow(cases=list(SLOW))
+@pytest.mark.release("self-play", cases=["large packets never passed"])
 @pytest.mark.parametrize("row", TABLE.values(), ids=list(TABLE))
 def test_all_views_agree_and_the_printed_remedy_works(row: Row) -> None:
     with operated_fleet() as fleet:
