@@ -137,6 +137,13 @@ def test_neither_a_new_rule_nor_an_empty_source_deletes(here: Path, there: Path)
     assert read(there) == before
 
 
+@pytest.fixture
+def own_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The session's home keeps no list of destinations, so each sync would append to that list again."""
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
+
+
+@pytest.mark.usefixtures("own_home")
 def test_commit_order_is_fsync_new_files_changed_files_deletions(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
