@@ -34,12 +34,13 @@ from node.sqlite.snapshot import (
     SnapshotFacts,
     SourceBusyError,
 )
+from protocol.clock import stamp_ms
 from protocol.effects import PrivateCopy, Report
 from protocol.errors import Code, Reason, code_of
 from protocol.events import Withdrawn
 from protocol.names import InvalidNameError, name_of
 from protocol.replication import found_files
-from protocol.values import MODIFIED, SNAPSHOT_MARK, Digest, NodeId, Record, State
+from protocol.values import MODIFIED, SNAPSHOT_MARK, STREAMED_MARK, Digest, NodeId, Record, State
 from storage.blobstore.access import umask_meta
 from storage.errors import StoreError
 
@@ -497,9 +498,13 @@ class SnapshotScheduler:
         """Return whether the last snapshot became a version. If a disk failure lost it, it must be taken again.
 
         A deleted name counts as recorded, so that an unchanged database does not undo its deletion. A version
-        that a predecessor outranks does not count, so that this machine's database gets the name.
+        that a predecessor outranks does not count, so that this machine's database gets the name. Nor does one that a
+        stream has since replaced, because a node that has returned to a release without streams needs a whole version.
         """
-        versions = self._recorded(self._name(database))
+        name = self._name(database)
+        versions = self._recorded(name)
+        if versions and STREAMED_MARK in versions[0].meta and self._stream_heads(name):
+            return stamp_ms(versions[0].hlc) < int(database.last.taken_at * 1000)
         if versions and versions[0].state is not State.LIVE:
             return True
         last = next((version for version in versions if version.digest == database.last.digest), None)

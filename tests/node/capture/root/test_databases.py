@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import sqlite3
+import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -19,9 +20,11 @@ from node.capture.root.databases.database_state import Database, Failures
 from node.capture.root.databases.scheduler import Ingested
 from node.capture.root.live import LiveStreams
 from node.sqlite import offline_copy
+from node.sqlite.snapshot import SnapshotFacts
+from protocol.clock import COUNTER_BITS
 from protocol.effects import Inline
 from protocol.fleet import Host, Kind
-from protocol.values import DELETED_BYTES, SNAPSHOT_MARK, Record, State
+from protocol.values import DELETED_BYTES, SNAPSHOT_MARK, STREAMED_MARK, Record, State
 from storage.blobstore.ingest import Accepted
 from tests.support.components.ingestors import FLEET, LONG_AGO, Node
 from tests.support.disks.blobstores import Bench
@@ -350,3 +353,30 @@ def test_a_removed_database_begins_a_stream_only_after_its_next_commit(node: Nod
         assert not asyncio.run(databases.should_stream(STUDY, has_stream=False))
         writer.tell("play")
         assert asyncio.run(databases.should_stream(STUDY, has_stream=False))
+
+
+@pytest.mark.parametrize("has_stream", [True, False], ids=["ended stream", "deleted stream"])
+def test_an_idle_database_is_copied_again_if_its_stream_had_replaced_the_last_copy(
+    node: Node, monkeypatch: pytest.MonkeyPatch, has_stream: bool
+) -> None:
+    """A node that returns to a release without streams can read only whole versions."""
+    monkeypatch.setattr(SnapshotFacts, "unchanged_since", lambda *_: True)
+    asked: list[float] = []
+
+    def was_attempted_again() -> bool:
+        assert node.ingestor is not None
+        databases = node.ingestor.databases
+        if not asked:
+            (version,) = node.memory.records[NAME]
+            hlc = (time.time_ns() // 1_000_000) << COUNTER_BITS
+            meta = ((DELETED_BYTES, version.digest.hex()), STREAMED_MARK)
+            node.memory.records[NAME] = [replace(version, hlc=hlc, state=State.DELETED, meta=meta)]
+            monkeypatch.setattr(LiveStreams, "newest", lambda *_: [version] if has_stream else [])
+            node.puts.clear()
+            asked.append(databases.ask())
+        return not databases.unanswered(asked[0])
+
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME, until_then=was_attempted_again)
+    assert (NAME in node.puts) == has_stream
