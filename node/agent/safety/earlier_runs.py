@@ -110,9 +110,8 @@ def _is_volume(mount: Mount) -> bool:
 def _listed_on(volume: Path) -> set[Path]:
     """Return the directories that this user has listed on a volume, or for root those of all users. Raises OSError."""
     bases = [volume]
-    if not os.access(volume, os.W_OK) or os.path.exists(volume / ASIDE):  # which may be another user's
-        with suppress(OSError):
-            bases += volume.iterdir()
+    with suppress(OSError):
+        bases += volume.iterdir()
     folders: set[Path] = set()
     for base in bases:
         if os.path.exists(base / ASIDE) and is_trusted(base / ASIDE, base):

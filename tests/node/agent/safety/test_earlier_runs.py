@@ -116,6 +116,14 @@ def test_a_mount_point_without_attributes_is_found_by_its_snapshots(
         assert runs_found(tmp_path / "new")
 
 
+def test_a_list_below_the_top_is_found_by_a_user_who_can_write_the_top(tmp_path: Path, volume: Path) -> None:
+    volume.mkdir()
+    (volume / ".spore-aside").touch()
+    recorded(volume / "a/b/first", tmp_path / "lost")
+    (volume / ".spore-aside").unlink()
+    assert runs_found(tmp_path / "new") == {f"{volume}/a/b/first": "run7"}
+
+
 def test_a_run_of_another_home_is_found(tmp_path: Path, volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded(volume / "a/b/first", tmp_path / "lost")
     monkeypatch.setenv("HOME", str(tmp_path))
