@@ -10,7 +10,7 @@ import pytest
 from protocol.names import path_key
 from tests.support.clusters import many_files
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holds, plain, running, started
-from tests.support.clusters.live_databases import CREATE, FILL, PLAY
+from tests.support.clusters.live_databases import FILL, PLAY
 from tests.support.components.live_files import program
 
 pytestmark = pytest.mark.processes
@@ -42,7 +42,8 @@ class Programs:
         self.players = [stack.enter_context(program(self.source / kind / "games.db")) for kind in KINDS]
         self.trainers = [stack.enter_context(program(self.root / folder / "games.db")) for folder in REPLICAS.values()]
         for player in self.players:
-            player.run(CREATE)
+            # The table comes first, because the switch to WAL mode is a commit that may reach a trainer on its own.
+            player.run("CREATE TABLE games(id INTEGER PRIMARY KEY, moves); PRAGMA journal_mode=WAL")
 
     def write(self, lines=1, sql=PLAY):
         added = b"".join(b"%60d\n" % (len(self.written) + line) for line in range(lines))
