@@ -32,6 +32,8 @@ START_SECONDS_MAX = 60.0  # generous: six agents that import their modules on tw
 STOP_SECONDS_MAX = 30.0
 COMMAND_SECONDS_MAX = 300.0
 POLL_SECONDS = 0.05
+POLL_SECONDS_MAX = 0.5
+PAUSE_FACTOR = 5  # the pause after a poll, as a multiple of the time that the poll took
 PORTS = range(10_000, 30_000)  # below Linux's ephemeral ports, which start at 32,768
 PORTS_APART = 1_009  # offset between the ports of consecutive PIDs; more than one process needs
 CLUSTER = "demo"
@@ -236,12 +238,13 @@ class LocalFleet:
         """Wait until `condition` returns a true value, and return it. Raises LocalFleetError on timeout."""
         deadline = time.monotonic() + seconds
         while True:
+            began = time.monotonic()
             value = condition()
             if value:
                 return value
             if time.monotonic() > deadline:
                 raise LocalFleetError(f"{what}: not within {seconds:g} s")
-            time.sleep(POLL_SECONDS)
+            pause_after_poll(began)
 
     def meshed(self) -> bool:
         """Whether every running agent is connected to every other."""
@@ -259,6 +262,12 @@ class LocalFleet:
     def last_lines(self, name: str, count: int = 5) -> str:
         lines = self.nodes[name].log.read_text(errors="replace").splitlines()
         return " | ".join(lines[-count:])
+
+
+def pause_after_poll(began: float) -> None:
+    """Sleep longer after a slow poll, so that polling does not take the cores from the agents."""
+    seconds = PAUSE_FACTOR * (time.monotonic() - began)
+    time.sleep(min(max(seconds, POLL_SECONDS), POLL_SECONDS_MAX))
 
 
 def free_ports(count: int) -> list[int]:

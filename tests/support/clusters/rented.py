@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports, pause_after_poll
 from node.saves.private_directory import private_directory
 from tests.support.paths import ROOT
 
@@ -131,10 +131,12 @@ class Machine:
     @staticmethod
     def until(condition: Callable[[], Any], what: str) -> Any:
         deadline = time.monotonic() + SECONDS_MAX
-        while not (value := condition()):
+        while True:
+            began = time.monotonic()
+            if value := condition():
+                return value
             assert time.monotonic() < deadline, f"timed out until {what}"
-            time.sleep(0.05)
-        return value
+            pause_after_poll(began)
 
     def give_notice(self, seconds: float) -> None:
         (self.disk / "notice.tmp").write_text(f"{seconds}\n")
