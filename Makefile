@@ -4,6 +4,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 RUNTIME  := $(VENV)/.runtime
 DEV      := $(VENV)/.installed
+PACKAGES := $(VENV)/.packages
 SYSTEM   := $(VENV)/.system
 TRAINERS := $(VENV)/trainers/.installed
 PROGRAMS := $(VENV)/programs/.installed
@@ -50,8 +51,11 @@ $(DEV): pyproject.toml requirements-dev.txt | $(BIN)/pip
 	@$(INSTALL) '.[dev]'
 	@touch $(RUNTIME) $@
 
-$(SYSTEM): tests/setup/system.sh tests/setup/stores.sh $(DEV)
-	@PYTHON=$(PYTHON) sh tests/setup/system.sh
+$(PACKAGES): tests/setup/system.sh $(DEV)
+	@PYTHON=$(PYTHON) sh $<
+	@touch $@
+
+$(SYSTEM): tests/setup/stores.sh $(PACKAGES)
 	@echo "installing Ansible, moto, Azurite, JAX, Orbax and wandb into $(VENV)"
 	@$(INSTALL) '.[dev,system-test]'
 	@sh tests/setup/azurite.sh $(VENV)
@@ -59,7 +63,7 @@ $(SYSTEM): tests/setup/system.sh tests/setup/stores.sh $(DEV)
 	@sh tests/setup/stores.sh $(VENV)/stores
 	@touch $@
 
-$(TRAINERS): tests/setup/trainers.sh | $(SYSTEM)
+$(TRAINERS): tests/setup/trainers.sh | $(PACKAGES)
 	@echo "installing PyTorch, Transformers, Lightning, TRL and Keras into $(@D)"
 	@PYTHON=$(PYTHON) sh $< $(@D)
 	@touch $@
@@ -95,8 +99,8 @@ test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the other tests of CI (root); 
 test-rollout: $(SYSTEM) ## install three nodes with Ansible, in namespaces with systemd and sshd (root)
 	$(BIN)/python -m tests.stress.fleet short
 
-test-seeds: $(DEV) ## simulate 100 new seeds, derived from the commit
-	$(BIN)/python tests/tools/seeds.py --of-commit --count 100
+test-seeds: $(RUNTIME) ## simulate 100 new seeds, derived from the commit
+	nice -n 19 $(BIN)/python tests/tools/seeds.py --of-commit --count 100
 
 release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the steps that this version has not passed (root, 90 minutes); STEPS="seeds kills" selects
 	$(BIN)/python -m tests.tools.release_check $(STEPS)
