@@ -95,7 +95,7 @@ def _config(agent: Examined) -> Iterator[Problem]:
 def _root(agent: Examined) -> Iterator[Problem]:
     if vacancies.is_undoable(agent.manifest.fact(vacancies.SUSPECT_FACT), agent.now_ms()):
         message = (
-            "deletions may have spread to all nodes before this root lost its store; restore the files with "
+            "deletions may have spread before this root was emptied or lost its store; restore the files with "
             f"`spore undelete` within 24 hours of their deletion, and then run `{agent.absent_content.remedy}`"
         )
         yield Problem(Event.ROOT_CHANGED, agent.node, message, "spore undelete --list", "deletions")

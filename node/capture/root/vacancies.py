@@ -35,7 +35,7 @@ from storage.files import FileLayer
 
 FACT = "vacated_paths"  # the manifest key of the deletions and moves that have no tombstone yet
 SPREAD_FACT = "deletions_spread_ms"  # when deletions were last reported
-SUSPECT_FACT = "deletions_suspect_ms"  # that time, if the store has vanished since
+SUSPECT_FACT = "deletions_suspect_ms"  # that time, if the root was emptied or has lost its store since
 SAVED_MAX = 10_000  # entries in `FACT`: about 1 MB
 POLL_SECONDS = 0.25
 QUIET_SECONDS = 2.0  # without a deletion; by then, a program that replaces a file has also begun the new one
@@ -168,11 +168,14 @@ class Vacancies:
             return
         for vacancy in burst:
             del self._unreported[vacancy]
-        has_spread = is_undoable(self._ingestor.manifest.fact(SPREAD_FACT), self._now_ms())
+        spread_ms = self._ingestor.manifest.fact(SPREAD_FACT)
+        has_spread = is_undoable(spread_ms, self._now_ms())
         if has_names or has_spread:
             why = "the root was emptied, which deletes nothing on other nodes; for that, use `spore rm`"
             if has_spread:
                 why += "; earlier deletions may have spread, and `spore undelete --list` shows them"
+                with suppress(SporeError, sqlite3.Error):
+                    await self._ingestor.manifest.set_fact(SUSPECT_FACT, spread_ms)
             self._ingestor.report(Report("warning", "delete_refused", why))
 
     async def _wait_for_end(self) -> bool:

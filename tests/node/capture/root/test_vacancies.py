@@ -125,3 +125,13 @@ def test_deletions_that_spread_before_the_store_vanished_are_an_error_for_a_day(
     assert not remedies(24)
     asyncio.run(agent.absent_content.adopt_root())
     assert not remedies(0)
+
+
+@pytest.mark.parametrize("has_spread", [False, True])
+def test_deletions_that_spread_before_the_root_was_emptied_are_an_error(tmp_path, monkeypatch, has_spread):
+    (tmp_path / "root/.spore").mkdir(parents=True)
+    facts = {vacancies.SPREAD_FACT: "0"} if has_spread else {}
+    manifest = MagicMock(fact=facts.get, set_fact=AsyncMock(side_effect=facts.__setitem__))
+    agent = MagicMock(manifest=manifest, now_ms=lambda: 0, absent_content=MagicMock(alert=""))
+    assert not spreads(tmp_path / "root", monkeypatch, manifest=manifest)
+    assert [problem.remedy for problem in local_problems._root(agent)] == ["spore undelete --list"] * has_spread
