@@ -186,10 +186,17 @@ class Oracle(retention.History):
                 self._retracted_ms[node, holding.store, holding.digest] = self.schedule.now_ms
 
     def _is_abandoned(self, node: NodeId, holding: Holding) -> bool:
-        """Whether a node may retract another's holding: that rental is destroyed, or no version has the content."""
+        """Whether a node may retract another's holding: that rental is destroyed, or no version has the content.
+
+        A persistent host that still has its store retracts its own holdings, but a guest does not hear of that.
+        """
         follows = not holding.present and self._stated.get((holding.key, holding.seq - 1), False)
         is_past_rental = holding.node in self.gone and self.stores[holding.node].ephemeral
-        return follows and (is_past_rental or not self.disks[node].catalog.sharers(holding.digest))
+        if not follows or is_past_rental:
+            return follows
+        is_lost = holding.node in self.gone or self.has_forgotten(holding.node)
+        may_be_silent = is_lost or self.fleet.host(holding.node).ephemeral or node not in self.fleet.hosts
+        return may_be_silent and not self.disks[node].catalog.sharers(holding.digest)
 
     def _note_if_emptied(self, node: NodeId, record: Record) -> None:
         """Note a store that had a version's content, and deleted it before any of its nodes knew the version."""

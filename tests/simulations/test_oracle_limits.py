@@ -235,6 +235,24 @@ def test_deleting_a_spare_file_although_no_user_removed_the_other():
     assert "evicted its copy" in found(world)
 
 
+@pytest.mark.parametrize("is_rescued", [False, True])
+def test_deleting_a_rescued_or_a_live_file_as_spare(is_rescued):
+    world = start()
+    write(world, A, OLD)
+    write(world, A, OLD, "models/b.pth")
+    node = world.nodes[B]
+    first, second = node.disk.catalog.places(OLD)
+    if is_rescued:
+        node.watcher.user_removes_replica(first)
+        for path in node.store.paths_of(OLD):
+            node.store.remove(path)
+        second = node.blobstore.keep(OLD, 1_000, world.schedule.now_ms)
+    else:
+        node.watcher.user_removes(first.path)
+    deletions.unlinking(world.oracle, B, [second])
+    assert "evicted its copy" in found(world)
+
+
 def test_an_excluded_node_that_calls_a_replica_its_users_file():
     world = start(5)
     record = write(world, A, OLD)
@@ -243,10 +261,14 @@ def test_an_excluded_node_that_calls_a_replica_its_users_file():
     assert "is excluded from sync" in found(world)
 
 
-def test_retracting_the_holding_of_a_persistent_host():
+@pytest.mark.parametrize("is_running", [False, True])
+def test_retracting_the_holding_of_a_persistent_host(is_running):
     world = start()
-    write(world, A, OLD)
-    world.nodes[B].vanish()
+    record = write(world, A, OLD)
+    if is_running:
+        world.nodes[A].disk.catalog.apply([Batch(forget_records=(record.key,))])
+    else:
+        world.nodes[B].vanish()
     held = next(each for each in world.nodes[A].disk.catalog.holdings(OLD) if each.node == B)
     retraction = held._replace(seq=held.seq + 1, present=False)
     world.oracle.committed(A, Batch(Rows(holdings=(retraction,))))

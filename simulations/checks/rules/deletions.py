@@ -96,11 +96,24 @@ def _has_just_lost_holders(oracle: Oracle, node: NodeId, place: Place) -> bool:
 
 
 def _was_spare(oracle: Oracle, node: NodeId, place: Place) -> bool:
-    """Whether a file was a second copy until a user changed the first, which the manifest still lists."""
-    removed_ms = oracle.stores[node].removed_ms
+    """Whether a file was a second copy until a user changed the first, which the manifest still lists.
+
+    A visible file is spare only if a version with its content may have lost its path.
+    """
+    store = oracle.stores[node]
     since_ms = max(0, oracle.schedule.now_ms - DECIDED_MS)
+    if store.by_user.get(place.digest, -1) < since_ms:
+        return False
+    versions = (record for record in oracle.records.values() if record.digest == place.digest)
+    if not place.private and not any(_may_lose_path(oracle, version) for version in versions):
+        return False
     others = (other for other in oracle.disks[node].catalog.places(place.digest) if other.path != place.path)
-    return any(removed_ms.get((other.path, other.digest), -1) >= since_ms for other in others)
+    return any(store.removed_ms.get((other.path, other.digest), -1) >= since_ms for other in others)
+
+
+def _may_lose_path(oracle: Oracle, version: Record) -> bool:
+    kind = oracle.kind(version.name)
+    return _is_old(oracle, version) or retention.has_expired(oracle, version) or bool(kind and kind.newest)
 
 
 def _is_left_to_bucket(oracle: Oracle, store: StoreDisk, digest: Digest) -> bool:
