@@ -348,7 +348,7 @@ class Withdrawn:
     - `damaged`: the disk corrupted it, so it is fetched again, even if a user wrote it.
     - `aside`: where the data is now: a node on our shared root moved it, or a new file at the path has the same data.
     - `is_live`: it is a live database, whose newer state is replicated instead.
-    - `vacated`: its path is empty, and spore did not remove it.
+    - `vacated`: a user has emptied its path, or has begun to delete the directory there.
     """
 
     place: Place

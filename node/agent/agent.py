@@ -550,7 +550,8 @@ class Agent(Examined):
         unreplicated = self.store.shared and self.pending.protects(place.digest)
         aside = self.blobstore.of_root_peers(place.digest) if unreplicated else None
         is_live = self.stage >= Stage.CORE and place.path in self.ingestor.databases
-        self.post_from_thread(e.Withdrawn(place, why, aside=aside, is_live=is_live))
+        vacated = self.blobstore.revalidator.links.is_deleted(place.path, place.digest)
+        self.post_from_thread(e.Withdrawn(place, why, aside=aside, is_live=is_live, vacated=vacated))
 
     def _damaged_from_thread(self, place: Place, why: str) -> None:
         self.damaged += 1

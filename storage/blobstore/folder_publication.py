@@ -157,9 +157,8 @@ class FolderPublisher:
                         return None
                     free = self.trees.places.vacate(relpath) and self._is_free(relpath)
                 if temp_file is not None and (free or (older and (older.published or older.digest == item.over))):
-                    with suppress(FileExistsError):
-                        with self.trees.places.renames.during(relpath):
-                            named = self._take(temp_file, relpath, record, None if free else older)
+                    with suppress(FileExistsError), self.trees.places.renames.during(relpath):
+                        named = self._take(temp_file, relpath, record, None if free else older)
                         links.published(record, named.place, replaced=not free)
                         return named
             existing = self.trees.existing(record.digest, record.size)

@@ -91,6 +91,11 @@ class Places:
         with self._lock:
             return path in self._recent
 
+    def is_replica(self, place: Place) -> bool:
+        """Return whether a file is a replica. The file of a local `put` is the user's own once it is committed."""
+        committed = self._lookups.place_at(place.path) if place.published else None
+        return committed.published if committed is not None and committed == place else place.published
+
     def is_in_folder(self, parts: Sequence[str]) -> bool:
         """Return whether a path is a directory artifact or is inside one."""
         return any(self.at("/".join(parts[:count]) + "/") for count in range(1, len(parts) + 1))
@@ -117,6 +122,8 @@ class Places:
         else:
             self.own_removals.discard(place.path)
         with self._lock:
+            if not place.private:
+                self._removed.pop(place.path, None)
             before = self._recent.get(place.path)
             self._drop(place.path)
             self._recent[place.path] = place

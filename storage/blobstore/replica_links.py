@@ -128,14 +128,23 @@ class ReplicaLinks:
             return None
         with _rescuing, suppress(OSError, StoreError):
             linked = self.has_link(place.path)
-            by_user = linked or (place.published and not trees.places.removed_by_spore(place.path))
+            by_user = linked or (trees.places.is_replica(place) and not trees.places.removed_by_spore(place.path))
             by_root_peer = self._was_removed_in_shared_root(place, trees)
-            if by_user and not by_root_peer and not os.path.lexists(self.store.root / place.path):
+            is_going = by_user and not linked and self._is_partly_deleted(place, trees)  # no rescued link records it
+            if by_user and not by_root_peer and (is_going or not os.path.lexists(self.store.root / place.path)):
                 with suppress(OSError):  # a full disk has no room for the marker, but the rename needs none
                     self._mark_deleted(place)
             if linked:
                 return self.adopt(self.link_of(place.path), place, trees)
         return None
+
+    def _is_partly_deleted(self, place: Place, trees: Trees) -> bool:
+        """Whether a directory's replica has only lost files. In a `replicas` directory, spore rebuilds it instead."""
+        if is_folder_path(place.path) and not place.path.startswith(self.store.replica_folders):
+            with suppress(OSError):
+                tree = read_tree(self.store.root / place.path)
+                return tree.mtime_ns <= place.mtime_ns and trees.is_rest_of(place.digest, tree)
+        return False
 
     def _was_removed_in_shared_root(self, place: Place, trees: Trees) -> bool:
         """Whether an agent has removed a replica. It releases only its own link, so ours proves nothing."""

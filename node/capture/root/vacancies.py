@@ -295,6 +295,9 @@ class Vacancies:
                         causes[path] = vacancy
         paths = iter(causes)
         while page := list(islice(paths, PLACES_PAGE)):
+            arriving = [state for path in page for state in self._propagation.states_at(path)]
+            while arriving := list(filter(self._propagation.ctx.is_naming, arriving)):  # noqa: ASYNC110 - rare
+                await asyncio.sleep(POLL_SECONDS)  # a location that is committed later would cancel the deletion
             await ingestor.withdraw_if_missing(list(ingestor.manifest.places_at(page).values()))
             vacant = await asyncio.to_thread(self._vacant_among, page)
             destinations = {path: causes[path].destination_of(path) for path in vacant}

@@ -12,7 +12,6 @@ from protocol.gossip.capabilities import FEATURES, folders_name
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Batch, State
 from tests.support.core.cores import NAMES, NOW, Bench, fleet, holding, member, place, record, store_of
-from tests.support.known_faults import known_fault
 
 PEERS = ("beta", "gamma")
 KINDS = (
@@ -80,14 +79,14 @@ def test_a_missing_file_alone_deletes_nothing() -> None:
     assert not is_deleted(alpha)
 
 
-def test_a_replica_that_a_read_found_missing_does_not_return_before_its_deletion_is_reported() -> None:
+@pytest.mark.parametrize("vacated", [False, True])
+def test_a_lost_copy_is_fetched_again_but_not_to_a_path_that_a_user_emptied(vacated: bool) -> None:
     alpha = holder(role="training").has(holding("beta", 5))
-    alpha.done(e.Withdrawn(place("x", 5), "a read found it missing"))
+    alpha.done(e.Withdrawn(replace(place("x", 5), published=True), "a read failed", vacated=vacated))
     version = alpha.catalog.versions("chunk/x")[0]
-    is_fetched = version.digest in alpha.core.inbound.wanted or alpha.core.ctx.coming(version.digest)
-    paths = alpha.core.policy.paths(version) if is_fetched else []
-    with known_fault("Deleted replica returns"):
-        assert "x" not in paths
+    assert version.digest in alpha.core.inbound.wanted
+    assert bool(alpha.core.policy.paths(version)) is not vacated
+    assert not is_deleted(alpha)
 
 
 def test_a_damaged_replica_deletes_nothing() -> None:
