@@ -270,6 +270,7 @@ class NodeCore:
             e.Notice: self._on_flush_or_notice,
             e.Drain: self.drain.start,
             e.Audit: self.audits.start,
+            e.CheckHolders: self.audits.check_holders,
         }
 
     def _reader_of_each_message(self) -> dict[type, Callable[[NodeId, Any], None]]:

@@ -386,6 +386,7 @@ class Answer:
     copies: int = 0
     durable: bool = False
     audit: CopyReport | None = None
+    unasked: tuple[NodeId, ...] = ()  # the holders that a `CheckHolders` relies on, but could not reach
 
 
 @dataclass(frozen=True, slots=True)

@@ -174,6 +174,21 @@ class Await:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckHolders:
+    """Have the holders confirm the copies that an `Await` of these records has counted (see shutdown/holder_check.py).
+
+    With `fresh`, all receipts have arrived during the request, so their holders only have to be alive.
+    """
+
+    request: int
+    records: tuple[Record, ...]
+    copies: int
+    domains: int
+    deadline_ms: int
+    fresh: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Want:
     """Download an artifact for a user without keeping a replica. `direct` forbids relays: we are one ourselves."""
 
@@ -602,6 +617,7 @@ Event = (
     | CatchUp
     | Refresh
     | Await
+    | CheckHolders
     | Want
     | Sync
     | Cancel

@@ -101,19 +101,20 @@ def catch_up_with_peers(view: StreamView, anti_entropy: AntiEntropy, timer: Time
 def inform_writer(
     view: StreamView, anti_entropy: AntiEntropy, timer: Timer, index: Record, patience_ms: int
 ) -> Procedure[bool]:
-    """Give a snapshot's writer the holdings that its pruning needs. Returns False if it should answer, but does not.
+    """Give a snapshot's writer the holdings that its pruning needs. Returns False if it may prune without them.
 
-    A guest compares no rows, and a node behind NAT cannot be dialed, so such a writer only has to be alive.
+    A guest compares no rows, and a node behind NAT cannot be dialed, so neither can acknowledge them. A writer that has
+    left without ending its epoch may return.
     """
     members = view.members
     writer = index.origin
-    if writer == view.ctx.node or view.ctx.scope is not None or members.has_left(writer):
+    if writer in members.removed:
         return True
     epoch = view.epochs(called(index.name)).get(position_of(index.name).epoch)
     if epoch is None or epoch.is_shared or (epoch.retirement is not None and epoch.retirement.ended):
         return True
-    if not (members.is_alive(writer) and members.can_be_reached(writer)):
-        return members.is_alive(writer)
+    if view.ctx.scope is not None or not (members.is_alive(writer) and members.can_be_reached(writer)):
+        return False
     since_ms = timer.now_ms()
     deadline_ms = timer.elapsed_ms() + patience_ms
     pause_ms = PROBE_MS_MIN

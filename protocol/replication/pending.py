@@ -265,7 +265,7 @@ class ReplicationBacklog:
         return [pending] if stated and still_open else []
 
     def settle_if_durable(self, pending: PendingReplication) -> bool:
-        if not self._is_durable(pending.record, pending.receipts, pending.copies, 0):
+        if not self.is_durable_with(pending.record, pending.receipts, pending.copies, 0):
             return False
         self.drop(pending.record.key)
         for other in self.of(pending.record.digest):
@@ -495,17 +495,17 @@ class ReplicationBacklog:
         pending = PendingReplication(record, False, self.origin_store(record))
         for holding in holdings:
             self._count(pending, holding)
-        return self._is_durable(record, pending.receipts, copies, 0)
+        return self.is_durable_with(record, pending.receipts, copies, 0)
 
     def enough(self, record: Record, copies: int, domains: int) -> bool:
-        return self._is_durable(record, self.receipts(record), copies, domains)
+        return self.is_durable_with(record, self.receipts(record), copies, domains)
 
     def stays_durable(self, record: Record, copies: int = 0) -> bool:
         """Whether a version is durable without the nodes that just ran `spore safe` and may be destroyed."""
         receipts = {store: c for store, c in self.receipts(record).items() if not self.members.was_audited(c.node)}
-        return self._is_durable(record, receipts, copies, 0)
+        return self.is_durable_with(record, receipts, copies, 0)
 
-    def _is_durable(
+    def is_durable_with(
         self, record: Record, receipts: dict[StoreId, PlacementCandidate], copies: int, domains: int
     ) -> bool:
         """Whether the receipts meet the required copies and domains. Two cheap checks decide most cases."""

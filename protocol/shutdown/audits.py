@@ -11,11 +11,12 @@ from dataclasses import dataclass
 
 from protocol.effects import Answer, CheckHeld, SetTimer
 from protocol.errors import Code, Reason
-from protocol.events import Audit, HeldChecked
+from protocol.events import Audit, CheckHolders, HeldChecked
 from protocol.messages import Confirm, Confirmed
 from protocol.replication.policy import Policy
 from protocol.replication.retention import Retention
 from protocol.shutdown.audit import AuditRun
+from protocol.shutdown.holder_check import HolderCheck
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import Outbound
 from protocol.values import NodeId, Record
@@ -45,6 +46,7 @@ class Audits:
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.policy, self.retention, self.outbound, self.inbound = policy, retention, outbound, inbound
         self._running: dict[int, _Running] = {}  # by request
+        self._checks: dict[int, HolderCheck] = {}  # by request
         self._count = 0
         self._timer_set = False
         outbound.when_refused(self._on_refused)
@@ -56,12 +58,17 @@ class Audits:
             why = Reason(Code.AGENT_BUSY, f"{AUDITS_MAX} shutdown safety checks are already running; retry later")
             self.ctx.emit(Answer(event.request, why))
             return
-        self._count += 1
-        number = self.ctx.now_ms + self._count  # differs from the numbers of an earlier process
-        run = AuditRun(event, number, self.policy, self.retention, self.outbound)
+        run = AuditRun(event, self._next_number(), self.policy, self.retention, self.outbound)
         self._running[event.request] = _Running(run, self.ctx.last_commit)
         self.members.mark_audited(run.ending, run.event.brief)
         self.outbound.replan_all()
+
+    def check_holders(self, event: CheckHolders) -> None:
+        self._checks[event.request] = HolderCheck(event, self._next_number(), self.backlog)
+
+    def _next_number(self) -> int:
+        self._count += 1
+        return self.ctx.now_ms + self._count  # differs from the numbers of an earlier process
 
     @property
     def is_running(self) -> bool:
@@ -69,14 +76,19 @@ class Audits:
 
     def cancel(self, request: int) -> None:
         self._running.pop(request, None)
+        self._checks.pop(request, None)
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
         for running in self._running.values():
             running.run.on_confirmed(peer, message)
+        for check in self._checks.values():
+            check.on_confirmed(peer, message)
 
     def session_down(self, peer: NodeId) -> None:
         for running in self._running.values():
             running.run.questions.session_down(peer)
+        for check in self._checks.values():
+            check.questions.session_down(peer)
 
     def _on_refused(self, peer: NodeId, record: Record, why: str, final: bool) -> None:
         for running in self._running.values():
@@ -96,6 +108,10 @@ class Audits:
 
     def step(self) -> None:
         """After each event, send the audits' queued questions, answer finished audits and restart invalid ones."""
+        for check in list(self._checks.values()):
+            if answer := check.step():
+                del self._checks[answer.request]
+                self.ctx.emit(answer)
         if not self._running:
             return
         for request, running in list(self._running.items()):

@@ -110,7 +110,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "releases the WAL entry after the first receipt",
         "protocol/replication/pending.py",
-        "        if not self._is_durable(pending.record, pending.receipts, pending.copies, 0):",
+        "        if not self.is_durable_with(pending.record, pending.receipts, pending.copies, 0):",
         "        if not pending.receipts:",
         "seeds crash",
     ),

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from protocol.effects import Answer, Publication, Publish
-from protocol.events import Await, Remove
+from protocol.events import Remove
 from protocol.maintenance.sweep import Sweep
 from protocol.replication import series
 from protocol.replication.conflicts import set_apart
@@ -82,19 +82,6 @@ def test_a_put_has_its_path_before_it_is_durable():
     put(world, A, NEW)
     with known_fault("Old file after a put"):
         assert world.nodes[A].store.files[PATH].digest == NEW
-
-
-def test_a_wait_does_not_count_a_destroyed_holder():
-    world = start()
-    put(world, A, OLD)
-    world.nodes[B].vanish()
-    wait(world, 20_000)
-    got: list[Answer] = []
-    request = world.oracle.ask(Request(A, "await", NAME, None, 2, then=got.append))
-    world.nodes[A].handle(Await(request, NAME, 2, 0, world.nodes[A].clock_ms() + 1_000))
-    wait(world)
-    with known_fault("Wait counts a lost copy"):
-        assert got[0].error
 
 
 def test_a_wait_that_counts_a_long_destroyed_holder():

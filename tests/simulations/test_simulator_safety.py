@@ -9,6 +9,7 @@ import pytest
 
 from protocol.effects import Answer, CheckHeld
 from protocol.events import (
+    CheckHolders,
     Event,
     GuestUp,
     HeldChecked,
@@ -45,6 +46,7 @@ def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> Non
     """Streams and clean-ups need their scenarios. Real agents cover guests, and the hint that prefetches rows."""
     elsewhere = {GuestUp, ScopeChanged, PutsAhead, VolumeMeasured}  # test_simulator_sizes.py covers the last
     elsewhere.add(ReplicaFoldersKnown)  # see test_simulator_replicas.py
+    elsewhere.add(CheckHolders)  # see test_holder_check.py
     elsewhere.add(RowsContained)  # simulated content has no rows, so real agents cover renamed databases
     absent = set(get_args(Event)) - elsewhere - {event for world in worlds for event in world.env.events}
     for seed, scenario in product(SEEDS, ("streams", "cleanups", "self-play")):

@@ -297,7 +297,7 @@ class Wait(TypedDict):
     digest: str
     copies: int  # on other nodes
     durable: bool
-    warning: NotRequired[str]  # the snapshot's writer may not know of these copies
+    warning: NotRequired[str]  # the snapshot's writer may not know of these copies, or a holder could not be asked
 
 
 class BackedUp(TypedDict):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
+from typing import NamedTuple
 
 from node.agent.agent import Agent
 from node.agent.api import responses as r
@@ -27,6 +29,14 @@ from protocol.values import Record
 
 STREAM_POLL_SECONDS = 0.5
 WRITER_MS_MIN, WRITER_MS_MAX = 500, 5_000  # for the answer of a snapshot's writer
+HOLDERS_MS_MIN = 2_000  # for the holders' answers, if the receipts have used up the time
+
+
+class Replicated(NamedTuple):
+    """A version or a snapshot that has its receipts."""
+
+    record: Record
+    warnings: list[str]
 
 
 async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[str, Reason]:
@@ -40,8 +50,39 @@ async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[s
     return {path or name: why for path, why in behind.items() if not path or why.code is Code.QUEUED}
 
 
-async def wait_for_version(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
-    """Wait until a version or a later one has its remote copies. Raises ApiError at the deadline (0: none)."""
+async def wait_for_holders(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
+    """Wait until the holders confirm the copies of a version or a later one. Raises ApiError at the deadline."""
+    pending = agent.core.backlog.open.get(record.key)
+    is_unsent = pending is not None and pending.own and not (pending.receipts or is_composite(record.name))
+    _require_parts(agent, record)
+    while True:
+        stored, warnings = await wait_for_version(agent, record, copies, domains, until_ms)
+        check = partial(
+            e.CheckHolders,
+            records=tuple(_whole(agent, stored)),
+            copies=copies,
+            domains=domains,
+            deadline_ms=until_ms and max(until_ms, agent.now_ms() + HOLDERS_MS_MIN),
+            fresh=is_unsent and stored == record,
+        )
+        answer = await agent.ask(check)
+        if not answer.error:
+            break
+        if answer.error.code is not Code.TIMEOUT or 0 < until_ms <= agent.now_ms():
+            raise ApiError(answer.error)
+        is_unsent = False
+        await asyncio.sleep(STREAM_POLL_SECONDS)
+    if answer.unasked:
+        warnings.append(f"the copies on {', '.join(answer.unasked)} are unconfirmed: this node cannot connect there")
+    name = called(stored.name) if is_composite(stored.name) else stored.name
+    response: r.Wait = {"name": name, "digest": stored.digest.hex(), "copies": answer.copies, "durable": True}
+    if warnings:
+        response["warning"] = "; ".join(warnings)
+    return response
+
+
+async def wait_for_version(agent: Agent, record: Record, copies: int, domains: int, until_ms: int) -> Replicated:
+    """Wait until a version or a later one has its receipts. Raises ApiError at the deadline (0: none)."""
     if is_shared(record):
         return await _wait_for_save(agent, called(record.name), copies, domains, until_ms)
     while is_composite(record.name):
@@ -53,6 +94,7 @@ async def wait_for_version(agent: Agent, record: Record, copies: int, domains: i
             if newest.order <= record.order or 0 < until_ms <= agent.now_ms():
                 raise ApiError(reason_of(error)) from error
             record = newest
+            _require_parts(agent, record)
     asking = asyncio.create_task(
         ask_core(agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
     )
@@ -63,9 +105,7 @@ async def wait_for_version(agent: Agent, record: Record, copies: int, domains: i
                 return await wait_for_version(agent, index, copies, domains, until_ms)
     finally:
         asking.cancel()
-    answer = asking.result()
-    stored = answer.record or record
-    return {"name": stored.name, "digest": stored.digest.hex(), "copies": answer.copies, "durable": answer.durable}
+    return Replicated(asking.result().record or record, [])
 
 
 def _replacing_snapshot(agent: Agent, version: Record) -> Record | None:
@@ -76,7 +116,7 @@ def _replacing_snapshot(agent: Agent, version: Record) -> Record | None:
     return newest if LARGE_MARK in newest.meta else None
 
 
-async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, until_ms: int) -> r.Wait:
+async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, until_ms: int) -> Replicated:
     """Wait until the newest save of a checkpoint has the shares of all hosts, and those have their copies."""
     view, began = agent.core.streams, time.monotonic()
     while save := next(iter(view.saves(name)), None):
@@ -92,28 +132,27 @@ async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, unt
     raise ApiError(f"{name} was deleted, or newer checkpoints have replaced it", code=Code.SUPERSEDED)
 
 
-async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
-    view = agent.core.streams
-    _whole(agent, index)
+async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: int, until_ms: int) -> Replicated:
     await wait_for_copies(agent, index, Demand(copies, domains), until_ms)
+    if index.origin == agent.core.ctx.node:
+        return Replicated(index, [])
     left_ms = max(WRITER_MS_MIN, until_ms - agent.now_ms()) if until_ms else WRITER_MS_MAX
     timer = procedures.AgentTimer(agent)
-    informing = inform_writer(view, agent.core.anti_entropy, timer, index, min(left_ms, WRITER_MS_MAX))
+    informing = inform_writer(agent.core.streams, agent.core.anti_entropy, timer, index, min(left_ms, WRITER_MS_MAX))
     is_informed = await procedures.execute(agent, informing)
     await wait_for_copies(agent, index, Demand(copies, domains), until_ms)  # the writer may have retired it
-    answer: r.Wait = {
-        "name": called(index.name),
-        "digest": index.digest.hex(),
-        "copies": view.remote_copies(index),
-        "durable": True,
-    }
-    if not is_informed:
-        get = shell.command("spore", "get", answer["name"], "--version", answer["digest"][:12])
-        answer["warning"] = (
-            f"its writer {index.origin} does not answer; if that node still runs, it may replace this snapshot with "
-            f"one that has fewer copies; `{get}` saves it"
-        )
-    return answer
+    get = shell.command("spore", "get", called(index.name), "--version", index.digest.hex()[:12])
+    warning = (
+        f"its writer {index.origin} has not acknowledged these copies, and may replace this snapshot with one that has "
+        f"fewer; wait on that node instead, or save the snapshot with `{get}`"
+    )
+    return Replicated(index, [] if is_informed else [warning])
+
+
+def _require_parts(agent: Agent, record: Record) -> None:
+    """Raise ApiError if a snapshot's records have not all arrived. The shares of a save are waited for instead."""
+    if not is_shared(record):
+        _whole(agent, record)
 
 
 def _whole(agent: Agent, record: Record) -> list[Record]:

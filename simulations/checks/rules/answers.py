@@ -24,7 +24,7 @@ def answered(oracle: Oracle, node: NodeId, answer: Answer) -> None:
     if request.what == "put":
         _put_answered(oracle, node, request, answer.record)
     if request.copies:
-        _wait_answered(oracle, node, request, answer.record)
+        _wait_answered(oracle, node, request, answer.record, answer.unasked)
 
 
 def _put_answered(oracle: Oracle, node: NodeId, request: Request, record: Record) -> None:
@@ -48,9 +48,13 @@ def _put_answered(oracle: Oracle, node: NodeId, request: Request, record: Record
     oracle.promise(node, record, False)
 
 
-def _wait_answered(oracle: Oracle, node: NodeId, request: Request, record: Record) -> None:
+def _wait_answered(oracle: Oracle, node: NodeId, request: Request, record: Record, unasked: tuple[NodeId, ...]) -> None:
     own = oracle.stores[record.origin].store
-    noticed = (oracle.stores[each] for each, at_ms in oracle.gone.items() if at_ms + NOTICED_MS < request.asked_ms)
+    noticed = []
+    for holder, at_ms in oracle.gone.items():
+        was_asked = request.what == "check" and holder not in unasked
+        if at_ms + (0 if was_asked else NOTICED_MS) < request.asked_ms:
+            noticed.append(oracle.stores[holder])
     stores = oracle.countable(node, record.digest) - {store for store in noticed if store.gone}
     have = sum(store.store != own for store in stores)
     if have < request.copies:

@@ -49,4 +49,23 @@ def test_wait_on_another_node_warns_only_once_the_writer_is_gone() -> None:
             fleet.ask("a", "wait", name=NAME, copies=2, timeout_seconds=GENEROUS_SECONDS)
             assert "warning" not in wait("b")
         fleet.kill("a")
-        assert "its writer a does not answer" in wait("b")["warning"]
+        assert "its writer a has not acknowledged" in wait("b")["warning"]
+
+
+@pytest.mark.slow
+def test_wait_does_not_count_a_killed_holder() -> None:
+    with (
+        running(sections=KINDS, copy_max="512 KiB") as fleet,
+        closing(sqlite3.connect(fleet.nodes["a"].root / "x.db", isolation_level=None)) as database,
+    ):
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t AS SELECT randomblob(1000000)")
+        (fleet.folder / "plain").write_text("content")
+        put = ("put", str(fleet.folder / "plain"), "--kind", "file", "--wait", "2")
+        fleet.spore("a", *put)
+        fleet.ask("a", "wait", name=NAME, copies=2, timeout_seconds=GENEROUS_SECONDS)
+        fleet.kill("b")
+        assert fleet.spore("a", *put, "--timeout", "1", check=False).returncode == 1
+        for name in (NAME, "file/plain"):
+            with pytest.raises(CommandError, match="it stays accepted here"):
+                fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=1)
+            assert fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]

@@ -97,7 +97,7 @@ def test_a_snapshot_stays_if_a_second_node_may_have_downloaded_it_from_its_holde
         assert indexes[1] in alpha.view.snapshots(STREAM)
 
 
-@pytest.mark.parametrize("writer", ["informed", "unaware", "silent", "ended"])
+@pytest.mark.parametrize("writer", ["informed", "unaware", "silent", "ended", "behind NAT", "left", "of a guest"])
 def test_wait_on_another_node_warns_unless_the_writer_knows_the_copies(writer, monkeypatch):
     alpha = Writing()
     index = alpha.save(101)
@@ -107,13 +107,19 @@ def test_wait_on_another_node_warns_unless_the_writer_knows_the_copies(writer, m
     holdings = [holding_fingerprint(key, each) for each in core.ctx.catalog.holdings(index.digest)]
 
     def compare(event):
-        if writer in ("informed", "unaware"):
+        if writer in ("informed", "unaware", "of a guest"):
             core.anti_entropy.progress.on_catch_up_result("gamma", set(), holdings if writer == "unaware" else [1])
 
+    if writer == "behind NAT":
+        monkeypatch.setattr(core.members, "can_be_reached", lambda _: False)
+    elif writer == "left":
+        alpha.bench.hears("gamma", m.Goodbye("stopping"))
+    elif writer == "of a guest":
+        monkeypatch.setattr(core.ctx, "scope", object())
     clock = count(0, 2_000)
     monkeypatch.setattr(waiting.procedures.AgentTimer, "elapsed_ms", lambda _: next(clock))
     monkeypatch.setattr(waiting, "wait_for_copies", lambda agent, _, *rest: wait_for_copies(agent, index, *rest))
     monkeypatch.setattr(alpha.view, "whole", lambda _: [index])
     agent = SimpleNamespace(core=core, post=compare, now_ms=lambda: core.ctx.now_ms)
     answer = asyncio.run(waiting.wait_for_version(agent, replace(index, origin="gamma"), 1, 0, 0))
-    assert ("spore get" in answer.get("warning", "")) is (writer in ("unaware", "silent"))
+    assert ("spore get" in "".join(answer.warnings)) is (writer not in ("informed", "ended"))

@@ -193,7 +193,7 @@ def test_pruning_keeps_a_snapshot_that_wait_reported_although_a_later_one_has_as
     alpha, _ = unsent_snapshots(1)
     part, index = alpha.add(2), alpha.commit(102, 2)
     alpha.replicate(part, index)
-    assert asyncio.run(wait_for_version(SimpleNamespace(core=alpha.bench.core), index, 0, 0, 0))["durable"]
+    assert asyncio.run(wait_for_version(SimpleNamespace(core=alpha.bench.core), index, 0, 0, 0)).record == index
     alpha.bench.done(e.FleetChanged(replace(alpha.bench.fleet, routing=Routing(min_copies=3))))
     part, later = alpha.add(3), alpha.commit(103, 3)
     alpha.replicate(part, later)

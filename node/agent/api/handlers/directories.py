@@ -18,7 +18,7 @@ from node.agent.api.handlers.put import PutHandler, apply_back_pressure
 from node.agent.api.lookup import deadline_ms, newest_of
 from node.agent.api.put_source import notice, replaces_other_source, source_meta
 from node.agent.api.snapshots import described
-from node.agent.api.waiting import wait_for_version
+from node.agent.api.waiting import wait_for_holders, wait_for_version
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
 from node.capture.directories import marks
@@ -85,7 +85,8 @@ class DirectoryHandler:
         replaced = notice(previous) if previous and replaces_other_source(previous, index.digest, path) else None
         try:
             if wait_copies:
-                await wait_for_version(agent, index, wait_copies, domains, deadline_ms(agent, timeout_seconds))
+                wait = wait_for_holders if previous else wait_for_version  # only a first put has no old receipts
+                await wait(agent, index, wait_copies, domains, deadline_ms(agent, timeout_seconds))
         except ApiError as error:
             # The notice goes first: released clients recognize a timeout by the end of the message.
             raise ApiError(f"{replaced['message']}; {error.message}", code=error.code) if replaced else error from None

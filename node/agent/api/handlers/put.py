@@ -30,6 +30,7 @@ from node.agent.api.put_source import (
     stated_meta,
     stated_source,
 )
+from node.agent.api.waiting import wait_for_holders
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
 from node.capture.root.cut_files import cut_meta
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from node.base.ipc.json_types.artifacts import Descriptors, RecordStanding
 
 LARGE_PUTS = 4  # streams ingested concurrently; each uses up to three threads with a chunk each
+REPEATS_MAX = 16  # repeated puts that ask their holders at a time; more could fill a session's queue
 WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
 PRESSURE_SECONDS_MAX = 60.0  # the longest that back-pressure delays a put that waits for copies
 PRESSURE_POLL_SECONDS = 0.05
@@ -69,6 +71,7 @@ class PutHandler:
         self._puts = ThreadPoolExecutor(LARGE_PUTS, thread_name_prefix="put")
         self._sources = ThreadPoolExecutor(1, thread_name_prefix="source")  # one thread keeps puts in their order
         self._coming: dict[str, Digest] = {}  # small puts that were read in this loop iteration
+        self._repeats = asyncio.Semaphore(REPEATS_MAX)
 
     def close(self) -> None:
         self._puts.shutdown(wait=False, cancel_futures=True)
@@ -124,6 +127,8 @@ class PutHandler:
         if _is_sent_ahead(request):
             meta = _extended(meta, self.agent.ingestor.rank_alias(name, accepted.digest, accepted.leaves))
         replaced = await self._replaced(request, name, accepted.digest, source)
+        until_ms = deadline_ms(self.agent, request.timeout_seconds)
+        previous = self.agent.core.ctx.current(name)
         event = partial(
             e.Put,
             name=name,
@@ -135,7 +140,7 @@ class PutHandler:
             meta=meta,
             wait_copies=0 if impossible else request.wait_copies,
             wait_domains=request.domains,
-            deadline_ms=deadline_ms(self.agent, request.timeout_seconds),
+            deadline_ms=until_ms,
         )
         try:
             answer = await ask_core(self.agent, event)
@@ -149,6 +154,9 @@ class PutHandler:
         if impossible:
             too_few = ApiError(f"{record.name} is accepted here; {impossible}", code=Code.NOT_ENOUGH_NODES)
             raise self._with_notice(too_few, name, accepted.digest, replaced)
+        if request.wait_copies and record == previous:  # its receipts are from an earlier put
+            async with self._repeats:
+                await wait_for_holders(self.agent, record, request.wait_copies, request.domains, until_ms)
         response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
         return {**response, "replaced": replaced} if replaced and record.name == name else response
 

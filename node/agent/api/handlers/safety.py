@@ -19,7 +19,7 @@ from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
 from node.agent.api.lookup import deadline_ms, newest_of, refresh
 from node.agent.api.responses import totals
-from node.agent.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_version
+from node.agent.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_holders
 from node.agent.safety.files import FileCheck
 from node.agent.safety.group import ask_members
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
@@ -70,10 +70,13 @@ class SafetyHandler:
                 code=Code.UNDER_REPLICATED,
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)
-        answer = await wait_for_version(self.agent, record, copies, domains, until_ms)
+        answer = await wait_for_holders(self.agent, record, copies, domains, until_ms)
         own = self.agent.live.written_here(record)
         if own != record:
-            answer = await wait_for_version(self.agent, own, copies, domains, until_ms)
+            warning = answer.get("warning")
+            answer = await wait_for_holders(self.agent, own, copies, domains, until_ms)
+            if warning:
+                answer["warning"] = f"{warning}; {answer['warning']}" if "warning" in answer else warning
         _require_ingested(record, late)
         await self.agent.acknowledged.add(called(record.name))
         return answer
