@@ -70,6 +70,7 @@ LogEvent = Literal[
     # debug event if a kept one differs only in logs.
     "snapshot_retired",
     "save_refused",  # Full holders or a quota refuse the newest save, and no history may give way.
+    "place_unrecorded",  # `spore safe` may miss a directory once the data directory is lost.
     "watch_deleted",  # `spore rm` deleted the snapshots of a directory that is still watched here.
     "watch_stalled",  # A watched directory gets no snapshots, or must be read completely again.
     "left_out",  # Some entries of a directory were skipped.

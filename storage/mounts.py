@@ -84,8 +84,12 @@ def _mountinfo() -> str:
 
 
 def mount_in(real_path: str, mountinfo: str) -> Mount:
+    return mount_among(real_path, _parse(mountinfo))
+
+
+def mount_among(real_path: str, mounts: list[Mount]) -> Mount:
     """Return the mount of an absolute, resolved path. A later mount at the same point hides the earlier one."""
-    above = [mount for mount in _parse(mountinfo) if _below(real_path, mount.point)]
+    above = [mount for mount in mounts if _below(real_path, mount.point)]
     return max(reversed(above), key=lambda mount: len(mount.point), default=Mount())
 
 

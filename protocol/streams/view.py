@@ -115,17 +115,17 @@ class StreamView:
         live = (record for record in known if record.state is State.LIVE and is_composite(record.name))
         return [record for record in live if not self.retirements.covers(record)]
 
-    def _indexes(self, prefix: str) -> list[Record]:
+    def indexes(self, prefix: str) -> list[Record]:
         """Return the indexes below a prefix, without those that `spore rm` has deleted."""
         return [index for index in self._below(INDEX_KIND, prefix) if not self.trash.hides(index)]
 
     def names(self, prefix: str = "", shared: bool = True) -> list[str]:
         """Return the streams that have a snapshot, optionally only those below a prefix such as a kind."""
-        return sorted({called(r.name) for r in self._indexes(prefix) if shared or not is_shared(r)})
+        return sorted({called(r.name) for r in self.indexes(prefix) if shared or not is_shared(r)})
 
     def snapshots(self, stream: str) -> list[Record]:
         """Return the indexes of a stream, newest first. Some may lack parts; see `is_available`."""
-        indexes = [record for record in self._indexes(stream) if called(record.name) == stream]
+        indexes = [record for record in self.indexes(stream) if called(record.name) == stream]
         heads = [save.head for save in saves_in(self.ctx, indexes) if save.head is not None]
         others = [record for record in indexes if not is_shared(record)]
         return sorted([*heads, *others], key=lambda r: r.order, reverse=True) if others else heads

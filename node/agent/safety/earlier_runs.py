@@ -1,13 +1,12 @@
-"""Finds the directories of runs that this node does not know, such as those from before its container was replaced.
+"""Finds the places that this node does not know, such as those from before its container was replaced.
 
-`spore run` labels each `--dir`, and lists it at the top of its volume, so these records stay with the files. A `--dir`
-that is a mount point keeps only its extended attribute. Without one, only the run's snapshots have its path.
+Each place is recorded outside the data directory, if possible on its own volume, so that the record stays with the
+files. The cluster's snapshots also have the paths in which they were written, even those of older releases.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import glob
 import os
 import re
@@ -19,15 +18,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.agent.safety.nodes import other_nodes, stands_for_machine
-from node.capture.watch.registry import FILE_NAME, RegistryError, read_registrations
+from node.agent.safety.nodes import is_private, other_nodes, stands_for_machine
+from node.capture.watch.registry import FILE_NAME, RegistryError, read_places
 from node.capture.watch.threads import in_thread
+from node.external.mirror.endpoint.state import OWNER, read_entry, root_name, states_in
 from node.external.mirror.endpoint.user_lists import RUNS, add_to_list, listed
 from node.saves.formats import DamagedError, read_whole
 from node.saves.private_directory import (
     ALIVE,
     LABEL_PREFIX,
-    RUN_LABEL,
     is_trusted,
     make_trusted,
     private_directory,
@@ -35,11 +34,16 @@ from node.saves.private_directory import (
 )
 from node.saves.provenance import Provenance
 from protocol import shell
+from protocol.effects import Report
 from protocol.errors import Code, Reason
-from protocol.streams.summary import Summary, short_name, stream_of
+from protocol.events import CatchUp
+from protocol.fleet import WATCH_KIND
+from protocol.names import called
+from protocol.streams.summary import short_name
+from protocol.values import text_in
 from protocol.verdict import ignores_directory
 from storage.checkouts import hide_in_checkout
-from storage.mounts import Mount, all_mounts, is_in_memory, mount_at, network_file_system
+from storage.mounts import Mount, all_mounts, is_in_memory, mount_among, mount_at, network_file_system
 from storage.portable.walk import walk
 from storage.snapshots.entries import ASIDE
 
@@ -47,26 +51,52 @@ if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 POLL_SECONDS = 0.05
+POLL_SECONDS_MAX = 1.0  # each poll makes the peers compare their manifests
+NOTE_SECONDS = 5.0  # a home directory or a volume that hangs must not stop a watch
 ALIVE_SECONDS_MAX = 5.0  # ten signs of life; with a larger clock error, a live run is checked like an ended one
 # A mount's type and point: those of the kernel, triggers that would mount something, and programs' temporary mounts.
 _NO_VOLUME = re.compile(r"\S+ /((proc|sys|dev)(/.*)?)?|(autofs|nsfs|squashfs|overlay) .*|\S+ /tmp/.+/.+")
 LIST_PREFIX = "runs."  # before the user's id
+PLACE_ATTRIBUTE = f"{LABEL_PREFIX}place"
+NOT_CAUGHT_UP = Reason(
+    Code.UNCONFIRMED,
+    "has not received the cluster's snapshots, which may name directories here; check `spore peers`, and ask again",
+)
+
+
+async def note_place(agent: Agent, path: str, user: int) -> None:
+    """Record a new place where a later node finds it, or log that this has failed."""
+    data = agent.directory
+    if is_private(data) and data.name.startswith("."):  # it only reads a bucket, for one command
+        return
+    # Another user must not choose a directory in which the agent creates files.
+    visible = ["/"] if user else [*agent.watches.registry.places]
+
+    def note() -> str:
+        return note_run(Path(path), data, [*map(Path, visible)]) if stands_for_machine(data) else ""
+
+    try:
+        warning = await asyncio.wait_for(in_thread(note), NOTE_SECONDS)
+    except OSError as error:  # also the timeout
+        warning = f"{path} cannot be recorded outside {data}: {error!r}"
+    if warning:
+        agent.report(Report("warning", "place_unrecorded", warning.removeprefix("warning: ")))
 
 
 def note_run(folder: Path, data: Path, visible: Collection[Path]) -> str:
-    """List a run's directory at the top of its volume if that can outlast the home directory, and else in the latter.
+    """List a directory in the home directory, and on its volume if that can outlast the home directory.
 
-    Returns a warning if a later node may not find the directory.
+    `visible` has the real paths that get no list. Returns a warning if a later node may not find the directory.
     """
     folder = folder.resolve()
     mount = mount_at(folder)
     is_with_records = all(mount_at(Path(each)) == mount for each in (data, os.path.expanduser("~")))
     if mount.is_on_server:
         return ""
+    with suppress(OSError):
+        if stands_for_machine(data):
+            add_to_list(RUNS, str(folder))
     if is_with_records or mount.point == "/":
-        with suppress(OSError):
-            if stands_for_machine(data):
-                add_to_list(RUNS, str(folder))
         return ""
     if _is_volume(mount) and _mark(folder, Path(mount.point), visible):
         return ""
@@ -74,16 +104,23 @@ def note_run(folder: Path, data: Path, visible: Collection[Path]) -> str:
         return ""
     return (
         f"warning: {folder} cannot be recorded on its volume, so `spore safe` may miss it once {data} is lost;"
-        " use a subdirectory of a writable volume as --dir"
+        " use a subdirectory of a writable volume instead"
     )
 
 
 def _mark(folder: Path, volume: Path, visible: Collection[Path]) -> bool:
     """Record a directory where `_listed_on` looks. Returns whether it will be found."""
-    if folder == volume:
-        return _takes_label(folder)
+    # A program may take a new directory beside `folder` for a class or a run.
+    avoids_list = folder == volume or (folder.parent == volume and not os.path.exists(volume / ASIDE))
+    with suppress(OSError):
+        if avoids_list:
+            os.setxattr(folder, PLACE_ATTRIBUTE, b"1")
+            return True
+    with suppress(OSError):
+        if folder in _listed_on(volume):
+            return True
     for base in reversed(folder.parents):
-        is_visible = any(base.is_relative_to(each.resolve()) for each in visible)
+        is_visible = any(map(base.is_relative_to, visible))
         if volume in (base, base.parent) and not is_visible:
             with suppress(OSError):
                 make_trusted(base / ASIDE, base)
@@ -94,26 +131,33 @@ def _mark(folder: Path, volume: Path, visible: Collection[Path]) -> bool:
     return False
 
 
-def _takes_label(folder: Path) -> bool:
-    with suppress(OSError):
-        os.setxattr(folder, f"{LABEL_PREFIX}probe", b"")
-        with suppress(OSError):  # another host of the job may have removed it
-            os.removexattr(folder, f"{LABEL_PREFIX}probe")
-        return True
-    return False
-
-
 def _is_volume(mount: Mount) -> bool:
     return not (mount.is_on_server or _NO_VOLUME.fullmatch(f"{mount.type} {mount.point}"))
 
 
+def _bases_of(volume: Path) -> list[Path]:
+    with suppress(OSError):
+        return [volume, *volume.iterdir()]
+    return [volume]
+
+
+def _volumes(ignore: Sequence[str]) -> set[str]:
+    return {mount.point for mount in all_mounts() if _is_volume(mount) and not ignores_directory(mount.point, ignore)}
+
+
+def earlier_mirrors(ignore: Sequence[str]) -> list[str]:
+    """Return the destinations of this user's mirrors that have their state on a volume. Raises OSError."""
+    roots = [base / root_name() for volume in _volumes(ignore) for base in _bases_of(Path(volume))]
+    return [path for root in roots for state, path in states_in(str(root)) if read_entry(state, OWNER)]
+
+
 def _listed_on(volume: Path) -> set[Path]:
     """Return the directories that this user has listed on a volume, or for root those of all users. Raises OSError."""
-    bases = [volume]
-    with suppress(OSError):
-        bases += volume.iterdir()
     folders: set[Path] = set()
-    for base in bases:
+    for base in _bases_of(volume):
+        with suppress(OSError):
+            if os.getxattr(base, PLACE_ATTRIBUTE) and os.access(base, os.W_OK):
+                folders.add(base.resolve())
         if os.path.exists(base / ASIDE) and is_trusted(base / ASIDE, base):
             for file in filter(os.path.isfile, (base / ASIDE).glob(f"{LIST_PREFIX}{os.geteuid() or '*'}")):
                 paths = ((base / path).resolve() for path in listed(file.name, str(file.parent)))
@@ -124,43 +168,71 @@ def _listed_on(volume: Path) -> set[Path]:
 async def earlier_runs(
     agent: Agent, projects: Collection[str], ignore: Sequence[str], pending: dict[str, Reason]
 ) -> dict[str, str]:
-    """Return the watch of each directory of a run that none of the machine's other nodes knows. Raises OSError.
+    """Return the watch (or "") of each place that none of the machine's other nodes knows. Raises OSError.
 
     A volume that fails or hangs stays in `pending`.
     """
     own = [each.path for each in agent.watches.registry.registrations if each.is_attempt]
     found = await in_thread(partial(_runs_near, projects, own, agent.directory))
-    unlabelled = set()
-    for volume in {mount.point for mount in all_mounts() if _is_volume(mount)}:
-        if ignores_directory(volume, ignore):
-            continue
+    for volume in _volumes(ignore):
         skip = shell.command("spore", "safe", "--ignore", f"{glob.escape(volume)}/*")
         shown = os.path.join(volume, ASIDE)
         pending[shown] = Reason(Code.UNCONFIRMED, f"could not be searched for earlier runs; `{skip}` skips the volume")
         folders = await in_thread(partial(_listed_on, Path(volume)))
         found |= await in_thread(partial(_watches_of, folders, {Path(volume)}, agent.directory))
-        if await in_thread(partial(_keeps_no_label, volume)):
-            unlabelled.add(volume)
         del pending[shown]
-    view = agent.core.streams
-    while (found or unlabelled) and agent.core.members.has_contact():  # a new node must first learn of the snapshots
-        if view.is_up_to_date() or view.level_with(since_ms=1):
-            break
-        await asyncio.sleep(POLL_SECONDS)
-    for run in agent.run_monitor.index.names() if unlabelled else ():
-        for stream in view.names(stream_of(run), shared=False):
-            for path in unlabelled & {Summary.of(index).path for index in view.snapshots(stream)}:
-                found.setdefault(path, short_name(stream))
-        await asyncio.sleep(0)
+    is_machine = await in_thread(partial(stands_for_machine, agent.directory))
+    if found or is_machine:
+        await _learn_of_snapshots(agent, pending)
+    if is_machine:
+        for path, watch in (await _written_here(agent, ignore)).items():
+            found[path] = found.get(path) or watch
     return await in_thread(partial(_without_owner, found, agent.directory))
 
 
-def _keeps_no_label(volume: str) -> bool:
-    try:
-        os.getxattr(volume, LABEL_PREFIX + RUN_LABEL)
-    except OSError as error:
-        return error.errno == errno.ENOTSUP and os.access(volume, os.W_OK)
-    return False
+async def _learn_of_snapshots(agent: Agent, pending: dict[str, Reason]) -> None:
+    """Wait until a new node has the rows of one peer. It stays in `pending` if it has never heard from any."""
+    view = agent.core.streams
+    members = agent.core.members
+    pending[str(agent.directory)] = NOT_CAUGHT_UP
+    pause_seconds = POLL_SECONDS
+    while members.has_contact() and not (view.is_up_to_date() or view.level_with(since_ms=1)):
+        agent.post(CatchUp(since_ms=1))
+        await asyncio.sleep(pause_seconds)
+        pause_seconds = min(POLL_SECONDS_MAX, 2 * pause_seconds)
+    if not members.peers or any(map(members.row, members.peers)):
+        del pending[str(agent.directory)]
+
+
+async def _written_here(agent: Agent, ignore: Sequence[str]) -> dict[str, str]:
+    """Return the directories here whose paths are those of snapshots, each with the watch that wrote there last.
+
+    Any node may have had a volume. The data directory's own disk was not that of a live node or of another rental.
+    """
+    members = agent.core.members
+    mounts = all_mounts()
+    own_mount = await in_thread(partial(mount_at, agent.directory))
+    indexes = sorted(agent.core.streams.indexes(WATCH_KIND), key=lambda index: index.order, reverse=True)
+    watches: dict[tuple[str, bool], str] = {}
+    for index in indexes:
+        writer = index.origin
+        is_persistent = members.row(writer) is not None and not (
+            members.is_ephemeral(writer) or writer in members.guests
+        )
+        may_be_predecessor = writer == agent.node or (is_persistent and not members.is_alive(writer))
+        watches.setdefault((text_in(index.meta, "path"), may_be_predecessor), short_name(called(index.name)))
+
+    def existing() -> dict[str, str]:
+        found: dict[str, str] = {}
+        for (path, may_be_predecessor), watch in watches.items():
+            mount = mount_among(path, mounts)
+            is_local = _is_volume(mount) or mount.point == "/"
+            may_be_here = is_local and (may_be_predecessor or mount != own_mount) and os.path.isabs(path)
+            if may_be_here and not ignores_directory(path, ignore) and os.path.isdir(path) and os.access(path, os.R_OK):
+                found.setdefault(os.path.realpath(path), watch)
+        return found
+
+    return await in_thread(existing)
 
 
 def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> dict[str, str]:
@@ -171,13 +243,14 @@ def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> d
     folders = set(map(Path, listed(RUNS) if stands_for_machine(data) else ()))
     for base in bases:
         served = map(served_by, _subdirectories(base / ASIDE, base))
-        folders.update(folder for folder in served if folder and folder.is_relative_to(base))
+        inside = (folder for folder in served if folder and folder.is_relative_to(base))
+        folders.update(folder for folder in inside if Provenance.read(folder, data))
     return _watches_of(folders, bases, data)
 
 
 def _watches_of(folders: set[Path], bases: set[Path], data: Path) -> dict[str, str]:
-    """Read the labels of runs' `folders`, and of the `bases` that may be such directories too."""
-    found = {}
+    """Read the labels of the `folders`, which need none, and of the `bases` that may be runs' directories too."""
+    found = dict.fromkeys(map(str, folders), "")
     for folder in folders | bases:
         record = Provenance.read(folder, data)
         if record and (record.watch or folder in folders):  # a restore labels its destination without a watch
@@ -189,8 +262,8 @@ def _without_owner(found: dict[str, str], data: Path) -> dict[str, str]:
     """Leave out the directories for which another node answers."""
     for node in other_nodes(data):
         with suppress(RegistryError):
-            for registration in read_registrations(node / FILE_NAME):
-                found.pop(registration.path, None)
+            for path in read_places(node / FILE_NAME):
+                found.pop(path, None)
     return {path: watch for path, watch in found.items() if not _is_live_on_file_server(Path(path), data)}
 
 

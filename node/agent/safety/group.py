@@ -17,7 +17,7 @@ from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
 from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.fleet import matches_any
-from protocol.values import Member, NodeId, Presence
+from protocol.values import NodeId
 from protocol.verdict import MemberVerdict
 
 if TYPE_CHECKING:
@@ -31,22 +31,12 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
     """List the other nodes that match the patterns and must agree before the group is destroyed.
 
-    A node is left out if it has never joined, was removed, or has ended.
+    A node is left out only if it has never joined or was removed. A job may still write after its agent has stopped.
     """
     members = agent.core.members
     known = {*members.peers, *members.gone, *members.guests}.difference(members.removed)
     rows = (members.row(node) for node in known if matches_any(tuple(patterns), node))
-    return sorted(row.node for row in rows if row and not _has_ended(agent, row))
-
-
-def _has_ended(agent: Agent, row: Member) -> bool:
-    """Whether an ephemeral node has said goodbye after its final flush, with nothing at risk.
-
-    The last report of any other absent node proves nothing: its machine may still write, or have a last copy.
-    """
-    members = agent.core.members
-    may_be_cut_off = row.node in members.guests and row.presence is not Presence.LEFT
-    return members.is_ephemeral(row.node) and members.has_left(row.node) and not (may_be_cut_off or row.at_risk_count)
+    return sorted(row.node for row in rows if row)
 
 
 async def ask_members(
@@ -69,7 +59,7 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
         if members.is_ephemeral(node):
             remove += " --keep-token"  # others may share the token
         why = f"it is down; start its agent, or if it is gone for good, leave it out of --with or run `{remove}`"
-        return _unsafe(Code.PEER_UNREACHABLE, why)
+        return _unsafe(Code.PEER_UNREACHABLE, f"{why} on an issuer")
     if node in members.guests:
         why = "it is a guest, which cannot be asked and holds no replicas"
         return _unsafe(Code.PEER_UNREACHABLE, f"{why}; run `spore safe` on it, and leave it out of --with")

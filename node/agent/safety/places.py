@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.agent.safety.advice import watch_command
+from node.agent.safety.earlier_runs import earlier_mirrors
 from node.agent.safety.nodes import outermost
 from node.agent.safety.shares import not_in_shares
 from node.agent.verifier.directory import Comparison
@@ -56,13 +57,14 @@ class _Snapshot:
     registration: Registration
     records: Sequence[Record]
     restored_ns: int  # when it was restored into the directory, or 0
+    is_foreign: bool = False  # it may be of another directory, whose later database need not have the rows of this one
 
 
 class Places:
     """One walk of this node's places. Create it on the event loop, and call `walk` in a thread.
 
     Other nodes of this machine have verified the directories `elsewhere`. `until` is a monotonic time. `found` has
-    the watch of each directory in which any node has run a command.
+    the places of earlier nodes, each with its watch or "".
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class Places:
         self._names: dict[str, str] = {}  # by directory: the stream that a watch of it would continue
         for registration in registry.registrations_of(registered):
             self._note_snapshot(registration)
-        for path in unknown:
+        for path in filter(found.get, unknown):
             self._note_snapshot(Registration(found[path], path))
         self._own = {os.path.realpath(each) for each in (agent.directory, agent.store.root)}
         self._accounted: set[str] = set()  # the files that are stored, or reported
@@ -102,7 +104,8 @@ class Places:
         own = [index for index in kept if Summary.of(index).watch == registration.id]
         own += [index for index in kept if snapshot_id(index) == registration.parent]
         for index in (own or kept)[:1]:
-            snapshot = _Snapshot(registration, view.whole(index) or [index], registration.restored_ns if own else 0)
+            restored_ns = registration.restored_ns if own else 0
+            snapshot = _Snapshot(registration, view.whole(index) or [index], restored_ns, is_foreign=not own)
             self._snapshots[registration.path].append(snapshot)
             is_writer = Summary.of(index).watch == registration.id or registration.is_attempt
             is_live = name in self._agent.watches.active or self._agent.runs.live_node(name)
@@ -196,6 +199,10 @@ class Places:
         # The copy of a database has its commits, but need not have its bytes.
         stored_ns = max(taken_ns, snapshot.restored_ns)
         older = {path: written for path, written in differing.items() if _status(prefix + path)[1] <= stored_ns}
+        for path in list(older) if snapshot.is_foreign else ():
+            entry = listing.get(path)
+            if entry is None or entry.mtime_ns != older[path].mtime_ns:
+                del older[path]
         lacking = (differing.keys() - older.keys()) | Comparison(*terms).unrepaired(older).keys()
         self._accounted |= {*files} - {os.path.normpath(prefix + path) for path in lacking}
         self.stored.append(StoredDirectory(top, snapshot.records))
@@ -217,7 +224,7 @@ class Places:
         routing = agent.fleet.routing_for(agent.node)
         paths = [agent.directory / os.path.expanduser(path) for path, writable in routing.allowed_paths if writable]
         tops = [*map(os.path.realpath, paths)]
-        for destination in listed(DESTINATIONS) if with_destinations else ():
+        for destination in (*listed(DESTINATIONS), *earlier_mirrors(self._ignore)) if with_destinations else ():
             tops += [destination, beside(destination)]  # a job may still write in an earlier generation
         workspace = workspace_of(routing, agent.directory)
         return {workspace: "workspace"} | {top: top for top in tops if top != workspace}

@@ -131,6 +131,11 @@ def read_registrations(file: Path) -> list[Registration]:
     return _read(file)[0]
 
 
+def read_places(file: Path) -> Places:
+    """Raises RegistryError."""
+    return _read(file)[1]
+
+
 def _read(file: Path) -> tuple[list[Registration], Places]:
     known_fields = {each.name for each in fields(Registration)}
     try:

@@ -68,6 +68,7 @@ def _describe_safe(facts: dict[str, Any]) -> list[str]:
     directories = " and ".join(facts.get("directories", ["its root"]))
     subject = "node" if facts["unchecked"] else "machine"
     lines = [f"safe to destroy this {subject}: every file in {directories} has a copy {where}, or is ignored"]
+    lines[0] += "; no other directory was checked"
     if unchecked := facts["unchecked"]:
         named = unchecked[0] + f" and {len(unchecked) - 1:,} more" * (len(unchecked) > 1)
         whole = shell.command("spore", "safe", "--dir", default_folder())

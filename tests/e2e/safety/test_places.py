@@ -307,6 +307,40 @@ def test_a_new_data_directory_finds_the_runs_on_its_volume(fleet, tmp_path):
         second.protect()
 
 
+@pytest.mark.slow
+def test_watched_and_restored_directories_outlast_their_data_directory(fleet, tmp_path):
+    home = {"HOME": str(tmp_path)}
+    with Machine(tmp_path / "1", home).join(token_of(fleet), "before") as first:
+        write(tmp_path / "notes/text", b"1")
+        assert first.spore("watch", tmp_path / "notes", "--wait") == 0
+        assert first.spore("restore", "notes", tmp_path / "copy") == 0
+        assert first.spore("stop") == 0
+    with Machine(tmp_path / "2", home).join(token_of(fleet), "after") as second:
+        for name in ("notes", "copy"):
+            write(tmp_path / name / "export", b"2")
+        assert second.spore("safe") == 1
+        for name in ("notes", "copy"):
+            assert f"spore watch {tmp_path / name} " in second.said()
+            assert second.spore("unwatch", "--forget", tmp_path / name) == 0
+        assert second.spore("safe", "--with", "[ab]*") == 1
+        remedy = re.findall(r"`spore (remove before.*?)` on an issuer", second.said())[-1]
+        fleet.spore("home", *remedy.split())
+        second.until(lambda: second.spore("safe", "--with", "[ab]*") == 0, "the group is safe")
+
+
+@pytest.mark.slow
+def test_a_later_database_of_another_directory_does_not_store_an_earlier_one(fleet, tmp_path):
+    with Shell(tmp_path / "disk").join(token_of(fleet), "student") as machine, Client(machine.data) as client:
+        for name in ("earlier", "later"):
+            (machine.disk / name).mkdir()
+            with closing(sqlite3.connect(machine.disk / name / "study.db")) as database:
+                database.execute(f"create table {name}(b)")
+        os.utime(machine.disk / "earlier/study.db", (1, 1))
+        machine.must("watch", machine.disk / "later", "--wait")
+        client.ask("place", path=str(machine.disk / "earlier"), name="later")
+        assert not machine.ask()[0]
+
+
 def test_a_named_data_directory_speaks_for_the_whole_machine(fleet, tmp_path):
     with Machine(tmp_path / "disk", {"HOME": str(tmp_path)}).join(token_of(fleet), "named") as machine:
         assert machine.spore("safe") == 0

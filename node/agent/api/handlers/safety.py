@@ -209,10 +209,14 @@ class SafetyHandler:
         return {**response, "outside": backups} if backups else response
 
     async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> Empty:
+        from node.agent.safety.earlier_runs import note_place
+
         try:
             await self.agent.watches.set_place(path, user, forget, name, snapshot)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
+        if not forget:
+            await note_place(self.agent, path, user)
         return {}
 
     async def unknown_content(self, root: str) -> list[UnknownContent]:

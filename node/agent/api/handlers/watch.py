@@ -72,12 +72,16 @@ class WatchHandler:
         job: JsonObject | None = None,
         series: str = "",
     ) -> WatchRow:
+        from node.agent.safety.earlier_runs import note_place
+
         try:
             watch = await self.agent.watches.watch(path, name, keep_last, user, force, job, series)
         except InvalidShareError as error:
             raise ApiError(reason_of(error), EXIT_USAGE) from error
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
+        if not watch.registration.attempt_ms:  # `spore run` has recorded its directories
+            await note_place(self.agent, watch.registration.path, user)
         row = self.row(watch.registration.name, user)
         if watch.registration.attempt_ms:
             lineage = self.agent.watches.lineage_of(watch.registration)
@@ -262,6 +266,8 @@ class WatchHandler:
         return Reason(why.code, f"{why} ({about_down_nodes(absent)})")
 
     async def restored(self, name: str, path: str, snapshot: str, user: int) -> SnapshotName:
+        from node.agent.safety.earlier_runs import note_place
+
         if self.retired and self.retired.listed(name, snapshot, user):  # to a watch, this restore is an edit
             return {"name": short_name(name), "snapshot": snapshot}
         index = self._readable(name, snapshot, user)
@@ -271,6 +277,7 @@ class WatchHandler:
             await self.agent.watches.restored(name, path, index, user)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
+        await note_place(self.agent, path, user)
         return {"name": short_name(name), "snapshot": snapshot}
 
     async def part(

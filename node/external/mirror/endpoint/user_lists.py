@@ -10,7 +10,7 @@ from contextlib import suppress
 
 FOLDER = "~/.local/state/spore"
 NODES = "nodes"  # the data directories of agents, apart from the default one
-RUNS = "runs"  # the directories of runs that no volume lists
+RUNS = "runs"  # the directories of runs, watches and restores
 DESTINATIONS = "destinations"  # of the mirrors that arrived without an agent
 
 

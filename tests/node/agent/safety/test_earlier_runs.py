@@ -12,8 +12,10 @@ import pytest
 
 from node.agent.api.handlers import safety
 from node.agent.safety import earlier_runs, nodes
+from node.external.mirror.endpoint import state
 from node.saves.private_directory import ALIVE, make_private_directory
 from node.saves.provenance import Provenance
+from protocol.composites import Position, index_name
 from protocol.streams.summary import Summary
 from storage import mounts
 from tests.support.core.cores import record
@@ -30,16 +32,19 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "volume"
 
 
-def runs_found(data: Path, *projects: Path, stored: str = "") -> dict[str, str]:
-    """Search as a new node, whose cluster has a snapshot of the directory `stored`."""
+def new_node(data: Path, stored: str = "") -> MagicMock:
+    """Return a node that learns of a snapshot of the directory `stored` once it asks its peers."""
     agent = MagicMock(directory=data)
+    index = record(index_name("watch/run7", Position("0" * 16, 1)), 1, meta=Summary(path=stored).meta())
+    agent.core.members.peers = {"home": None}
     agent.core.streams.is_up_to_date.return_value = False
-    level_with = agent.core.streams.level_with
-    level_with.side_effect = [set(), {"home"}]
-    agent.run_monitor.index.names = lambda: ["run7"] if level_with.call_count == 2 else []
-    agent.core.streams.names.return_value = ["watch/run7"]
-    agent.core.streams.snapshots.return_value = [record("file/index", 1, meta=Summary(path=stored).meta())]
-    return asyncio.run(earlier_runs.earlier_runs(agent, [*map(str, projects)], (), {}))
+    agent.core.streams.level_with = lambda since_ms: agent.post.called
+    agent.core.streams.indexes = lambda kind: [index] if agent.post.called else []
+    return agent
+
+
+def runs_found(data: Path, *projects: Path, stored: str = "") -> dict[str, str]:
+    return asyncio.run(earlier_runs.earlier_runs(new_node(data, stored), [*map(str, projects)], (), {}))
 
 
 def recorded(folder: Path, data: Path) -> Path:
@@ -112,8 +117,6 @@ def test_a_mount_point_without_attributes_is_found_by_its_snapshots(
     assert "may miss it" in earlier_runs.note_run(volume, tmp_path / "lost", [volume])
     Provenance("run7", "run7").write(volume, tmp_path / "lost")
     assert runs_found(tmp_path / "new", stored=str(volume)) == {str(volume): "run7"}
-    with known_fault("Earlier run in a pod"):
-        assert runs_found(tmp_path / "new")
 
 
 def test_a_list_below_the_top_is_found_by_a_user_who_can_write_the_top(tmp_path: Path, volume: Path) -> None:
@@ -140,9 +143,53 @@ def test_a_run_on_the_disk_of_a_lost_data_directory_is_found(tmp_path: Path, mon
 def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> None:
     folder = volume / "a/b/first"
     folder.mkdir(parents=True)
-    found = runs_found(tmp_path / "new", stored=str(folder))
-    with known_fault("Earlier run in a pod"):
+    assert runs_found(tmp_path / "new", stored=str(folder)) == {str(folder): "run7"}
+    make_private_directory(folder, tmp_path / "lost")
+    Provenance("run7", "run7").write(folder, tmp_path / "lost")
+    found = runs_found(tmp_path / "new")
+    with known_fault("Unrecorded directory"):
         assert found
+
+
+@pytest.mark.parametrize("path", ["", ".", "…/long", "{}/missing", "{}/\0"])
+def test_a_snapshots_path_must_be_a_directory_on_a_disk(tmp_path: Path, volume: Path, path: str) -> None:
+    assert not runs_found(tmp_path / "new", stored=path.format(volume))
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_the_system_disk_is_not_that_of_a_live_node(tmp_path: Path, is_alive: bool) -> None:
+    agent = new_node(tmp_path / "new", str(tmp_path))
+    agent.core.members.is_ephemeral.return_value = False
+    agent.core.members.is_alive.return_value = is_alive
+    assert bool(asyncio.run(earlier_runs.earlier_runs(agent, [], (), {}))) != is_alive
+
+
+def test_a_node_that_has_never_reached_its_cluster_is_not_safe(tmp_path: Path) -> None:
+    agent = new_node(tmp_path)
+    agent.core.members.has_contact.return_value = False
+    agent.core.members.row.return_value = None
+    pending = {}
+    asyncio.run(earlier_runs.earlier_runs(agent, [], (), pending))
+    assert pending
+
+
+@pytest.mark.parametrize("path", ["top", "a/b/deep"])
+def test_a_place_without_a_label_or_a_snapshot_is_found(tmp_path: Path, volume: Path, monkeypatch, path: str) -> None:
+    monkeypatch.setattr(earlier_runs, "NOTE_SECONDS", None)
+    (volume / path).mkdir(parents=True)
+    handler = MagicMock(agent=new_node(tmp_path / "lost"))
+    handler.agent.watches.set_place = AsyncMock()
+    asyncio.run(safety.SafetyHandler.place(handler, str(volume / path), False, "", "", 0))
+    assert runs_found(tmp_path / "new") == {str(volume / path): ""}
+
+
+def test_a_mirror_is_found_by_its_state_and_a_fetch_is_not(volume: Path) -> None:
+    for name, owner in {"mirrored": "me", "fetched": ""}.items():
+        folder = volume / state.root_name() / name
+        folder.mkdir(parents=True)
+        state.write_entry(str(folder), state.DESTINATION, f"../../{name}")
+        state.write_entry(str(folder), state.OWNER, owner)
+    assert earlier_runs.earlier_mirrors(()) == [f"{volume}/mirrored"]
 
 
 def test_a_run_that_cannot_be_listed_gets_a_warning(tmp_path: Path, volume: Path) -> None:

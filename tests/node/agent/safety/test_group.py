@@ -1,4 +1,4 @@
-"""`spore safe --with` gives no yes for an absent member, unless it is ephemeral and has left cleanly."""
+"""`spore safe --with` gives no yes for an absent member until it is removed."""
 
 import asyncio
 from dataclasses import replace
@@ -13,11 +13,11 @@ from tests.support.core.cores import Bench
 
 
 @pytest.mark.parametrize(
-    ("ephemeral", "has_stopped", "at_risk", "is_left_out"),
-    [(True, False, 0, False), (False, True, 0, False), (True, True, 1, False), (True, True, 0, True)],
+    ("ephemeral", "has_stopped", "at_risk"),
+    [(True, False, 0), (False, True, 0), (True, True, 1), (True, True, 0)],
     ids=["cut off", "persistent", "unsent data", "ended"],
 )
-def test_which_absent_members_give_a_no(ephemeral: bool, has_stopped: bool, at_risk: int, is_left_out: bool) -> None:
+def test_absent_members_give_a_no(ephemeral: bool, has_stopped: bool, at_risk: int) -> None:
     name = "spot" if ephemeral else "gamma"
     alpha = Bench().boot().connect("beta")
     members = alpha.core.members
@@ -32,6 +32,6 @@ def test_which_absent_members_give_a_no(ephemeral: bool, has_stopped: bool, at_r
         asked = ask_members(SimpleNamespace(node="alpha", core=alpha.core), [f"{name[0]}*"], [], 0)
         return {node: verdict.safe for node, verdict in asyncio.run(asked).items()}
 
-    assert answers() == ({} if is_left_out else {name: False})
+    assert answers() == {name: False}
     members.removed[name] = None
     assert answers() == {}
