@@ -20,7 +20,7 @@ from node.base.files.stability import is_database
 from node.base.host.atomic_files import replace_file
 from node.capture.watch.content import has_content
 from node.commands.restore.logs import EVENTS, disguised
-from node.commands.restore.lost_rows import keeps_most_pages, keeps_most_rows
+from node.commands.restore.lost_rows import keeps_all_rows
 from node.commands.restore.plan import is_same
 from node.commands.restore.publication import Aside, writable
 from node.saves.checkpoints import checkpoints_in
@@ -55,7 +55,6 @@ class Refresh(Aside):
         self._file = _records_in(data) / sha256(os.fsencode(root)).hexdigest()
         self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
         self._last_copies: set[str] = set()  # written files that the store lacks, outside the directories of saves
-        self._continuous: Collection[str] = ()
         self.record = RestoreRecord()
         with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
             state, rows, written, saves = json.loads(self._file.read_bytes())
@@ -92,7 +91,6 @@ class Refresh(Aside):
         hashes = {path: record.entries[path].text for path in owners if record.entries[path].type == "f"}
         missing = last_copies(hashes, stored_hashes)
         lost = {owners[path] for path in missing}
-        self._continuous = wanted.index.continuous
         self._last_copies = lost & missing
         record.written -= {path for path in owners if owners[path] in lost}
 
@@ -101,16 +99,14 @@ class Refresh(Aside):
             self.record.written.add(path)
 
     def _is_continued(self, path: str, staged: str) -> bool:
-        """Whether a replacement starts with a file's content, or has most of a database or of a continuous file."""
+        """Whether a replacement starts with a file's content, or has all rows of a database."""
         local = f"{self._root}/{path}"
         entry = self.record.entries[path]
         if not _test_file(staged, lambda fd: os.fstat(fd).st_size >= entry.size):
             return False
         if _test_file(staged, lambda fd: has_content(fd, entry)):
             return True
-        if _test_file(local, is_database):
-            return keeps_most_rows(local, staged)
-        return path in self._continuous and keeps_most_pages(local, staged)
+        return _test_file(local, is_database) and keeps_all_rows(Path(local), Path(staged))
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)

@@ -224,7 +224,9 @@ def test_a_directory_whose_only_file_has_rotated_is_not_unrelated(tmp_path: Path
 @pytest.mark.parametrize(
     ("there", "here", "is_kept"),
     [
-        ("INSERT INTO games VALUES (4); UPDATE games SET id = 0 WHERE id = 3", "", False),
+        ("INSERT INTO games VALUES (4); UPDATE games SET id = 0 WHERE id = 3", "", True),
+        ("INSERT INTO games VALUES (4); CREATE INDEX by_id ON games(id DESC)", "", False),
+        ("DELETE FROM games WHERE rowid = 4", "", True),
         ("DELETE FROM games; INSERT INTO games VALUES (1), (5), (6)", "", True),
         ("DROP TABLE games", "", True),
         ("INSERT INTO games VALUES (4)", "INSERT INTO games VALUES (9)", True),
@@ -238,7 +240,7 @@ def test_the_last_copy_of_a_database_is_kept_after_a_reset_or_an_edit(
             database.executescript(sql)
 
     run = Copied(tmp_path)
-    execute(run.top, "PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (1), (2), (3)")
+    execute(run.top, "PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (1), (2), (3), (1)")
     run.refresh()
     run.facts[0] = {"available": False}
     execute(run.top, there)
@@ -246,8 +248,8 @@ def test_the_last_copy_of_a_database_is_kept_after_a_reset_or_an_edit(
     assert run.refresh().set_aside == ["games.db"] * is_kept
 
 
-@pytest.mark.parametrize(("changed_bytes", "is_kept"), [(100, False), (40_000, True)])
-def test_the_last_copy_of_a_continuous_file_is_kept_if_most_of_its_data_was_overwritten(
+@pytest.mark.parametrize(("changed_bytes", "is_kept"), [(0, False), (100, True), (40_000, True)])
+def test_the_last_copy_of_a_continuous_file_is_kept_if_any_of_its_data_was_overwritten(
     tmp_path: Path, changed_bytes: int, is_kept: bool
 ) -> None:
     run = Copied(tmp_path)
