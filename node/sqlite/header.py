@@ -17,6 +17,8 @@ SCHEMA_COOKIE = slice(40, 44)  # connections parse the schema again when it chan
 VALID_FOR = slice(92, 96)  # the change counter at the time when SIZE_IN_PAGES was written
 SQLITE_VERSION = slice(96, 100)  # of the library that last advanced the change counter
 WAL_FORMAT = 2
+PAGES_WITH_PAYLOAD = (2, 10, 13)  # the first byte of an index's interior page, of its leaf, and of a table's leaf
+CELL_COUNT = slice(3, 5)  # in such a page
 
 
 def is_database_header(header: bytes) -> bool:
@@ -43,6 +45,11 @@ def change_counter_of(header: bytes) -> int:
 def pages_in_use(header: bytes) -> int:
     """Return the number of pages that are not on the free list."""
     return int.from_bytes(header[SIZE_IN_PAGES]) - int.from_bytes(header[FREE_PAGES])
+
+
+def cells_in(page: bytes | memoryview) -> int:
+    """Return the number of rows or index entries in a page (fileformat2.html, section 1.6)."""
+    return int.from_bytes(page[CELL_COUNT]) if page[0] in PAGES_WITH_PAYLOAD else 0
 
 
 def stated_bytes(header: bytes) -> int:

@@ -32,9 +32,10 @@ class LivePolicy:
     def kept(self, snapshots: Sequence[Record], epochs: Mapping[str, Epoch], now_ms: int) -> list[Record]:
         """Return the snapshots to keep. `EpochWriter.prune` keeps the newest and the newest durable one regardless."""
         affordable = within_space([*snapshots[:1], *self.by_age(snapshots, now_ms)], epochs, self.spare_bytes)
+        largest = rewrites.preceding(snapshots, now_ms, per_field=1)
         rewritten = rewrites.preceding(snapshots, now_ms)  # a budget of their own, so they displace no recent snapshot
-        affordable += within_space([*snapshots[:1], *rewritten], epochs, self.spare_bytes)
-        return [*affordable, *rewritten[:1], *last_compared(snapshots)]
+        affordable += within_space([*snapshots[:1], *largest, *rewritten], epochs, self.spare_bytes)
+        return [*affordable, *largest, *last_compared(snapshots)]
 
     def by_age(self, snapshots: Sequence[Record], now_ms: int) -> list[Record]:
         """Return the snapshots that would stay if space were free."""

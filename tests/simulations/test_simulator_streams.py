@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from protocol.clock import stamp_ms
 from protocol.events import Adopt
+from protocol.fleet import Fleet, Host
+from protocol.retention import rewrites
 from protocol.streams.pruning import GRACE_MS
 from simulations import Case, run
 from simulations.scenarios import build_case
+from simulations.workloads.options import Options
+from simulations.workloads.policies import described
+from simulations.workloads.sources import Database
+from simulations.world import World
 
 pytestmark = pytest.mark.system
 SEEDS = (
@@ -61,6 +68,31 @@ def test_a_single_nodes_former_database_can_be_adopted_from_its_bucket_days_afte
     copy = view.snapshots(name)[0]
     assert view.is_available(job.head)
     assert [part.digest for part in view.whole(copy)] == [part.digest for part in view.whole(job.head)]
+
+
+@pytest.mark.slow
+def test_the_snapshot_before_a_gradual_deletion_keeps_its_copies(monkeypatch) -> None:
+    fullest = {}
+
+    def with_fewer_cells(source, head):
+        meta = described(source, head)
+        if head is None or not isinstance(source, Database):
+            return meta
+        cells = dict(head.meta).get(rewrites.CELLS, 1_010) - 10
+        if cells == 990:
+            fullest[source] = head
+        now_ms = stamp_ms(head.hlc)
+        found = rewrites.losses(head, rewrites.Change(0, cells, 4_096), now_ms)
+        return (*meta, (rewrites.CELLS, max(cells, 10)), *rewrites.meta_after(head, found, now_ms))
+
+    monkeypatch.setattr("simulations.workloads.stream_writers.described", with_fewer_cells)
+    monkeypatch.setattr("simulations.workloads.stream_writers.DELETION_CHANCE", 0)
+    hosts = {name: Host(name, address=f"{name}:7946") for name in "abc"}
+    world = World(Options(len(hosts), operations=0, players=1), Fleet("simulated", hosts=hosts), 1)
+    world.run()
+    assert world.oracle.violations == []
+    (job,) = world.writers.jobs
+    assert job.node.core.streams.is_durable(fullest[job.source])
 
 
 def test_the_oracle_notices_a_part_that_vanishes_from_all_disks() -> None:

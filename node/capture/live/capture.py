@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from node.capture.live import marks
 from node.capture.live.page_table import Layer, PageTable
-from node.sqlite.header import HEADER_BYTES
+from node.sqlite.header import HEADER_BYTES, cells_in
 from node.sqlite.pages import BLOCK_PAGES, Pages, Source, split
 from protocol.composites import Meta
 from protocol.streams.compaction import to_rewrite
@@ -146,6 +146,11 @@ class Capture:
         """Whether no page is stored yet, so that the next snapshot stores the whole file."""
         return not self._table.layers
 
+    @property
+    def cells(self) -> int:
+        """The rows and index entries in a database's pages, including those that SQLite has left in free pages."""
+        return self._table.cells
+
     def mark_lost(self, digests: Iterable[Digest]) -> None:
         """Note that these segments cannot be relied on. The next snapshot reads their pages from the source."""
         self._lost.update(digests)
@@ -263,6 +268,7 @@ class Capture:
         for page, content in pages:
             if page == 0:
                 self.header = bytes(content[:HEADER_BYTES])
+            self._table.set_cells(row, page, cells_in(content))
             hashed = page_hash(content)
             has_changed = hashed != row.hash_of(page)
             if has_changed:

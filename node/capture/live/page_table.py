@@ -18,9 +18,10 @@ from node.sqlite.pages import BLOCK_PAGES
 from protocol.values import Digest
 from storage.segments.format import CHECKSUM_MASK, HASH_BYTES, checksum_term
 
-IN_MEMORY_BYTES = 64 << 10  # enough for a file of 12 MiB
+IN_MEMORY_BYTES = 64 << 10  # enough for a file of 11 MiB
 OWNERS_AT = (1 + BLOCK_PAGES) * HASH_BYTES
-ROW_BYTES = OWNERS_AT + 4 * BLOCK_PAGES
+CELLS_AT = OWNERS_AT + 4 * BLOCK_PAGES
+ROW_BYTES = CELLS_AT + 2 * BLOCK_PAGES
 NO_HASH = bytes(HASH_BYTES)
 
 
@@ -41,12 +42,13 @@ class Layer:
 
 
 class Row:
-    """The entries of one block of pages. Its bytes are the block's hash, each page's hash, and each page's owner."""
+    """The entries of one block of pages. Its bytes are the block's hash, and the pages' hashes, owners and cells."""
 
     def __init__(self, block: int, raw: bytes) -> None:
         self.block = block
         self.raw = bytearray(raw.ljust(ROW_BYTES, b"\0"))
-        self.owners = memoryview(self.raw)[OWNERS_AT:].cast("I")  # the sequence of each page's layer, or 0
+        self.owners = memoryview(self.raw)[OWNERS_AT:CELLS_AT].cast("I")  # the sequence of each page's layer, or 0
+        self.cells = memoryview(self.raw)[CELLS_AT:].cast("H")
 
     @property
     def block_hash(self) -> bytes:
@@ -81,6 +83,7 @@ class PageTable:
         self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, buffering=0, dir=str(folder))  # noqa: SIM115
         self.layers: dict[int, Layer] = {}  # by sequence
         self.checksum = 0  # the checksum of the file (`storage.segments.format`)
+        self.cells = 0  # of all pages, once a full scan has counted them
         self._end = 0  # no page from this one on has an entry
 
     def close(self) -> None:
@@ -115,6 +118,10 @@ class PageTable:
         if not layer.blocks or layer.blocks[-1] != row.block:
             layer.blocks.append(row.block)
 
+    def set_cells(self, row: Row, page: int, cells: int) -> None:
+        self.cells += cells - row.cells[page % BLOCK_PAGES]
+        row.cells[page % BLOCK_PAGES] = cells
+
     def truncate(self, pages: int) -> None:
         """Remove the entries beyond the end of a file that has shrunk to this many pages.
 
@@ -128,6 +135,7 @@ class PageTable:
             first_page = max(pages, block * BLOCK_PAGES)
             for page in range(first_page, (block + 1) * BLOCK_PAGES):
                 self.assign(row, page, NO_HASH, None)
+                self.set_cells(row, page, 0)
             self.save(row)
         self._end = pages
 

@@ -67,7 +67,7 @@ class ResetGuard:
         self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
-        self._logged = rewrites.Rewrite(0, 0, 0)  # the last one in the log
+        self._logged: dict[str, rewrites.Rewrite] = {}  # by field, the last one in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
@@ -109,22 +109,38 @@ class ResetGuard:
 
     def rewrite_marks(self, tracker: Tracker, head: Record | None, file_meta: Meta) -> Meta:
         """Return the fields that keep the snapshots before large rewrites, whatever a check has concluded."""
+        used_bytes = number_in(file_meta, USED) or 0
+        cells = tracker.capture.cells * used_bytes // max(1, tracker.saved_bytes)  # free pages may keep their cells
+        meta: Meta = ((rewrites.CELLS, cells),)
         if head is None:
-            return ()
+            return meta
         before_bytes = data_bytes(head)
-        growth_bytes = (number_in(file_meta, USED) or 0) - before_bytes
+        growth_bytes = used_bytes - before_bytes
         lost_bytes = tracker.capture.changed_bytes - growth_bytes
         if not tracker.capture.knows_old_pages:  # a possible rewrite ranks below the measured ones
             lost_bytes = min(lost_bytes, math.ceil(rewrites.SHARE_MIN * before_bytes))
         now_ms = self._context.now_ms()
-        meta = rewrites.meta_after(head, lost_bytes, before_bytes, self._is_new_file, now_ms)
-        is_news = lost_bytes >= 2 * self._logged.lost_bytes or now_ms >= self._logged.at_ms + live_retention.HOUR_MS
-        if is_news and tracker.capture.knows_old_pages and rewrites.lists(meta, head):
-            self._logged = rewrites.Rewrite(lost_bytes, now_ms, head.hlc)
-            get = shell.command("spore", "get", self._name, "--version", head.digest.hex()[:12])
-            message = f"much of {self._name} was rewritten; for up to seven days, `{get}` fetches the state before"
+        change = rewrites.Change(lost_bytes, cells, tracker.source.page_bytes, self._is_new_file)
+        found = rewrites.losses(head, change, now_ms)
+        if tracker.capture.knows_old_pages or rewrites.THINNED in found:
+            self._log_losses(found)
+        return meta + rewrites.meta_after(head, found, now_ms)
+
+    def _log_losses(self, found: dict[str, rewrites.Rewrite]) -> None:
+        """Log each cause once an hour, and whenever its size has doubled, even if larger losses fill its list."""
+        stamps = set()
+        for field, loss in found.items():
+            last = self._logged.get(field, rewrites.Rewrite(0, 0, 0))
+            is_news = loss.amount >= 2 * last.amount or loss.at_ms >= last.at_ms + live_retention.HOUR_MS
+            if is_news and field != rewrites.FULLEST:
+                self._logged[field] = loss
+                stamps.add(loss.before)
+        snapshots = self._context.core.streams.snapshots(self._name) if stamps else []
+        for before in (index for index in snapshots if index.hlc in stamps):
+            get = shell.command("spore", "get", self._name, "--version", before.digest.hex()[:12])
+            message = f"much of {self._name} was rewritten or deleted; `{get}` fetches the state before"
+            message += ", for seven days unless larger changes displace it"
             self._context.report(Report("info", "database_rewritten", message))
-        return meta
 
     def steadiness(self) -> Meta:
         """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""

@@ -406,7 +406,8 @@ def test_an_adopted_survivor_does_not_outrank_a_later_state_to_get_above_a_tombs
 def test_a_departed_writers_snapshot_before_a_rewrite_stays_for_seven_days(days: int) -> None:
     beta = machine("old")
     before, last = write(beta, "snapshot", 1), write(beta, "snapshot", 2)
-    last = replace(last, meta=(*last.meta, STEADY_MARK, *rewrites.meta_after(before, 1, 1, False, beta.now_ms)))
+    found = {rewrites.REWRITTEN: rewrites.Rewrite(1, beta.now_ms, before.hlc)}
+    last = replace(last, meta=(*last.meta, STEADY_MARK, *rewrites.meta_after(before, found, beta.now_ms)))
     alpha = trainer(before, last)
     alpha.told("gamma", member("beta", ephemeral=True))
     alpha.tick(days * 24 * HOUR_MS)

@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
@@ -10,9 +11,11 @@ import pytest
 from node.capture.live.follower import Follower, Shared
 from node.capture.live.resets import ResetGuard
 from node.sqlite.reset_detection import ResetCheck
-from protocol.composites import Position, index_name
+from protocol.composites import NEEDS, NEEDS_CHARACTERS_MAX, Position, index_name
+from protocol.retention import rewrites
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.values import Record
+from protocol.wire.fields import as_meta
 from tests.support.components.live_files import MemoryStore, tracker_of
 from tests.support.core.cores import NOW
 from tests.support.known_faults import known_fault
@@ -33,8 +36,10 @@ class History:
         self.path = folder / "live.db"
         self.now_ms = NOW
         self.snapshots = []
-        self.tracker = tracker_of(self.path.name, MemoryStore(folder))
+        self.store = MemoryStore(folder)
+        self.tracker = tracker_of(self.path.name, self.store)
         context = MagicMock(now_ms=lambda: self.now_ms)
+        context.core.streams.snapshots = lambda name: self.snapshots
         context.loop.time = lambda: 0.0
         context.loop.run_in_executor = AsyncMock(side_effect=lambda threads, work: work())
         self.follower = Follower(Shared(context, None, None, None), "game/live.db", self.path.name, asyncio.Lock())
@@ -84,17 +89,46 @@ def test_routine_rewrites_keep_four_snapshots_and_do_not_displace_a_replaced_tin
     history.run(f"{CREATE}; {fill(200)}")
     for _ in range(6):
         history.run("UPDATE games SET moves = randomblob(100)")
-    history.run(fill(1), 6 * DAY_MS)
+    history.run("PRAGMA user_version=1", 6 * DAY_MS)
     assert history.snapshots[5:] == [before]
 
 
-def test_the_rows_from_before_a_deletion_in_many_small_commits_stay(history):
-    before = history.run(f"{CREATE}; {fill(2000)}")
+@pytest.mark.parametrize("erases", [0, 1])
+@pytest.mark.parametrize("rows", ["id % 2", "id % 200 < 120"])
+@pytest.mark.parametrize("table", ["", "WITHOUT ROWID"])
+def test_the_rows_from_before_a_deletion_in_many_small_commits_stay(history, table, rows, erases):
+    before = history.run(f"{CREATE} {table}; {fill(2000).replace('(moves) SELECT', ' SELECT k,')}")
     for end in range(200, 2001, 200):
-        history.run(f"DELETE FROM games WHERE id % 2 AND id < {end}")
-    history.run(fill(1), 2 * DAY_MS)
-    with known_fault("Gradual loss of rows"):
-        assert before in history.snapshots
+        history.run(f"PRAGMA secure_delete={erases}; DELETE FROM games WHERE {rows} AND id < {end}", DAY_MS // 4)
+    history.run("PRAGMA user_version=1", 4 * DAY_MS)
+    assert before in history.snapshots
+    assert f"--version {before.digest.hex()[:12]}" in str(history.follower._context.report.call_args_list)
+    history.run("PRAGMA user_version=2", 4 * DAY_MS)
+    assert not history.snapshots[1:]
+
+
+def test_the_count_of_cells_survives_a_restart_and_follows_a_truncation(history):
+    first = history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(2000)}")
+    with closing(tracker_of(history.path.name, history.store)) as history.tracker:
+        history.tracker.capture.resume([first.digest])
+        assert ("cells", 4002) in history.run(fill(1)).meta
+        assert ("cells", 20) in history.run("DELETE FROM games WHERE id > 10; VACUUM").meta
+
+
+def test_growth_with_an_index_of_random_keys_does_not_displace_a_rewrite(history):
+    before = history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(500)}")
+    history.run(f"UPDATE games SET moves = randomblob(100); {fill(1)}")
+    for _ in range(6):
+        history.run(fill(1000), DAY_MS)
+    assert before in history.snapshots
+
+
+def test_a_replaced_file_is_logged_right_after_a_larger_rewrite(history):
+    history.run(f"{CREATE}; {fill(500)}")
+    before = history.run("DELETE FROM games WHERE id > 3")
+    history.path.rename(history.path.with_name("old"))
+    history.run(f"{CREATE}; {fill(200)}")
+    assert f"--version {before.digest.hex()[:12]}" in str(history.follower._context.report.call_args)
 
 
 def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
@@ -103,6 +137,15 @@ def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
     history.run(fill(1), 2 * DAY_MS)
     with known_fault("Needless rewrite history"):
         assert not history.snapshots[1:]
+
+
+def test_full_lists_fit_into_a_record_beside_any_number_of_parts(history):
+    head = history.run(CREATE)
+    found = dict.fromkeys(rewrites.FIELDS, rewrites.Rewrite(1 << 35, NOW, head.hlc))
+    for characters in range(0, NEEDS_CHARACTERS_MAX + 1, 50):
+        others = ((NEEDS, "1" * characters), ("sample and file", "1" * 780))
+        head = replace(head, meta=others + rewrites.meta_after(head, found, NOW))
+        assert as_meta([*map(list, head.meta)])
 
 
 def test_the_log_says_when_further_resets_get_no_copies():
