@@ -37,7 +37,8 @@ class SharedTokens(Follower):
         self._lock = asyncio.Lock()
         self._trouble = ""
         self._published: dict[str, TokenEntry] = {}  # the merged facts in the manifest, by token
-        self._read_days: dict[bytes, range] = {}  # their days of expiry, under the CAs that verified them
+        self._read_days = range(0)  # their days of expiry
+        self._ca_pem = b""  # the CAs that verified them
         self._changed_documents: set[str] = set()  # since then
 
     def on_document(self, name: str) -> None:
@@ -53,7 +54,7 @@ class SharedTokens(Follower):
         """Merge the published facts into the store, and publish the missing ones. A failure is logged once."""
         if not self._context.contexts.identity.issuer:
             self._changed_documents.clear()
-            self._read_days = {}
+            self._read_days = range(0)
             return
         trouble = ""
         try:
@@ -88,14 +89,15 @@ class SharedTokens(Follower):
     def _read(self, days: range, changed: set[str]) -> None:
         """Update `_published`. All documents are read after a start, and after a change of the CAs."""
         ca_pem = self._context.contexts.identity.ca_pem
-        known_days = set(days).intersection(self._read_days.get(ca_pem, ()))
+        known_days = set(days).intersection(self._read_days if ca_pem == self._ca_pem else ())
         subfolders = [str(day) for day in days if day not in known_days]
         known_folders = set(map(str, known_days))
         subfolders += [name for name in changed if name.partition("/")[0] in known_folders]
         kept = {key: entry for key, entry in self._published.items() if entry.expires_at // DAY_SECONDS in known_days}
-        self._read_days = {}  # in case the read fails
+        self._read_days = range(0)  # in case the read fails
         self._published = with_facts(kept, filter(None, map(_parse, self._folder.read(subfolders))))
-        self._read_days = {ca_pem: days}
+        self._read_days = days
+        self._ca_pem = ca_pem
 
 
 def _parse(payload: Any) -> tuple[str, TokenEntry] | None:
