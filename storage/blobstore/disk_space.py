@@ -314,14 +314,21 @@ class DiskSpace:
             if known:
                 known.transfers.discard(transfer)
                 if not known.transfers:
-                    del self._reservations[each]
-                    self._pending_bytes -= known.pending_bytes
-                    self._reserved_bytes -= known.size_bytes
+                    self._end_reservation(each)
+
+    def _end_reservation(self, digest: Digest) -> None:
+        if known := self._reservations.pop(digest, None):
+            self._pending_bytes -= known.pending_bytes
+            self._reserved_bytes -= known.size_bytes
 
     def published(self, sizes: Mapping[Digest, int]) -> None:
-        """Count just-stored replicas against `max_bytes` until the manifest's total includes them."""
-        with self._counts_lock:
+        """Count just-stored replicas against `max_bytes` until the manifest's total includes them.
+
+        Their reservations end now: counting both could cause a refusal, for which a writer would delete history.
+        """
+        with self._lock, self._counts_lock:
             for digest, size_bytes in sizes.items():
+                self._end_reservation(digest)
                 self._uncounted_bytes += size_bytes - self._uncounted.get(digest, 0)
                 self._uncounted[digest] = size_bytes
 

@@ -247,6 +247,18 @@ def test_a_published_replica_counts_before_the_next_recount() -> None:
     assert space.reserve(1, C, 3 * K) == ""
 
 
+def test_a_published_replica_counts_once_while_its_transfer_is_still_open() -> None:
+    """A save's index arrives at this moment, and its refusal would make the writer retire an older save."""
+    space = DiskSpace(DiskLimits(min_free_bytes=0, max_bytes=10 * K), Disk(used=0))
+    assert space.reserve(1, A, 6 * K) == ""
+    space.published({A: 6 * K})
+    assert space.state().accepting
+    assert space.state().reserved_bytes == 0
+    assert space.reserve(2, B, 3 * K) == ""
+    space.release(1)
+    assert "limit of" in space.reserve(3, C, 2 * K)
+
+
 # --- emergencies ---
 
 
