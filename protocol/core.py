@@ -525,6 +525,7 @@ class NodeCore:
         self.sync_requests.on_holdings(rows.holdings)
         self.root_peers.on_holdings(rows.holdings)
         self.retention.withdrawals.note(rows.holdings)
+        self.backlog.freeing.on_holdings(rows.holdings)
         self._consider(rows, backlog)
         self._refetch(rows)
         self.replica_paths.on_holdings(rows.holdings)

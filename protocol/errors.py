@@ -7,7 +7,7 @@ its meaning; a release may add codes. docs/reference/error-codes.md is generated
 from __future__ import annotations
 
 import errno
-from enum import StrEnum, auto
+from enum import IntEnum, StrEnum, auto
 from typing import Any, Self
 
 
@@ -262,6 +262,14 @@ class Code(StrEnum):
     PREEMPTED = auto()
 
 
+class Limit(IntEnum):
+    """The limit that a refused offer exceeds. The values are part of the wire format."""
+
+    NONE = 0
+    DISK = 1  # of one holder
+    QUOTA = 2  # of a guest's token, on all holders together
+
+
 class Reason(str):
     """An explanation for people that also carries a code for programs.
 
@@ -269,18 +277,20 @@ class Reason(str):
     new `Reason` from the result. The wire format carries no code.
     """
 
-    __slots__ = ("code", "room_bytes")
+    __slots__ = ("code", "limit", "room_bytes")
     code: Code
+    limit: Limit
     room_bytes: int | None  # of a refusal for space or for a quota: what would still fit; negative above the limit
 
-    def __new__(cls, code: Code, text: str, room_bytes: int | None = None) -> Self:
+    def __new__(cls, code: Code, text: str, room_bytes: int | None = None, limit: Limit = Limit.NONE) -> Self:
         reason = super().__new__(cls, text)
         reason.code = code
         reason.room_bytes = room_bytes
+        reason.limit = limit
         return reason
 
-    def __reduce__(self) -> tuple[type[Self], tuple[Code, str, int | None]]:
-        return type(self), (self.code, str(self), self.room_bytes)
+    def __reduce__(self) -> tuple[type[Self], tuple[Code, str, int | None, Limit]]:
+        return type(self), (self.code, str(self), self.room_bytes, self.limit)
 
 
 NO_REASON = Reason(Code.UNSPECIFIED, "")

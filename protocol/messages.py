@@ -31,10 +31,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from protocol.errors import Code, Reason, code_in
+from protocol.errors import NO_REASON, Code, Limit, Reason, code_in
 from protocol.sketch.cells import PREFIX_CELLS, Cells
 from protocol.swim import claims
 from protocol.values import (
@@ -192,13 +192,14 @@ class Take:
     """Answers an offer, with one entry per item.
 
     `refused[i]` is "" to accept, else the reason. `missing[i]` lists the chunk ranges still needed (empty: all).
-    `room_bytes[i]` is that reason's `Reason.room_bytes`. The tuple is empty if no reason has any, and up to 0.6.0.
+    `room_bytes[i]` and `limits[i]` are that `Reason`'s fields. Both are empty if no limit is exceeded, and up to 0.6.0.
     """
 
     transfer: int
     refused: tuple[str, ...]
     missing: tuple[tuple[ChunkRange, ...], ...]
     room_bytes: tuple[int | None, ...] = ()
+    limits: tuple[Limit, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,21 +384,30 @@ _REFUSAL_CODES = (
 
 
 def take_of(transfer: int, verdicts: Sequence[str], missing: Sequence[tuple[ChunkRange, ...]] = ()) -> Take:
-    """Return the answer to an offer, with the room that its refusals state."""
-    room_bytes = tuple(why.room_bytes if isinstance(why, Reason) else None for why in verdicts)
-    has_room = any(each is not None for each in room_bytes)
-    return Take(transfer, tuple(verdicts), tuple(missing) or ((),) * len(verdicts), room_bytes if has_room else ())
+    """Return the answer to an offer, with the room and the limits that its refusals state."""
+    take = Take(transfer, tuple(verdicts), tuple(missing) or ((),) * len(verdicts))
+    reasons = [why if isinstance(why, Reason) else NO_REASON for why in verdicts]
+    limits = tuple(why.limit for why in reasons)
+    return replace(take, room_bytes=tuple(why.room_bytes for why in reasons), limits=limits) if any(limits) else take
 
 
-def refusal_reason(text: str, default: Code, room_bytes: int | None = None) -> Reason:
-    """Attach an error code to a peer's refusal or an upload error by matching its text, unless it has a code."""
+def refusal_in(take: Take, position: int) -> Reason:
+    """Return the refusal of one item. The answer's fields override its text."""
+    why = refusal_reason(take.refused[position], Code.PEER_REJECTED)
+    room_bytes = take.room_bytes[position] if take.room_bytes else why.room_bytes
+    return Reason(why.code, why, room_bytes, take.limits[position] if take.limits else why.limit)
+
+
+def refusal_reason(text: str, default: Code) -> Reason:
+    """Classify a peer's refusal or an upload error by its text. A `Reason` keeps its code."""
     code = next((code for words, code in _REFUSAL_CODES if words.search(text)), default)
-    return Reason(code_in(text, code), text, room_in(text) if room_bytes is None else room_bytes)
+    limit = Limit.DISK if NO_SPACE.search(text) else Limit.NONE
+    return Reason(code_in(text, code), text, room_in(text), Limit.QUOTA if OVER_QUOTA in text else limit)
 
 
 def with_room(refusal: str, room_bytes: int) -> Reason:
     """Add the room for replicas to a refusal for space. The text repeats it, because 0.6.0 reads it there."""
-    return Reason(Code.DISK_FULL, f"{refusal} (room for replicas: {room_bytes} bytes)", room_bytes)
+    return Reason(Code.DISK_FULL, f"{refusal} (room for replicas: {room_bytes} bytes)", room_bytes, Limit.DISK)
 
 
 def room_in(refusal: str) -> int | None:

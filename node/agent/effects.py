@@ -175,8 +175,12 @@ class EffectExecutor:
     async def _reserve(self, effect: f.Reserve) -> None:
         self._reservation += 1
         number = self._reservations[effect.peer, effect.transfer] = self._reservation
+        unlinking = [task for task in self.context.unlinking if not task.done()]
         try:
             answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
+            if unlinking and any(answer.refused):  # the sender has our retractions, and would delete more history
+                await asyncio.wait(unlinking)
+                answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
             missing, refused = answer.missing, answer.refused
         except Exception as error:
             reason = self._reason("reserve disk space", error)

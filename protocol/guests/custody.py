@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from protocol.clock import stamp_ms
 from protocol.composites import Numbers, Retirement, is_index, retired_epoch, retirement_of
+from protocol.errors import Limit
 from protocol.events import Declare
 from protocol.fleet import WATCH_KIND
 from protocol.gossip.rumors import Rumors
@@ -19,7 +20,6 @@ from protocol.guests.guard import Guard, Pressure
 from protocol.guests.history import history_of, is_about
 from protocol.guests.records import is_ours
 from protocol.holds import Cause, Hold, held_snapshot, hold_of
-from protocol.messages import NO_SPACE, OVER_QUOTA
 from protocol.names import called
 from protocol.retention import deleting
 from protocol.scope import Access
@@ -108,13 +108,13 @@ class Custody:
         if not all(is_ours(self.view.members, access, index.origin) for index in known):
             self._post(self._guard(access, stream, is_shared(record)).handovers())
 
-    def on_refusal(self, access: Access, why: str) -> None:
+    def on_refusal(self, access: Access, limit: Limit) -> None:
         """Let history give way for a while if a guest's upload was refused for lack of space."""
         token, now_ms = self._token(access), self.ctx.now_ms
         was_short = now_ms < max(token.over_quota_until_ms, token.holders_full_until_ms)
-        if OVER_QUOTA in why:
+        if limit is Limit.QUOTA:
             token.over_quota_until_ms = now_ms + PRESSURE_MS
-        elif NO_SPACE.search(why):
+        elif limit is Limit.DISK:
             token.holders_full_until_ms = now_ms + PRESSURE_MS
         else:
             return
@@ -122,7 +122,7 @@ class Custody:
             each.due_ms = min(each.due_ms, now_ms + SETTLE_MS)
         if now_ms >= token.purge_ms:
             token.purge_ms = now_ms + PURGE_MS_MIN
-            if OVER_QUOTA in why or deleting.may_help(self.view, self.view.members.own):
+            if limit is Limit.QUOTA or deleting.may_help(self.view, self.view.members.own):
                 self._purge(access)
 
     def _purge(self, access: Access) -> None:

@@ -22,7 +22,7 @@ from protocol import effects as f
 from protocol import messages as m
 from protocol import shell
 from protocol.clock import stamp_ms
-from protocol.errors import NO_REASON, Code, Reason
+from protocol.errors import NO_REASON, Code, Limit, Reason
 from protocol.events import GuestUp
 from protocol.gossip.capabilities import GUESTS, Capabilities
 from protocol.gossip.read_barrier import ReadBarrier
@@ -81,11 +81,11 @@ class Guest:
         if len(self.output_items) > OUTPUT_OFFERS_MAX:
             del self.output_items[next(iter(self.output_items))]
 
-    def pressing_refusals(self, answer: m.Take) -> list[str]:
-        """Return the refusals for which history may be deleted. A command's output is worth less than any save."""
+    def pressing_refusals(self, answer: m.Take) -> list[Limit]:
+        """Return the limits for which history may be deleted. A command's output is worth less than any save."""
         output = self.output_items.get(answer.transfer, set())
-        reasons = [why for at, why in enumerate(answer.refused) if why and at not in output]
-        return list(dict.fromkeys(reasons))
+        limits = [m.refusal_in(answer, at).limit for at, why in enumerate(answer.refused) if why and at not in output]
+        return list(dict.fromkeys(limits))
 
 
 class Gateway:
@@ -110,7 +110,7 @@ class Gateway:
         self._view_version = -1
         self._horizon_ms = 0  # as of the last `_forget_tokens`
         self._confirm_at_ms = 0
-        self._refusals: list[tuple[Access, str]] = []  # since the last tick; `screen` may not add effects
+        self._refusals: list[tuple[Access, Limit]] = []  # since the last tick; `screen` may not add effects
         self._readers: dict[type, Callable[[Guest, Any], object]] = {
             m.RowsMessage: self._on_rows,
             m.ScopeWanted: self._on_scope_wanted,
@@ -455,8 +455,8 @@ class Gateway:
             self._forget_tokens()
         self.quotas.expire(self.inbound.arriving)
         refusals, self._refusals = self._refusals, []
-        for access, why in refusals:
-            self.custody.on_refusal(access, why)
+        for access, limit in refusals:
+            self.custody.on_refusal(access, limit)
         self.custody.tick()
         if self.sessions and self.ctx.now_ms >= self._confirm_at_ms:
             self._confirm_at_ms = self.ctx.now_ms + FORWARDING_MS
@@ -492,7 +492,7 @@ class Gateway:
     def _filtered(self, guest: Guest, message: m.Message) -> m.Message | None:
         access = self._access(guest)
         if isinstance(message, m.Take):
-            self._refusals += [(access, why) for why in guest.pressing_refusals(message)]
+            self._refusals += [(access, limit) for limit in guest.pressing_refusals(message)]
         if isinstance(message, m.RowsMessage):
             rows = self._readable(access, message.rows)
             return m.RowsMessage(rows) if rows else None

@@ -17,7 +17,7 @@ from protocol import shell
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import INHERITED_MARK, retired_epoch
 from protocol.context import Context
-from protocol.errors import Code, Reason
+from protocol.errors import Code, Limit, Reason
 from protocol.events import Declare
 from protocol.gossip.members import Membership
 from protocol.messages import BUSY, OVER_QUOTA
@@ -135,7 +135,7 @@ class Quotas:
                 f"{OVER_QUOTA} {quota_bytes} bytes, of which {used_bytes} are used; "
                 f"delete artifacts, or raise it on an issuer with `{remedy}`"
             )
-            return Reason(Code.LIMIT_EXCEEDED, why, quota_bytes - used_bytes)
+            return Reason(Code.LIMIT_EXCEEDED, why, quota_bytes - used_bytes, Limit.QUOTA)
         if record.size and not usage.is_known:
             return BUSY
         if used_bytes > quota_bytes:

@@ -13,20 +13,21 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import NamedTuple
 
 from protocol.composites import INHERITED_MARK, Position, index_name, is_index, needs_of, part_name, position_of
 from protocol.context import Context
 from protocol.copies import counted_copies
 from protocol.effects import INLINE_BYTES_MAX, Answer
-from protocol.errors import NO_REASON, Code, Reason, code_in
+from protocol.errors import NO_REASON, Code, Limit, Reason, code_in
 from protocol.gossip.members import Membership
-from protocol.messages import OVER_QUOTA
 from protocol.multimap import Multimap
 from protocol.names import called, is_composite
 from protocol.placement.lanes import in_filter, in_lane
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
+from protocol.replication.freeing import Freeing
 from protocol.replication.part_holders import Holders, PartHolders
 from protocol.replication.save_parts import BusyPeriod, is_save_part
 from protocol.shares.records import is_shared
@@ -54,6 +55,12 @@ SHORTAGE_MS = 12_000  # a node that lacks space is asked again within this time
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
 
 
+class SpaceRefusal(NamedTuple):
+    at_ms: int
+    why: Reason
+    offered_ms: int  # the node measured its space after this time
+
+
 @dataclass(slots=True)
 class PendingReplication:
     """An artifact that is not yet durable: the receipts so far, and the nodes that were asked or have refused."""
@@ -77,7 +84,7 @@ class PendingReplication:
     was_taken: bool = False  # of a save's part: a holder has accepted an offer of it
     taken_by: tuple[NodeId, ...] = ()  # nodes that accepted an offer: they may have it, even if no receipt arrives
     forwarding_tries: int = 0  # on a guest: requests to download it from another holder that were not accepted
-    no_space: dict[NodeId, tuple[int, Reason]] | None = None  # of a part: when and why each node last lacked space
+    no_space: dict[NodeId, SpaceRefusal] | None = None  # of a part: each node's last refusal for space
     no_space_count: int = 0  # all such refusals
     fetch_requests: int = 0  # to stores that we cannot dial; see `IndirectQueries.ask_to_fetch`
     fetch_request_due_ms: int = 0
@@ -90,7 +97,7 @@ class PendingReplication:
     def short_of_space(self, now_ms: int) -> dict[NodeId, Reason]:
         """Return the nodes that have just refused this part for a full disk or a quota, even if asked again."""
         refusals = self.no_space or {}
-        return {node: why for node, (at_ms, why) in refusals.items() if now_ms - at_ms < SHORTAGE_MS}
+        return {node: why for node, (at_ms, why, _) in refusals.items() if now_ms - at_ms < SHORTAGE_MS}
 
     def last_refusal(self) -> Reason:
         """Return the refusal of the last node in name order. There must be one."""
@@ -134,6 +141,7 @@ class ReplicationBacklog:
         self.without: StoreId = b""  # our own store during a drain, when it does not count as a copy
         self.backups = Backups(ctx)
         self.sending = BusyPeriod()
+        self.freeing = Freeing(ctx)
         self._withheld: dict[RecordKey, PendingReplication] = {}
         self._kept_for: dict[RecordKey, list[Record]] = {}  # WAL entries of dropped versions, by their conflict copy
         self._by_digest: Multimap[Digest, RecordKey] = Multimap()
@@ -591,7 +599,7 @@ class ReplicationBacklog:
             )
         if refusals := self.lacks_space(pending):
             node, refusal = min(refusals.items())
-            code = Code.LIMIT_EXCEEDED if OVER_QUOTA in refusal else Code.PEER_NOT_ACCEPTING
+            code = Code.LIMIT_EXCEEDED if refusal.limit is Limit.QUOTA else Code.PEER_NOT_ACCEPTING
             return Reason(code, f"{node}: {refusal}")
         if pending.asked:
             return Reason(Code.IN_PROGRESS, f"being sent to {', '.join(sorted(pending.asked))}")

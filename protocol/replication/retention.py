@@ -107,7 +107,9 @@ class Retention:
         if record.conflict_of:
             self._replicate_conflict_copy(record)
         self.committed(record)
-        self._names |= {retired.name: None for retired in self.retirements.affected_by(record)}
+        affected = self.retirements.affected_by(record)
+        self._names |= {retired.name: None for retired in affected}
+        self.backlog.freeing.on_retired(affected)
 
     def on_dropped(self, records: Sequence[Record]) -> None:
         """Queue the rows that only described these versions: holdings, and the records of clean-ups."""

@@ -20,11 +20,13 @@ from dataclasses import dataclass
 from itertools import islice
 
 from protocol.context import Context
+from protocol.errors import NO_REASON, Limit
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
-from protocol.messages import NO_SPACE, Confirm, Confirmed
+from protocol.messages import Confirm, Confirmed
 from protocol.names import called
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import are_kept
+from protocol.replication.freeing import FREED_MS, REPORTED_MS, STUCK_MS
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.path_rule import is_ours
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
@@ -48,9 +50,6 @@ from protocol.values import (
 ON_DISK = "on_disk"  # a meta field of a rotated put: the numbers in the names beside the original, joined by commas
 LISTED_DIRECTORY = "listed_dir"  # a meta field beside `ON_DISK`: a hash of the path of the directory that was listed
 ON_DISK_MAX = 400  # bytes of `ON_DISK`; the record's other fields need the rest
-FREED_MS = 2_000  # after a holder has retracted its copy, it has unlinked the file within this time
-REPORTED_MS = 6_000  # a holder that accepts nothing measures its disk and tells its peers within this time
-STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs the bytes for another name
 CONFIRM_MS = 15_000  # a holder's confirmation is valid if it arrives within this time; then the holder is asked again
 CHECK_MS = 1_000  # between checks of the pending checkpoints, at least
 PENDING_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
@@ -135,8 +134,8 @@ class Rotation:
         row = self.members.alive[node]
         routing = self.ctx.fleet.routing_for(node)
         if row.accepting:
-            _, refusal = pending.refused.get(node, (0, ""))
-            return NO_SPACE.search(refusal) is not None
+            _, refusal = pending.refused.get(node, (0, NO_REASON))
+            return refusal.limit is Limit.DISK
         if not row.capacity_bytes:
             return False
         if 100 * row.used_bytes >= routing.disk_resume_percent * row.capacity_bytes:

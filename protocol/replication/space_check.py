@@ -58,6 +58,6 @@ def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Reco
         return room_bytes + freed_bytes if reopens else 0
     waiting = (backlog.open[record.key] for record in wanted if record.key in backlog.open)
     never = (0, NO_REASON)
-    _, refusal = max(((each.no_space or each.refused).get(node, never) for each in waiting), default=never)
+    _, refusal = max(((each.no_space or each.refused).get(node, never)[:2] for each in waiting), default=never)
     stated_bytes = refusal.room_bytes
     return freed_bytes + (max(0, room_bytes) if stated_bytes is None else stated_bytes)

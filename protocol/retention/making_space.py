@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
+from protocol.errors import NO_REASON, Limit
 from protocol.events import Declare
 from protocol.holds import Hold
-from protocol.messages import OVER_QUOTA
 from protocol.names import called
+from protocol.replication.freeing import REPORTED_MS
+from protocol.replication.pending import SHORTAGE_MS, PendingReplication
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
 from protocol.replication.space_check import would_fit
 from protocol.retention import watch_retention
 from protocol.retention.keeping import Kept, Rule
+from protocol.shares.records import is_shared
 from protocol.streams import upload_order
+from protocol.streams.save_order import run_of
 from protocol.streams.summary import progress_of
 from protocol.streams.view import StreamView
 from protocol.streams.writer import EpochWriter, KeepPolicy
@@ -74,15 +78,40 @@ def shortage_among(
     waiting = [view.backlog.open[record.key] for save in saves for record in save if record.key in view.backlog.open]
     stuck = [pending for pending in waiting if pending.own and not pending.asked]
     refusals = [each for pending in waiting if pending.own for each in view.backlog.lacks_space(pending).items()]
-    full_nodes = {node for node, why in refusals if OVER_QUOTA not in why}
-    over_quota = any(OVER_QUOTA in why for _, why in refusals)
+    full_nodes = {node for node, why in refusals if why.limit is Limit.DISK}
     is_any_closed = any(not (row.accepting or row.excluded) for row in view.members.alive.values())
     if stuck and (is_any_closed or any(pending.refused for pending in stuck)):
         stored = list({record.digest: record for index in history for record in view.whole(index) or ()}.values())
         largest = max(stuck, key=lambda pending: pending.record.size)
         full_nodes.update(rotation.full_nodes(largest, stored))
-        over_quota |= any(OVER_QUOTA in why for pending in stuck for _, why in pending.refused.values())
+        refusals += [(node, why) for pending in stuck for node, (_, why) in pending.refused.items()]
+    full_nodes = {node for node in full_nodes if not is_freeing(view, node, waiting)}
+    quota_nodes = {node for node, why in refusals if why.limit is Limit.QUOTA}
+    over_quota = any(not is_freeing(view, node, waiting) for node in quota_nodes)
     return Shortage(frozenset(full_nodes), over_quota, saves) if full_nodes or over_quota else None
+
+
+def is_freeing(view: StreamView, node: NodeId, waiting: Sequence[PendingReplication]) -> bool:
+    """Whether a full node may take one run's waiting parts once it has deleted what that run has retired already."""
+    row = view.members.alive.get(node)
+    if row is None:
+        return False
+    largest = max((pending.record for pending in waiting), key=lambda record: record.size)
+    last = max((each.no_space[node] for each in waiting if each.no_space and node in each.no_space), default=None)
+    measured_ms = view.ctx.now_ms - REPORTED_MS
+    why = NO_REASON
+    if last is not None and view.ctx.now_ms - last.at_ms < SHORTAGE_MS:
+        measured_ms = last.offered_ms
+        why = last.why
+    retired = view.backlog.freeing.stored_at(measured_ms, None if why.limit is Limit.QUOTA else row.store)
+    of_run = (part for part in retired if _run_of(part) == _run_of(largest))
+    unshared = (part for part in of_run if all(map(view.retirements.covers, view.ctx.catalog.sharers(part.digest))))
+    freed_bytes = sum(part.size for part in unshared)
+    return freed_bytes > 0 and (why.room_bytes is None or largest.size <= why.room_bytes + freed_bytes)
+
+
+def _run_of(part: Record) -> str:
+    return run_of(called(part.name)) if is_shared(part) else called(part.name)
 
 
 def sacrifice_for(

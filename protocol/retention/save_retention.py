@@ -301,5 +301,6 @@ def _oldest_beyond_keep(view: StreamView, rotation: Rotation, folder: str) -> li
 def _full_nodes(view: StreamView, rotation: Rotation, saves: Sequence[Save]) -> set[NodeId]:
     records = [record for save in saves for record in save.known.values()]
     waiting = (view.backlog.open[record.key] for record in records if record.key in view.backlog.open)
-    stuck = (pending for pending in waiting if pending.own and not pending.asked)
-    return {node for pending in stuck for node in rotation.full_nodes(pending, records)}
+    stuck = [pending for pending in waiting if pending.own and not pending.asked]
+    full = {node for pending in stuck for node in rotation.full_nodes(pending, records)}
+    return {node for node in full if not making_space.is_freeing(view, node, stuck)}

@@ -26,8 +26,6 @@ from protocol.messages import (
     BUSY,
     FETCHING,
     HAVE,
-    NO_SPACE,
-    OVER_QUOTA,
     WRONG_BYTES,
     Offer,
     Pieces,
@@ -35,12 +33,13 @@ from protocol.messages import (
     Take,
     Unreachable,
     UploadRequest,
+    refusal_in,
     refusal_reason,
 )
 from protocol.names import is_composite
 from protocol.placement.ranking import counted, counting_candidates, lacking, pool, targets, unranked
 from protocol.replication.exposure import Exposure, is_urgent, measure
-from protocol.replication.pending import PendingReplication, ReplicationBacklog
+from protocol.replication.pending import PendingReplication, ReplicationBacklog, SpaceRefusal
 from protocol.replication.save_parts import MINOR_RATIO, is_save_part
 from protocol.replication.save_times import newest_first
 from protocol.shares.records import is_shared
@@ -515,8 +514,7 @@ class Outbound:
             return
         parcels = []
         kept = []
-        rooms = take.room_bytes or (None,) * len(take.refused)
-        for record, refusal, missing, room_bytes in zip(offer.records, take.refused, take.missing, rooms, strict=True):
+        for at, (record, refusal, missing) in enumerate(zip(offer.records, take.refused, take.missing, strict=True)):
             if refusal == HAVE:
                 self.backlog.on_have(peer, record)
             elif refusal and refusal != BUSY:
@@ -524,7 +522,7 @@ class Outbound:
             if refusal == BUSY:
                 self._note_not_forwarded(offer, has_failed=False)
             if refusal:
-                self._refused(peer, record, refusal, final=True, room_bytes=room_bytes)
+                self._refused(peer, record, refusal_in(take, at), offer)
             else:
                 parcels.append(OfferItem(record, missing))
                 kept.append(record)
@@ -614,7 +612,7 @@ class Outbound:
                 why = reasons.get(record.digest, "the peer's receipt did not list this artifact")
                 self._doubt(record.digest, why)
                 self._note_not_forwarded(offer, has_failed=True)
-                self._refused(peer, record, why)
+                self._refused(peer, record, refusal_reason(why, Code.TRANSFER_FAILED))
 
     def _answered(self, peer: NodeId, record: Record) -> None:
         """Count a peer's acknowledgement of a copy, and choose more peers if the artifact needs more copies."""
@@ -715,21 +713,20 @@ class Outbound:
         self.ctx.report("warning", "push_failed", f"{len(offer.records)} artifacts did not reach {peer}: {why}")
         self._note_not_forwarded(offer, has_failed=True)
         for record in offer.records:
-            self._refused(peer, record, why)
+            self._refused(peer, record, refusal_reason(why, Code.TRANSFER_FAILED))
 
-    def _refused(
-        self, peer: NodeId, record: Record, text: str, final: bool = False, room_bytes: int | None = None
-    ) -> None:
-        why = refusal_reason(text, Code.PEER_REJECTED if final else Code.TRANSFER_FAILED, room_bytes)
+    def _refused(self, peer: NodeId, record: Record, why: Reason, answered: Outgoing | None = None) -> None:
+        """Handle a refusal in the answer to an offer, or else a failed upload."""
         for tell in self._refusal_listeners:
-            tell(peer, record, why, final)
+            tell(peer, record, why, answered is not None)
         pending = self.backlog.open.get(record.key)
         if pending is None:
             return
         pending.unask(peer)
         wait = BUSY_MS if why in (BUSY, HAVE) or self.held else REFUSED_MS
-        if is_composite(record.name) and (OVER_QUOTA in why or NO_SPACE.search(why)):
-            pending.no_space = {**(pending.no_space or {}), peer: (self.ctx.now_ms, why)}
+        if is_composite(record.name) and why.limit:
+            offered_ms = answered.since_ms if answered else self.ctx.now_ms
+            pending.no_space = {**(pending.no_space or {}), peer: SpaceRefusal(self.ctx.now_ms, why, offered_ms)}
             pending.no_space_count += 1
             # Small parts are all offered at once, so a longer backlog waits longer to bound that traffic.
             batch_count = len(self.backlog.open) if record.size <= SMALL_BYTES else 0

@@ -15,6 +15,7 @@ import msgpack
 
 from protocol import messages as m
 from protocol.clock import HLC_MAX
+from protocol.errors import Limit
 from protocol.names import NAME_BYTES_MAX
 from protocol.sketch import cells
 from protocol.sketch.fingerprints import PREFIXES
@@ -160,7 +161,7 @@ def _unpack_offer(f: Packed) -> m.Offer:
 
 def _pack_take(take: m.Take) -> Packed:
     fields: Packed = [take.transfer, [_clip(why) for why in take.refused], [_pack_stripes(s) for s in take.missing]]
-    return [*fields, list(take.room_bytes)] if take.room_bytes else fields
+    return [*fields, list(take.room_bytes), [*map(int, take.limits)]] if take.room_bytes or take.limits else fields
 
 
 def _unpack_take(f: Packed) -> m.Take:
@@ -170,7 +171,9 @@ def _unpack_take(f: Packed) -> m.Take:
         raise WireError("invalid reply to an offer: its lists of refusals and missing chunks differ in length")
     rooms = f[3] if len(f) > 3 and isinstance(f[3], list) else []  # older releases omit it
     is_valid = len(rooms) == len(refused) and all(room is None or type(room) is int for room in rooms)
-    return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing, tuple(rooms) if is_valid else ())
+    numbers = f[4] if len(f) > 4 and isinstance(f[4], list) and len(f[4]) == len(refused) else []
+    limits = tuple(Limit(number) if number in list(Limit) else Limit.NONE for number in numbers)
+    return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing, tuple(rooms) if is_valid else (), limits)
 
 
 def _unpack_receipt(f: Packed) -> m.Receipt:

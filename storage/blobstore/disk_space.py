@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from protocol.errors import Code, Reason
+from protocol.errors import Code, Limit, Reason
 from protocol.fleet import RESUME_POINTS, Routing
 from protocol.messages import with_room
 from protocol.values import Digest
@@ -30,7 +30,7 @@ DEFAULTS = Routing()  # `protocol.fleet` defines the default thresholds
 BLOCK_BYTES = 4096  # files occupy whole blocks, which matters for many small files
 FEASIBLE_SLACK_BYTES = 16 * BLOCK_BYTES  # sizes in the trash are estimates; in doubt, the trash is evicted
 QUOTA_SECONDS = 15.0  # a sender retries a failed upload after 10 s; later, a write tests whether there is room again
-QUOTA_REACHED = Reason(Code.DISK_FULL, "this node holds its limit of data: its disk quota is used up")  # see NO_SPACE
+QUOTA_REACHED = Reason(Code.DISK_FULL, "this node holds its limit of data: its disk quota is used up", limit=Limit.DISK)
 ALLOWANCE_BYTES = 1 << 20  # about a hundred small files; other programs may use as much between two checks
 
 
@@ -314,21 +314,23 @@ class DiskSpace:
             if known:
                 known.transfers.discard(transfer)
                 if not known.transfers:
-                    self._end_reservation(each)
+                    self._empty_reservation(each)
+                    del self._reservations[each]
 
-    def _end_reservation(self, digest: Digest) -> None:
-        if known := self._reservations.pop(digest, None):
+    def _empty_reservation(self, digest: Digest) -> None:
+        if known := self._reservations.get(digest):
             self._pending_bytes -= known.pending_bytes
             self._reserved_bytes -= known.size_bytes
+            known.pending_bytes = known.size_bytes = 0
 
     def published(self, sizes: Mapping[Digest, int]) -> None:
         """Count just-stored replicas against `max_bytes` until the manifest's total includes them.
 
-        Their reservations end now: counting both could cause a refusal, for which a writer would delete history.
+        Their reservations stop counting, or a writer could delete history because of a needless refusal.
         """
         with self._lock, self._counts_lock:
             for digest, size_bytes in sizes.items():
-                self._end_reservation(digest)
+                self._empty_reservation(digest)
                 self._uncounted_bytes += size_bytes - self._uncounted.get(digest, 0)
                 self._uncounted[digest] = size_bytes
 

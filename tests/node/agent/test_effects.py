@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Coroutine
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, MagicMock
 
 from node.agent.agent import Agent
 from node.agent.effects import EffectExecutor
-from protocol.effects import ComparePrints, Unlink
+from protocol.effects import ComparePrints, Reserve, Unlink
 from protocol.messages import Message, Prints
 from protocol.values import NodeId, Rows
 from tests.support.core.cores import record
@@ -106,3 +107,19 @@ def test_the_parts_that_one_commit_drops_are_unlinked_together() -> None:
 
     asyncio.run(body())
     assert sorted(calls, key=len) == [parts[64:], parts[:64]]
+
+
+def test_an_offer_is_not_refused_for_space_that_is_being_freed() -> None:
+    async def body() -> None:
+        unlinked = asyncio.get_running_loop().create_future()
+        agent = MagicMock(node="alpha", unlinking={unlinked}, spawn=SlowPeers().spawn)
+        agent.in_thread = AsyncMock(
+            side_effect=lambda *_: SimpleNamespace(missing=((),), refused=("" if unlinked.done() else "full",))
+        )
+        EffectExecutor(agent).perform(Reserve("beta", 7, (MagicMock(),)))
+        await settled()
+        unlinked.set_result(None)
+        await settled()
+        assert [call.args[0].refused for call in agent.post.call_args_list] == [("",)]
+
+    asyncio.run(body())

@@ -1,5 +1,6 @@
 """A writer whose saves come faster than its uplink: which save is sent, which are skipped, and what makes space."""
 
+from copy import copy
 from dataclasses import replace
 
 import pytest
@@ -8,10 +9,12 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Numbers, Retirement
-from protocol.errors import Code
+from protocol.errors import Code, Limit, Reason
 from protocol.replication.deletion import HEADROOM
+from protocol.replication.freeing import GUEST_MS
 from protocol.replication.save_parts import SLOW_MS
 from protocol.retention import making_space, save_retention
+from protocol.scope import GuestScope
 from protocol.shares.records import Share
 from protocol.streams import holding
 from protocol.streams.sharing import ShareWriter
@@ -19,11 +22,13 @@ from protocol.streams.summary import Summary
 from protocol.streams.upload_order import PATIENCE_MS, uploading
 from protocol.transfers.leftovers import SETTLE_MS
 from protocol.values import OfferItem
+from protocol.wire.codec import decode, encode
 from tests.support.core.cores import Bench, digest, only, private, sent
 from tests.support.core.cores import holding as held_by
 from tests.support.core.run_history import Run
 from tests.support.core.shares import JOB, RUN, content, post, second, share_of
 from tests.support.core.streams import STREAM, retirement, their_part
+from tests.support.known_faults import known_fault
 
 MIB = 1 << 20
 HOLDERS = ("gamma", "delta")
@@ -66,7 +71,7 @@ class Trainer(Run):
     def answer(self, verdict, peers=HOLDERS):
         for peer in peers:
             for offer in self.offers(peer):
-                self.bench.done(e.Received(peer, m.Take(offer.transfer, (verdict,), ((),))))
+                self.bench.done(e.Received(peer, decode(encode(m.take_of(offer.transfer, [verdict])))))
 
     def sends(self, duration_ms=0):
         self.answer(m.FETCHING)
@@ -281,6 +286,64 @@ def test_history_gives_way_at_once_for_the_next_save_and_slowly_for_the_same():
     assert [pacing.begin(run.view, run.policy()[1]) for _ in range(2)] == [True, False]
     run.delivers()
     assert [pacing.begin(run.view, run.policy()[1]) for _ in range(2)] == [True, False]
+
+
+def refused_after_three_saves(why):
+    run = Trainer()
+    for step in (1, 2, 3):
+        run.saves_step(step)
+        run.delivers()
+    run.saves_step(4)
+    run.answer(why)
+    return run
+
+
+def retire_oldest(run):
+    run.apply(making_space.retirements_for(run.writer, run.policy()[0], run.sacrifice()))
+    assert run.steps() == [4, 3, 2]
+
+
+def keep_refusing(run, why, duration_ms):
+    for _ in range(duration_ms // 1_000):
+        run.bench.tick()
+        run.answer(why)
+
+
+@pytest.mark.parametrize(("limit", "text"), [(Limit.DISK, m.OVER_QUOTA), (Limit.QUOTA, FULL)])
+def test_the_field_of_a_refusal_tells_a_disk_from_a_quota_whatever_its_text(limit, text):
+    run = refused_after_three_saves(Reason(Code.UNSPECIFIED, text, 0, limit))
+    shortage = making_space.shortage_of(run.view, run.bench.core.rotation, run.policy()[1])
+    assert (bool(shortage.full_nodes), shortage.over_quota) == (limit is Limit.DISK, limit is Limit.QUOTA)
+
+
+@pytest.mark.parametrize("why", [m.with_room(FULL, MIB), str(m.with_room(FULL, MIB)), FULL], ids=["now", "0.6", "0.5"])
+def test_more_history_gives_way_only_for_an_offer_that_was_made_after_the_holders_freed_the_space(why):
+    run = refused_after_three_saves(why)
+    retire_oldest(run)
+    keep_refusing(run, why, 2 * making_space.PAUSE_MS)
+    assert not run.sacrifice()
+    while not run.offers():
+        run.bench.tick()
+    for peer in HOLDERS:
+        run.bench.told(peer, *(held_by(peer, number, run.bench.core.ctx.clock.last + 1, False) for number in (10, 11)))
+    run.bench.tick(3_000)
+    run.answer(why)  # a late answer
+    assert not run.sacrifice()
+    keep_refusing(run, why, 10_000)  # another writer has used the space
+    assert [Summary.of(index).step for index in run.sacrifice().snapshots] == [2]
+
+
+def test_a_guest_waits_until_its_quota_is_counted_again():
+    why = Reason(Code.LIMIT_EXCEEDED, m.OVER_QUOTA, MIB, Limit.QUOTA)
+    run = refused_after_three_saves(why)
+    run.view.backlog.freeing.ctx = copy(run.view.ctx)
+    run.view.backlog.freeing.ctx.scope = GuestScope()
+    retire_oldest(run)
+    keep_refusing(run, why, GUEST_MS // 2)
+    assert not run.sacrifice()
+    keep_refusing(run, why, making_space.PAUSE_MS)
+    with known_fault("Extra save retired"):
+        assert not run.sacrifice()
 
 
 def test_a_partly_uploaded_save_gives_way_when_only_the_durable_one_is_left():
