@@ -317,6 +317,7 @@ class NodeCore:
         self.drain.step()
         self.audits.step()
         self.evacuation.step()
+        self.shutdown.is_asking_holders = self.audits.is_asking_holders
         self.shutdown.step(is_checking=self.audits.is_running or self.drain.active)
         self.outbound.pump()
         out, self.ctx.out = self.ctx.out, []

@@ -30,6 +30,7 @@ class Peer:
     dialling_until_ms: int = 0  # when the dial in progress times out, or 0
     next_dial_ms: int = 0  # when the backoff ends
     failed_dials: int = 0  # since its last session began
+    first_dial_ms: int = 0  # since its last session ended, or 0
     used_ms: int = 0  # when its session was last needed
     parted_ms: int = 0  # when its last session ended, or 0
     down_since_ms: int = 0  # when it last went down, or else when we learned of it
@@ -81,6 +82,7 @@ class PeerTable:
         del self.sessions[node]
         peer = self.peers[node]
         peer.parted_ms = self.ctx.now_ms
+        peer.first_dial_ms = 0
         peer.next_dial_ms = self.ctx.now_ms + DIAL_MS_MIN
 
     def on_dial_failed(self, node: NodeId) -> None:
@@ -105,6 +107,7 @@ class PeerTable:
             return
         if self.ctx.now_ms >= peer.dialling_until_ms:
             peer.dialling_until_ms = self.ctx.now_ms + DIALLING_MS_MAX
+            peer.first_dial_ms = peer.first_dial_ms or self.ctx.now_ms
             self.ctx.emit(Dial(node, peer.address))
 
     def mark_used(self, nodes: Iterable[NodeId]) -> None:

@@ -74,6 +74,10 @@ class Audits:
     def is_running(self) -> bool:
         return bool(self._running)
 
+    @property
+    def is_asking_holders(self) -> bool:
+        return bool(self._checks)
+
     def cancel(self, request: int) -> None:
         self._running.pop(request, None)
         self._checks.pop(request, None)

@@ -79,7 +79,11 @@ class HolderCheck:
         """Whether only other nodes are in contact with a holder."""
         if node in self.members.sessions or self.members.standing(node) is not Standing.ALIVE:
             return False
-        return not self.members.can_be_reached(node) or self.ctx.now_ms - self._began_ms >= UNREACHED_MS
+        if not self.members.can_be_reached(node):
+            return True
+        since_ms = self.members.peers[node].first_dial_ms or self._began_ms
+        has_tried = self.questions.is_silent(node) or 0 < self.event.deadline_ms <= self.ctx.now_ms
+        return has_tried and self.ctx.now_ms - since_ms >= UNREACHED_MS
 
     def step(self) -> Answer | None:
         """Return the result, or None while answers are outstanding."""

@@ -23,6 +23,7 @@ from protocol.shutdown.evacuation import Evacuation
 from protocol.values import Digest, NodeId, Presence, Record
 
 CHECK_MS = 50  # between checks whether the final flush is complete
+HOLDERS_MS_MAX = 1_000  # a `spore wait` that still asks its holders delays the exit by at most this long
 NAMED_MAX = 50  # artifacts of a leaving peer that we log; `spore risk --cluster` lists all
 
 
@@ -53,7 +54,9 @@ class Shutdown:
         self._last: Flush | None = None
         self._flushes: dict[int, Awaited] = {}  # by request
         self._exited = False
+        self._done_ms = 0  # when the final flush ran out of work
         self.has_notice = False
+        self.is_asking_holders = False
 
     @property
     def is_leaving(self) -> bool:
@@ -119,7 +122,9 @@ class Shutdown:
         if self._last is None or self._exited:
             return
         working = self.ctx.unlogged_records() or (own and not hopeless)
-        if working and self.ctx.now_ms < self._last.deadline_ms:
+        self._done_ms = 0 if working else self._done_ms or self.ctx.now_ms
+        is_answering = self.is_asking_holders and self.ctx.now_ms < self._done_ms + HOLDERS_MS_MAX
+        if (working or is_answering) and self.ctx.now_ms < self._last.deadline_ms:
             self._schedule_check(self._last.deadline_ms)
         else:
             self._leave()

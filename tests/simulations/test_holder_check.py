@@ -88,3 +88,10 @@ def test_the_oracle_finds_a_check_that_trusts_old_receipts():
     run(world, 1)
     check(world, A, 2, fresh=True)
     assert "only 1 exist" in "".join(world.oracle.violations)
+
+
+def test_a_known_firewall_does_not_use_up_a_short_timeout():
+    world = replicated(firewalled=(B, C))
+    run(world, 10_000)
+    assert check(world, B, 2, within_ms=4_000).unasked == (C,)
+    assert check(world, B, 2, within_ms=4_000, deadline_ms=world.nodes[B].clock_ms() + 2_000).unasked == (C,)

@@ -370,3 +370,14 @@ def test_a_put_of_existing_data_with_more_copies_creates_a_new_version() -> None
     again = alpha.accepted(NAME, 5, meta=((COPIES_ASKED, 3),))
     assert again.order > before.order
     assert alpha.core.ctx.min_copies(again) == 3
+
+
+def test_a_wait_that_asks_its_holders_delays_the_exit_briefly() -> None:
+    alpha = ready("beta", "gamma")
+    made = alpha.accepted(NAME, 5)
+    leave(alpha)
+    alpha.receipt("beta", made)
+    alpha.receipt("gamma", made)
+    alpha.done(e.CheckHolders(99, (made,), 2, 0, 0))
+    assert exits(alpha.tick(50) + alpha.tick(50)) == []
+    assert exits(alpha.tick(1_000)) == [()]
