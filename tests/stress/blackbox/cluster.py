@@ -21,6 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any
 
+from node.base.ipc.address import THROWAWAY_MARK
 from node.cli.demo.local_fleet import FOREIGN
 from tests.stress.blackbox import fingerprints
 from tests.stress.blackbox.oracle import Oracle, Rule
@@ -284,6 +285,7 @@ def provisioned(
     directory: Path, oracle: Oracle, settings: Mapping[str, Any], ephemeral: Sequence[str]
 ) -> Iterator[Cluster]:
     """Yield a cluster that is not started yet, and remove its agents, mounts and namespaces afterwards."""
+    (directory / THROWAWAY_MARK).touch()  # or else `safe` would check the projects of all machines, which share a disk
     with machines(*SLOTS, GUEST_SLOT) as network:
         cluster = Cluster(directory, network, oracle, settings, ephemeral)
         try:
