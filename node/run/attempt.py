@@ -260,7 +260,9 @@ class _Attempt:
     def _add_place(self, folder: Path, name: str = "") -> None:
         """Have `spore safe` walk a directory that this attempt does not watch, and compare it with a stream."""
         with suppress(CommandError):  # an older agent, or a directory that it cannot read
-            self._held.agent.ask("place", path=str(folder), name=name)
+            answer = self._held.agent.ask("place", path=str(folder), name=name)
+            if "warning" in answer:
+                say(f"warning: {answer['warning']}")
 
     def _end_before_start(self, why: str) -> int:
         """End the attempt as preempted, because a request to stop came during the restore. Nothing needs a flush."""

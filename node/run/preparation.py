@@ -62,7 +62,7 @@ class Preparation:
         for folder in options.folders:
             make_private_directory(folder, held.agent.directory, self._visible)
             if warning := note_run(folder, held.agent.directory, [each.resolve() for each in self._visible]):
-                say(warning)
+                say(f"warning: {warning}")
             self._files[folder] = RunFiles(folder, options, held.agent, self._known.deleted_ms)
             self._files[folder].refuse_other_runs()
         with held.watches.ending_on_error():

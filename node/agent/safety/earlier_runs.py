@@ -18,11 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.agent.safety.nodes import is_private, other_nodes, stands_for_machine
+from node.agent.safety.nodes import is_private, other_nodes, outermost, stands_for_machine
 from node.capture.watch.registry import FILE_NAME, RegistryError, read_places
 from node.capture.watch.threads import in_thread
 from node.external.mirror.endpoint.state import OWNER, read_entry, root_name, states_in
-from node.external.mirror.endpoint.user_lists import RUNS, add_to_list, listed
+from node.external.mirror.endpoint.user_lists import FOLDER, RUNS, add_to_list, listed
 from node.saves.formats import DamagedError, read_whole
 from node.saves.private_directory import (
     ALIVE,
@@ -49,6 +49,7 @@ from storage.snapshots.entries import ASIDE
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
+    from node.base.ipc.json_types.runs import NotedPlace
 
 POLL_SECONDS = 0.05
 POLL_SECONDS_MAX = 1.0  # each poll makes the peers compare their manifests
@@ -64,11 +65,11 @@ NOT_CAUGHT_UP = Reason(
 )
 
 
-async def note_place(agent: Agent, path: str, user: int) -> None:
-    """Record a new place where a later node finds it, or log that this has failed."""
+async def note_place(agent: Agent, path: str, user: int) -> NotedPlace:
+    """Record a new place where a later node finds it, or log and return a warning."""
     data = agent.directory
     if is_private(data) and data.name.startswith("."):  # it only reads a bucket, for one command
-        return
+        return {}
     # Another user must not choose a directory in which the agent creates files.
     visible = ["/"] if user else [*agent.watches.registry.places]
 
@@ -78,9 +79,11 @@ async def note_place(agent: Agent, path: str, user: int) -> None:
     try:
         warning = await asyncio.wait_for(in_thread(note), NOTE_SECONDS)
     except OSError as error:  # also the timeout
-        warning = f"{path} cannot be recorded outside {data}: {error!r}"
-    if warning:
-        agent.report(Report("warning", "place_unrecorded", warning.removeprefix("warning: ")))
+        warning = _unrecorded(Path(path), data, error.strerror or "a disk did not answer in time")
+    if not warning:
+        return {}
+    agent.report(Report("warning", "place_unrecorded", warning))
+    return {"warning": warning}
 
 
 def note_run(folder: Path, data: Path, visible: Collection[Path]) -> str:
@@ -93,19 +96,29 @@ def note_run(folder: Path, data: Path, visible: Collection[Path]) -> str:
     is_with_records = all(mount_at(Path(each)) == mount for each in (data, os.path.expanduser("~")))
     if mount.is_on_server:
         return ""
-    with suppress(OSError):
-        if stands_for_machine(data):
-            add_to_list(RUNS, str(folder))
-    if is_with_records or mount.point == "/":
+    is_listed = _list_at_home(folder, data)
+    is_home_enough = is_with_records or mount.point == "/"
+    if is_listed and is_home_enough:
         return ""
     if _is_volume(mount) and _mark(folder, Path(mount.point), visible):
         return ""
     if is_in_memory(folder):  # nobody expects that to outlast a container
         return ""
-    return (
-        f"warning: {folder} cannot be recorded on its volume, so `spore safe` may miss it once {data} is lost;"
-        " use a subdirectory of a writable volume instead"
-    )
+    if is_home_enough:
+        return _unrecorded(folder, data, "spore needs a writable home directory outside its data directory")
+    return _unrecorded(folder, data, "use a subdirectory of a writable volume instead")
+
+
+def _list_at_home(folder: Path, data: Path) -> bool:
+    """List a directory, unless a test cluster uses it. Returns False if no record would outlast the data directory."""
+    with suppress(OSError):
+        is_apart = not Path(os.path.expanduser(FOLDER)).resolve().is_relative_to(outermost(data))
+        return not stands_for_machine(data) or (add_to_list(RUNS, str(folder)) and is_apart)
+    return False
+
+
+def _unrecorded(folder: Path, data: Path, hint: str) -> str:
+    return f"{folder} cannot be recorded, so `spore safe` may miss it once {data} is lost; {hint}"
 
 
 def _mark(folder: Path, volume: Path, visible: Collection[Path]) -> bool:

@@ -45,6 +45,8 @@ def watch(
     from node.commands.restore.exposure import warnings_for_watch
 
     row = ask(directory, "watch", path=os.path.realpath(path), name=called, keep_last=keep_last or 0)
+    if "warning" in row:
+        click.echo(f"spore: warning: {plain(row['warning'])}", err=True)
     for line in warnings_for_watch(directory, row["name"], row["path"]):
         click.echo(plain(line), err=True)
     taken = ask(directory, "snapshot", name=row["name"], timeout_seconds=timeout if wait else FIRST_LOOK_SECONDS)

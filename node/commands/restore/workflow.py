@@ -249,6 +249,12 @@ class _Job:
         with Client(self.directory) as client:
             return client.ask(request, name=self.name, **arguments)
 
+    def _register(self, request: str, row: Row) -> None:
+        """Tell the agent about the destination, so that `spore safe` checks it."""
+        answer = self._ask(request, path=self.root, snapshot=row["snapshot"])
+        if "warning" in answer:
+            self.warn(answer["warning"])
+
     def candidates(self, at: float | None, node: str, snapshot: str) -> list[Row]:
         """Return the snapshots to try, best first. They all descend from the same directory."""
         known = self._ask("snapshots")
@@ -386,7 +392,7 @@ class _Job:
         later = [each.path for each in checkpoints if each.path in plan.kept and each.path not in plan.backdated]
         backdate(self.root, plan.backdated, keep_save_order(self.root, listing.index.checkpoints, later), aside)
         try:
-            self._ask("restored", path=self.root, snapshot=row["snapshot"])
+            self._register("restored", row)
         except AgentResponseError as error:
             self.warn(f"a watch of {self.root} cannot continue {self.name}: {error}")
         self.lock.close()  # NFS cannot remove a directory that has an open file
@@ -415,7 +421,7 @@ class _Job:
         if not source.missing:
             shutil.rmtree(staged)
         with suppress(AgentResponseError):  # an older agent, or a directory that it cannot read
-            self._ask("place", path=self.root, snapshot=row["snapshot"])
+            self._register("place", row)
         row = row | {"files": listing.files, "bytes": listing.size}
         if not only.has(row["checkpoint"]):
             row |= {"checkpoint": "", "step": None}

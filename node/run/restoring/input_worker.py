@@ -236,7 +236,9 @@ def _fetch_artifact(request: _Request, files: InputFiles, aside: Aside) -> list[
         staged = download
         paths = list(_unspared_files(request, staged, ""))
         with suppress(CommandError), Client(Path(request.data)) as client:  # an older agent knows no places
-            client.ask("place", path=request.folder)
+            answer = client.ask("place", path=request.folder)
+            if "warning" in answer:
+                request.notes.append(answer["warning"])
     # Record the paths first, so that a later version removes these files even if the move is interrupted.
     files.begin(paths)
     _move_into_place(request, staged, "", aside)

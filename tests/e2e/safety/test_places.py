@@ -329,6 +329,18 @@ def test_watched_and_restored_directories_outlast_their_data_directory(fleet, tm
 
 
 @pytest.mark.slow
+def test_commands_warn_of_a_directory_that_cannot_be_recorded(fleet, tmp_path):
+    (tmp_path / ".local").touch()
+    with Machine(tmp_path / "disk", {"HOME": str(tmp_path)}).join(token_of(fleet), "unlisted") as machine:
+        write(tmp_path / "drafts/text", b"1")
+        assert machine.spore("watch", tmp_path / "drafts", "--wait") == 0
+        assert machine.spore("restore", "drafts", tmp_path / "whole") == 0
+        assert machine.spore("restore", "drafts", tmp_path / "some", "--only", "text") == 0
+        for name in ("drafts", "whole", "some"):
+            assert f"warning: {tmp_path / name} cannot be recorded" in machine.said()
+
+
+@pytest.mark.slow
 def test_a_later_database_of_another_directory_does_not_store_an_earlier_one(fleet, tmp_path):
     with Shell(tmp_path / "disk").join(token_of(fleet), "student") as machine, Client(machine.data) as client:
         for name in ("earlier", "later"):

@@ -41,7 +41,7 @@ from storage.errors import StoreError
 if TYPE_CHECKING:
     from node.base.ipc.json_types.artifacts import UnknownContent
     from node.base.ipc.json_types.nodes import Totals
-    from node.base.ipc.json_types.runs import Empty
+    from node.base.ipc.json_types.runs import NotedPlace
 
 INGEST_SHARE = 0.5  # the largest share of the timeout for ingestion; replication runs meanwhile
 RECORD_SHARE = 0.25  # the share for waiting on the commit, if a bucket has to get the version
@@ -208,16 +208,14 @@ class SafetyHandler:
             response["buckets"] = True
         return {**response, "outside": backups} if backups else response
 
-    async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> Empty:
+    async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> NotedPlace:
         from node.agent.safety.earlier_runs import note_place
 
         try:
             await self.agent.watches.set_place(path, user, forget, name, snapshot)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
-        if not forget:
-            await note_place(self.agent, path, user)
-        return {}
+        return {} if forget else await note_place(self.agent, path, user)
 
     async def unknown_content(self, root: str) -> list[UnknownContent]:
         own_root = await asyncio.to_thread(self.agent.store.root.resolve)

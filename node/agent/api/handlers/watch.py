@@ -39,9 +39,9 @@ from storage.errors import StoreError
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.runs import (
+        NotedRestore,
         PartHeader,
         PathReason,
-        SnapshotName,
         SnapshotRow,
         TakenSnapshot,
         WatchRow,
@@ -80,9 +80,11 @@ class WatchHandler:
             raise ApiError(reason_of(error), EXIT_USAGE) from error
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
-        if not watch.registration.attempt_ms:  # `spore run` has recorded its directories
-            await note_place(self.agent, watch.registration.path, user)
         row = self.row(watch.registration.name, user)
+        if not watch.registration.attempt_ms:  # `spore run` has recorded its directories
+            noted = await note_place(self.agent, watch.registration.path, user)
+            if "warning" in noted:
+                row["warning"] = noted["warning"]
         if watch.registration.attempt_ms:
             lineage = self.agent.watches.lineage_of(watch.registration)
             nearest = dict(islice(lineage.ancestors.items(), ANCESTORS_MAX))
@@ -265,7 +267,7 @@ class WatchHandler:
             return why
         return Reason(why.code, f"{why} ({about_down_nodes(absent)})")
 
-    async def restored(self, name: str, path: str, snapshot: str, user: int) -> SnapshotName:
+    async def restored(self, name: str, path: str, snapshot: str, user: int) -> NotedRestore:
         from node.agent.safety.earlier_runs import note_place
 
         if self.retired and self.retired.listed(name, snapshot, user):  # to a watch, this restore is an edit
@@ -277,8 +279,8 @@ class WatchHandler:
             await self.agent.watches.restored(name, path, index, user)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
-        await note_place(self.agent, path, user)
-        return {"name": short_name(name), "snapshot": snapshot}
+        noted = await note_place(self.agent, path, user)
+        return {"name": short_name(name), "snapshot": snapshot, **noted}
 
     async def part(
         self,

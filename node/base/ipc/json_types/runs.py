@@ -9,6 +9,10 @@ class Empty(TypedDict):
     """An object without fields."""
 
 
+class NotedPlace(TypedDict):
+    warning: NotRequired[str]  # if `safe` may miss the directory once the data directory is lost
+
+
 class PathReason(TypedDict):
     path: str
     why: Reason
@@ -89,6 +93,7 @@ class WatchRow(SnapshotFields):
     excluded: list[str]
     why: Reason
     lineage: NotRequired[LineageFields]  # when `spore run` begins the watch
+    warning: NotRequired[str]  # when a watch begins in a directory that cannot be recorded
 
 
 class TakenSnapshot(SnapshotFields):
@@ -108,6 +113,10 @@ class StartedWatch(TakenSnapshot):
 class SnapshotName(TypedDict):
     name: str
     snapshot: str
+
+
+class NotedRestore(SnapshotName, NotedPlace):
+    """The snapshot that a directory now has."""
 
 
 class ReleasedHold(SnapshotName):

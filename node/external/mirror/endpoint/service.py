@@ -79,8 +79,10 @@ def describe_source(tree: Tree, typed: str) -> Head:
 
 def _receive(channel: Channel, request: Head, access: Access) -> None:
     place = Destination(request, access)
-    if place.options.mirror and not (place.options.dry or access.who):  # an agent knows where its mirrors may write
-        add_to_list(DESTINATIONS, place.path)
+    needs_record = place.options.mirror and not (place.options.dry or access.who)  # an agent knows its own places
+    if needs_record and not add_to_list(DESTINATIONS, place.path):
+        why = "cannot be recorded in the home directory there, so `spore safe` may miss it"
+        place.warnings["."] = "; it also ".join(filter(None, [place.warnings.get("."), why]))
     receiver = Receiver(channel, place, partial(_log_commit, place))
     channel.send({"path": place.path, "owner": place.owner, "state": place.state_path, "warnings": place.warnings})
     receiver.serve()

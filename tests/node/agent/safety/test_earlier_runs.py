@@ -199,6 +199,13 @@ def test_a_run_that_cannot_be_listed_gets_a_warning(tmp_path: Path, volume: Path
     assert "may miss it" in earlier_runs.note_run(volume / "a/b/first", tmp_path / "lost", [])
 
 
+@pytest.mark.parametrize("home", ["file", "lost"])
+def test_a_home_directory_that_keeps_no_record_gets_a_warning(tmp_path: Path, monkeypatch, home: str) -> None:
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("HOME", str(tmp_path / home))
+    assert "may miss it" in earlier_runs.note_run(tmp_path / "outputs", tmp_path / "lost", [])
+
+
 def test_a_file_server_gets_no_list_and_is_not_searched(tmp_path: Path, volume: Path) -> None:
     mounts.MOUNTS_FILE.write_text(mounts.MOUNTS_FILE.read_text().replace("- xfs", "- nfs4"))
     recorded(volume / "a/b/first", tmp_path / "elsewhere")

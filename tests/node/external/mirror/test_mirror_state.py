@@ -339,6 +339,12 @@ def test_a_destination_needs_no_writable_parent(has_home: bool, monkeypatch: pyt
         assert set(os.listdir(disk / "there")) == ({"a"} if has_home else {"a", STATE})
 
 
+def test_a_destination_that_cannot_be_listed_gets_a_warning(here: Path, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / ".local/state/spore/destinations").mkdir(parents=True)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert "may miss it" in next(remarks(mirrored(here, tmp_path / "copy").facts()))
+
+
 @pytest.mark.root
 def test_the_top_of_a_volume_has_only_the_copied_directories(here: Path, volume: Path) -> None:
     facts = mirrored(here, volume / "cat").facts()
