@@ -26,6 +26,7 @@ class _RetiredPart:
 class Freeing:
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
+        self.is_awaited = True  # not before a shutdown, when the newest save matters more than an old one
         self._parts: dict[Digest, _RetiredPart] = {}  # the oldest first
 
     def on_retired(self, records: Iterable[Record]) -> None:

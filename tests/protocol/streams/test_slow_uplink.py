@@ -333,6 +333,15 @@ def test_more_history_gives_way_only_for_an_offer_that_was_made_after_the_holder
     assert [Summary.of(index).step for index in run.sacrifice().snapshots] == [2]
 
 
+def test_the_last_save_before_a_preemption_does_not_wait_for_slow_holders():
+    why = m.with_room(FULL, MIB)
+    run = refused_after_three_saves(why)
+    retire_oldest(run)
+    run.bench.done(e.Notice(run.bench.now_ms + 3_600_000, ""))
+    keep_refusing(run, why, 1_000)
+    assert run.sacrifice()
+
+
 def test_a_guest_waits_until_its_quota_is_counted_again():
     why = Reason(Code.LIMIT_EXCEEDED, m.OVER_QUOTA, MIB, Limit.QUOTA)
     run = refused_after_three_saves(why)
