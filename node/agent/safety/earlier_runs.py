@@ -74,7 +74,8 @@ async def note_place(agent: Agent, path: str, user: int) -> NotedPlace:
     visible = ["/"] if user else [*agent.watches.registry.places]
 
     def note() -> str:
-        return note_run(Path(path), data, [*map(Path, visible)]) if stands_for_machine(data) else ""
+        root = os.path.realpath(agent.store.root)  # a list there would be an unprotected file
+        return note_run(Path(path), data, [*map(Path, (*visible, root))]) if stands_for_machine(data) else ""
 
     try:
         warning = await asyncio.wait_for(in_thread(note), NOTE_SECONDS)

@@ -183,6 +183,14 @@ def test_a_place_without_a_label_or_a_snapshot_is_found(tmp_path: Path, volume: 
     assert runs_found(tmp_path / "new") == {str(volume / path): ""}
 
 
+def test_a_root_at_the_top_of_a_volume_gets_no_list(tmp_path: Path, volume: Path) -> None:
+    (volume / "a/restored").mkdir(parents=True)
+    agent = new_node(tmp_path / "lost")
+    agent.store.root = volume
+    assert "warning" in asyncio.run(earlier_runs.note_place(agent, f"{volume}/a/restored", 0))
+    assert not [*volume.rglob(".spore-aside")]
+
+
 def test_a_mirror_is_found_by_its_state_and_a_fetch_is_not(volume: Path) -> None:
     for name, owner in {"mirrored": "me", "fetched": ""}.items():
         folder = volume / state.root_name() / name
