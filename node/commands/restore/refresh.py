@@ -19,6 +19,7 @@ from node.base.files.paths import with_parents
 from node.base.files.stability import is_database
 from node.base.host.atomic_files import replace_file
 from node.capture.watch.content import has_content
+from node.commands.restore.aside_copies import has_logged_changes, rotate_copies
 from node.commands.restore.logs import EVENTS, disguised
 from node.commands.restore.lost_rows import keeps_all_rows
 from node.commands.restore.plan import is_same
@@ -28,7 +29,6 @@ from node.saves.names import is_log
 from protocol.runs.restored_files import RestoredState, last_copies, may_delete
 from storage.errors import FileChangingError
 from storage.portable.no_follow import FILE_FLAGS
-from storage.portable.sqlite_files import SQLITE_LOGS
 from storage.portable.walk import ignore_error, walk
 from storage.snapshots.entries import Entry, InvalidSnapshotError, parse
 from storage.snapshots.listing import Listing
@@ -55,6 +55,8 @@ class Refresh(Aside):
         self._file = _records_in(data) / sha256(os.fsencode(root)).hexdigest()
         self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
         self._last_copies: set[str] = set()  # written files that the store lacks, outside the directories of saves
+        self._continuous: Collection[str] = ()
+        self._updated: dict[str, Entry] = {}  # the last copies of databases and continuous files that have not shrunk
         self.record = RestoreRecord()
         with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
             state, rows, written, saves = json.loads(self._file.read_bytes())
@@ -91,22 +93,24 @@ class Refresh(Aside):
         hashes = {path: record.entries[path].text for path in owners if record.entries[path].type == "f"}
         missing = last_copies(hashes, stored_hashes)
         lost = {owners[path] for path in missing}
+        self._continuous = wanted.index.continuous
         self._last_copies = lost & missing
         record.written -= {path for path in owners if owners[path] in lost}
 
     def note_staged(self, path: str, staged: str) -> None:
-        if path in self._last_copies and self._is_continued(path, staged):
-            self.record.written.add(path)
-
-    def _is_continued(self, path: str, staged: str) -> bool:
-        """Whether a replacement starts with a file's content, or has all rows of a database."""
+        """Let a replacement overwrite a last copy if it starts with its content, or has all rows of a database."""
+        if path not in self._last_copies:
+            return
         local = f"{self._root}/{path}"
         entry = self.record.entries[path]
         if not _test_file(staged, lambda fd: os.fstat(fd).st_size >= entry.size):
-            return False
-        if _test_file(staged, lambda fd: has_content(fd, entry)):
-            return True
-        return _test_file(local, is_database) and keeps_all_rows(Path(local), Path(staged))
+            return
+        has_rows = _test_file(local, is_database)
+        has_grown = _test_file(staged, lambda fd: has_content(fd, entry))
+        if has_grown or (has_rows and keeps_all_rows(Path(local), Path(staged))):
+            self.record.written.add(path)
+        elif (has_rows or path in self._continuous) and not has_logged_changes(local):
+            self._updated[path] = entry
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)
@@ -114,13 +118,9 @@ class Refresh(Aside):
         return known is not None and (known.text, known.mtime_ns, known.stamp) == state
 
     def may_overwrite(self, path: str) -> bool:
-        if path not in self.record.written:
-            return False
         local = f"{self._root}/{path}"
-        for suffix in SQLITE_LOGS:
-            with suppress(OSError):
-                if os.path.getsize(local + suffix):
-                    return False  # the user's changes in it need this database
+        if path not in self.record.written or has_logged_changes(local):
+            return False
         with suppress(OSError):
             status = os.lstat(local)
             if path not in self._compared and is_same(self.record.entries[path]._replace(stamp=0), status, local):
@@ -183,6 +183,8 @@ class Refresh(Aside):
             self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
             content = json.dumps([record.state, rows, [*record.written], [*record.saves]])
             replace_file(self._file, content.encode())
+        if moved := [self._updated.pop(path) for path in self.paths if path in self._updated]:
+            rotate_copies(self._file.with_suffix(".aside"), record.state, self.directory, moved)
 
 
 def _test_file(path: str, test: Callable[[int], bool]) -> bool:

@@ -262,3 +262,22 @@ def test_the_last_copy_of_a_continuous_file_is_kept_if_any_of_its_data_was_overw
     run.listing.index.continuous.add("buffer")
     write(run.top / "other")
     assert run.refresh().set_aside == ["buffer"] * is_kept
+
+
+def test_an_updated_database_leaves_its_first_and_last_copies_and_the_edited_ones(tmp_path: Path) -> None:
+    def execute(folder: Path | str, sql: str) -> None:
+        with closing(sqlite3.connect(Path(folder, "games.db"))) as database:
+            database.executescript(sql)
+
+    run = Copied(tmp_path)
+    execute(run.top, "CREATE TABLE games(id); INSERT INTO games VALUES (0)")
+    run.refresh()
+    folders = []
+    for number in range(8):
+        run.facts[number] = {"available": False}
+        execute(run.top, "UPDATE games SET id = id + 1")
+        if number == 2:
+            execute(run.back, "UPDATE games SET id = 50")
+            execute(folders[1], "UPDATE games SET id = 60")
+        folders.append(run.refresh().aside)
+    assert [number for number, folder in enumerate(folders) if not os.path.exists(folder)] == [3, 4]
