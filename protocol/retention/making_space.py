@@ -1,4 +1,4 @@
-"""Chooses the history that gives way when full holders or a guest's quota refuse a watched directory's newest save."""
+"""Chooses the history that gives way when full holders or a guest's quota refuse the newest save or snapshot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from protocol.replication.pending import SHORTAGE_MS, PendingReplication
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
 from protocol.replication.space_check import would_fit
-from protocol.retention import watch_retention
+from protocol.retention import rewrites, watch_retention
 from protocol.retention.keeping import Kept, Rule
 from protocol.shares.records import is_shared
 from protocol.streams import upload_order
@@ -163,6 +163,23 @@ def sacrifice_for(
     if _frees_copies(view, unfinished, [index for index in everything if index not in unfinished], shortage):
         return Sacrifice(tuple(unfinished), (), is_unfinished=True)
     return None
+
+
+def blocking_rewrites(
+    view: StreamView, rotation: Rotation, history: Sequence[Record], exempt: Sequence[Record]
+) -> tuple[Record, ...]:
+    """Return the snapshots before rewrites that give way to a database's newest one. Each cause's largest goes last."""
+    now_ms = view.ctx.now_ms
+    listed = dict.fromkeys(rewrites.preceding(history, now_ms, per_field=1) + rewrites.preceding(history, now_ms))
+    shortage = shortage_of(view, rotation, history) if listed else None
+    durable = next(filter(view.was_replicated, history), None) if shortage else None
+    if shortage is None or durable is None:
+        return ()
+    optional = [index for index in listed if index.order < durable.order and index not in exempt]
+    others = [index for index in history if index not in optional]
+    kept = [Kept(index, Rule.CURRENT) for index in others]
+    sacrifice = sacrifice_for(view, others + optional, kept, shortage, lambda index: index.key, lambda index: ())
+    return sacrifice.snapshots if sacrifice else ()
 
 
 def _fits(view: StreamView, save: Sequence[Record], freed: set[Record], shortage: Shortage) -> bool:

@@ -11,8 +11,9 @@ from node.capture.live.resets import ResetGuard
 from node.capture.streams import history
 from node.capture.streams.registry import Streams
 from node.capture.streams.writer import StreamWriter, ask_all
+from protocol.effects import Report
 from protocol.replication.protected_copies import has_halved
-from protocol.retention import live_retention, predecessors
+from protocol.retention import live_retention, making_space, predecessors
 from protocol.retention.shrinking import data_bytes
 from protocol.values import Record
 
@@ -66,14 +67,20 @@ class Pruner:
         exempt = [*protected, *self._resets.snapshots_to_keep()]
         epochs = view.epochs(self._name)
         now_ms = context.now_ms()
-        kept_by_age = {index.key for index in POLICY.by_age(view.snapshots(self._name), now_ms)}
+        stored = view.snapshots(self._name)
+        kept_by_age = {index.key for index in POLICY.by_age(stored, now_ms)}
+        needed = [*exempt, *live_retention.last_compared(stored)]
+        blocking = making_space.blocking_rewrites(view, context.core.rotation, stored, needed)
 
         def choose_kept(snapshots: Sequence[Record]) -> list[Record]:
-            return [*POLICY.kept(snapshots, epochs, now_ms), *exempt]
+            return [index for index in POLICY.kept(snapshots, epochs, now_ms) if index not in blocking] + exempt
 
         def count_retired(index: Record) -> None:
-            rule = live_retention.TOO_LARGE if index.key in kept_by_age else live_retention.THINNED
-            self._retired.add(rule)
+            is_for_space = index.key in kept_by_age or index in blocking
+            self._retired.add(live_retention.TOO_LARGE if is_for_space else live_retention.THINNED)
+            if index in blocking:
+                message = f"a snapshot of {self._name} from before a rewrite was retired to make space for the newest"
+                context.report(Report("warning", "snapshot_released", message))
 
         with history.noting_retired(context, self._name, count_retired):
             if end_epoch:

@@ -34,6 +34,8 @@ from storage.segments.format import Description, trailer
 
 CHECK_SECONDS = 60.0  # between checks for a reset while no gap suggests one
 EMPTY_CHECK_SECONDS = 5.0  # while the database has no rows to sample
+LOGGED_PER_HOUR = 4  # losses of one cause
+TINY_BYTES_MAX = 1 << 20  # ordinary commits can rewrite a quarter of such a database
 # The metadata that describes a snapshot's position in its own stream, and not the file.
 _STREAM_META = (AFTER, NEEDS, STAND_IN, LINEAGE, NOTE, ROTATED_MARK[0], marks.LARGE_MARK[0])
 
@@ -67,7 +69,7 @@ class ResetGuard:
         self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
-        self._logged: dict[str, rewrites.Rewrite] = {}  # by field, the last one in the log
+        self._logged: dict[str, list[rewrites.Rewrite]] = {}  # by field, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
@@ -127,20 +129,23 @@ class ResetGuard:
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite]) -> None:
-        """Log each cause once an hour, and whenever its size has doubled, even if larger losses fill its list."""
-        stamps = set()
+        """Log each cause's first losses in an hour, and any of twice their size, even if larger ones fill its list."""
+        causes: dict[int, set[str]] = {}  # by the timestamp of the snapshot before
         for field, loss in found.items():
-            last = self._logged.get(field, rewrites.Rewrite(0, 0, 0))
-            is_news = loss.amount >= 2 * last.amount or loss.at_ms >= last.at_ms + live_retention.HOUR_MS
+            recent = [each for each in self._logged.get(field, ()) if loss.at_ms < each.at_ms + live_retention.HOUR_MS]
+            is_news = len(recent) < LOGGED_PER_HOUR or all(loss.amount >= 2 * each.amount for each in recent)
             if is_news and field != rewrites.FULLEST:
-                self._logged[field] = loss
-                stamps.add(loss.before)
-        snapshots = self._context.core.streams.snapshots(self._name) if stamps else []
-        for before in (index for index in snapshots if index.hlc in stamps):
+                self._logged[field] = [*recent, loss]
+                causes.setdefault(loss.before, set()).add(field)
+        snapshots = self._context.core.streams.snapshots(self._name) if causes else []
+        for before in (index for index in snapshots if index.hlc in causes):
+            fields = causes[before.hlc]
+            is_tiny = data_bytes(before) <= TINY_BYTES_MAX
+            is_routine = fields == {rewrites.GROWN} or (is_tiny and rewrites.REPLACED not in fields)
             get = shell.command("spore", "get", self._name, "--version", before.digest.hex()[:12])
             message = f"much of {self._name} was rewritten or deleted; `{get}` fetches the state before"
             message += ", for seven days unless larger changes displace it"
-            self._context.report(Report("info", "database_rewritten", message))
+            self._context.report(Report("info" if is_routine else "warning", "database_rewritten", message))
 
     def steadiness(self) -> Meta:
         """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""

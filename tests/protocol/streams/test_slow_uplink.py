@@ -13,7 +13,7 @@ from protocol.errors import Code, Limit, Reason
 from protocol.replication.deletion import HEADROOM
 from protocol.replication.freeing import GUEST_MS
 from protocol.replication.save_parts import SLOW_MS
-from protocol.retention import making_space, save_retention
+from protocol.retention import making_space, rewrites, save_retention
 from protocol.scope import GuestScope
 from protocol.shares.records import Share
 from protocol.streams import holding
@@ -423,3 +423,18 @@ def test_a_holder_cancels_the_transfer_of_a_retired_part_and_deletes_its_pieces(
     assert [receipt.transfer for _, receipt in sent(alpha.tick(), m.Receipt)] == [1]
     (discard,) = only(alpha.tick(SETTLE_MS), f.Discard)
     assert set(discard.digests) == {running.digest, broken.digest}
+
+
+@pytest.mark.parametrize(
+    ("answer", "protected", "steps"), [(FULL, 0, [2]), (FULL, 1, [1]), (FULL, 2, []), (m.FETCHING, 0, [])]
+)
+def test_a_snapshot_before_a_rewrite_gives_way_only_to_a_refused_one(answer, protected, steps):
+    run = refused_after_three_saves(answer)
+    head, *older = run.view.snapshots(STREAM)
+    for amount, index in enumerate(older):
+        found = {rewrites.REWRITTEN: rewrites.Rewrite(amount, run.bench.now_ms, index.hlc)}
+        lists = rewrites.meta_after(head, found, run.bench.now_ms)
+        head = replace(head, meta=tuple(dict(head.meta + lists).items()))
+    exempt = older[1:][:protected]
+    blocking = making_space.blocking_rewrites(run.view, run.bench.core.rotation, [head, *older], exempt)
+    assert [Summary.of(index).step for index in blocking] == steps

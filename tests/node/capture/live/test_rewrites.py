@@ -131,6 +131,13 @@ def test_a_replaced_file_is_logged_right_after_a_larger_rewrite(history):
     assert f"--version {before.digest.hex()[:12]}" in str(history.follower._context.report.call_args)
 
 
+def test_repeated_replacements_are_warnings_and_do_not_flood_the_log(history):
+    for _ in range(7):
+        history.run(f"{CREATE}; {fill(3)}")
+        history.path.rename(history.path.with_name(f"old-{history.now_ms}"))
+    assert [call.args[0].level for call in history.follower._context.report.call_args_list] == ["warning"] * 4
+
+
 def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
     history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(1000)}")
     history.run(fill(300))
