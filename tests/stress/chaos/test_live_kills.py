@@ -69,6 +69,7 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
         databases = [Database(fleet, style, mode, ballast_mib) for style, mode in modes.items()]
         for database in databases:
             stack.callback(lambda database=database: (database.writer.kill(), database.writer.wait()))
+        for database in databases:
             fleet.until(database.acknowledge, "the first copies", 20 * GENEROUS_SECONDS)
         for number in range(kills):
             database = chance.choice(databases)
