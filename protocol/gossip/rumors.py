@@ -134,7 +134,7 @@ class Rumors:
         """Commit or defer a peer's new rows, and act on them once they are durable. Reply to outdated rows."""
         self.anti_entropy.on_records(peer, rows.records)
         unseen = self.batches.without_deferred(rows)
-        new = self._new_among(unseen)
+        new = self._new_among(unseen, is_checked=not self.members.is_ephemeral(peer))
         # An earlier machine or disk with our name wrote such a record, and our next write must take it into account.
         is_forgotten = any(record.origin == self.ctx.node for record in new.records)
         if new and (backlog or is_forgotten or not self._is_batched(new, routine)):
@@ -146,9 +146,13 @@ class Rumors:
         if new != unseen:
             self._answer_outdated(peer, unseen)
 
-    def _new_among(self, rows: Rows) -> Rows:
+    def _new_among(self, rows: Rows, *, is_checked: bool) -> Rows:
+        """Return the rows to commit. `is_checked` means that we or a persistent peer have accepted their tombstones.
+
+        Those stay valid even if their origin has become ephemeral since.
+        """
         self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
-        records = [record for record in rows.records if self._is_new_record(record)]
+        records = [record for record in rows.records if self._is_new_record(record, is_checked)]
         holdings = [holding for holding in rows.holdings if self._is_new_holding(holding)]
         members = [member for member in rows.members if self._is_new_member(member)]
         return Rows(tuple(records), tuple(holdings), tuple(members))
@@ -180,7 +184,7 @@ class Rumors:
 
     def _commit_routine(self, rows: Rows) -> None:
         """Commit the rows that are still new: an offer may have brought a record, or retention may drop it by now."""
-        new = self._new_among(rows) if rows else rows
+        new = self._new_among(rows, is_checked=True) if rows else rows
         if new:
             self.ctx.commit(Batch(new), lambda: self._apply(new, backlog=False))
 
@@ -207,8 +211,8 @@ class Rumors:
         self.anti_entropy.changed()
         self.on_committed(committed, backlog)
 
-    def _is_new_record(self, record: Record) -> bool:
-        if record.state is State.DELETED and not self._may_delete(record):
+    def _is_new_record(self, record: Record, is_checked: bool) -> bool:
+        if record.state is State.DELETED and not (is_checked or self._may_delete(record)):
             why = f"ignored a deletion: {record.origin} is ephemeral and may not remove {record.name}"
             self.ctx.report("warning", "delete_refused", why)
             return False
@@ -244,6 +248,9 @@ class Rumors:
                 return True
             if SPACE_MARK in tombstone.meta and kind and kind.newest_kept and self.members.is_ephemeral(author):
                 return True
+        row = self.members.row(tombstone.origin)
+        if row is not None and not row.ephemeral and row.node not in self.ctx.fleet.hosts:
+            return True  # a persistent node that has been removed from the hosts file
         own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)
         return own or not self.members.is_ephemeral(tombstone.origin)
 

@@ -65,6 +65,27 @@ def test_an_ephemeral_hosts_tombstones_apply_only_in_its_own_namespace(name: str
     assert [report.event for report in only(out, f.Report)] == ([] if taken else ["delete_refused"])
 
 
+@pytest.mark.parametrize(
+    ("origin", "sender", "taken"),
+    [
+        ("retired", "gamma", True),
+        ("retired", "beta", True),
+        ("unknown", "gamma", True),  # its row has not arrived yet
+        ("beta", "gamma", True),  # it was persistent when gamma accepted the tombstone
+        ("beta", "beta", False),
+        ("rental", "beta", False),
+        ("unknown", "beta", False),
+    ],
+)
+def test_a_deletion_outlasts_its_origins_time_as_a_persistent_host(origin: str, sender: str, taken: bool) -> None:
+    alpha = ready(of=fleet(Host("beta", address="beta:7946", ephemeral=True)))
+    live = record(NAME, 5, "gamma", NOW - 1_000)
+    alpha.told("gamma", live, member("retired"), member("rental", ephemeral=True))
+    gone = replace(record(NAME, 5, origin), state=State.DELETED, digest=NO_DIGEST, size=0)
+    alpha.told(sender, gone)
+    assert alpha.catalog.versions(NAME)[0] == (gone if taken else live)
+
+
 def test_a_peer_that_sends_an_outdated_row_gets_the_newer_one() -> None:
     alpha = ready()
     gone = replace(record(NAME, 5), state=State.DELETED)
