@@ -92,8 +92,8 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         OVERLAPS,
         "accepts copies under a preemption notice once a drain is undone",
         "protocol/core.py",
-        " or self.shutdown.has_notice",
-        "",
+        " or self.shutdown.has_notice or self.drain.active",
+        " or self.drain.active",
         "-x tests/protocol/core/test_overlaps.py",
     ),
 )
