@@ -4,6 +4,8 @@ import argparse
 import os
 import re
 import shlex
+import subprocess
+import sys
 from math import inf
 from types import SimpleNamespace
 
@@ -37,6 +39,26 @@ def test_a_step_runs_again_only_after_a_failure_by_name_or_for_another_version(t
     assert run("1") == (0, [])
     assert run("1", "good") == (0, ["good"])
     assert run("2") == (0, ["bad", "good"])
+
+
+def test_a_failed_step_continues_with_the_tests_that_have_not_passed(tmp_path):
+    (tmp_path / "test_step.py").write_text(
+        "import os\n"
+        "def test_good(): pass\n"
+        "def test_bad(): os.stat('fixed')\n"
+        "def test_teardown(request): request.addfinalizer(test_bad)\n"
+    )
+    command = [sys.executable, "-m", "pytest", "-v", "-p", "tests.tools.passed_tests", "--passed=results/passed"]
+    env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+
+    def run():
+        done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+        return done.returncode, set(re.findall(r"::test_(\w+)", done.stdout))
+
+    assert run() == (1, {"good", "bad", "teardown"})
+    (tmp_path / "fixed").touch()
+    assert run() == (0, {"bad", "teardown"})
+    assert run() == (0, {"good", "bad", "teardown"})
 
 
 def test_the_oldest_check_starts_first_and_none_after_the_budget(tmp_path):

@@ -3,14 +3,16 @@
     python -m tests.tools.release_check [--jobs N] [STEP…]
 
 Without arguments, it runs the steps that this version has not passed. A named step always runs. A failed step does not
-stop the others.
+stop the others. A step that has failed or was interrupted continues with the tests that have not passed.
 """
 
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from tests import tiers
 from tests.support.lengths import RELEASE_LENGTH, VARIABLE
@@ -26,11 +28,17 @@ def _files_of(step: str) -> str:
     return " ".join(str(path.relative_to(ROOT)) for path in tiers.files_of_step(step))
 
 
+def _results_folder() -> Path:
+    return RESULTS / f"release-{version_of(ROOT)}"
+
+
 def all_steps(workers: int) -> list[Check]:
     # The seeds use the idle time. Slowing the other steps would waste CPU, because their writers never pause.
     steps = [Check("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py")]
     for name in tiers.RELEASE_STEPS:
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
+        passed = shlex.quote(str(_results_folder() / f"{name}.passed"))
+        options += f" -p tests.tools.passed_tests --passed={passed}"
         steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"
@@ -47,8 +55,7 @@ def main() -> int:
     options.add_argument("steps", nargs="*")
     options.add_argument("--jobs", type=int, default=JOBS, help="steps at a time")
     chosen = options.parse_args()
-    version = version_of(ROOT)
-    results = Results(RESULTS / f"release-{version}")
+    results = Results(_results_folder())
     names = list(dict.fromkeys(chosen.steps)) or due_names(all_steps(WORKERS), results)
     jobs = max(1, min(chosen.jobs, len(names)))
     workers = min(STEP_WORKERS_MAX, WORKERS // jobs)
@@ -56,7 +63,7 @@ def main() -> int:
     if not set(names) <= set(steps):
         options.error(f"the steps are {', '.join(steps)}")
     failed = run_checks([steps[name] for name in names], results, jobs)
-    print(f"\n== version {version}")
+    print(f"\n== version {version_of(ROOT)}")
     for step in steps.values():
         print(f"{step.name:12} {results.last(step)}")
     return 1 if failed else 0
