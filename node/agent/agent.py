@@ -174,7 +174,7 @@ class Agent(Examined):
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), backups, self.acknowledged.load()))
         periodic.report_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
-        self.committer.prepare = self.executor.record_retired
+        self.committer.prepare = self._prepare_commit
         self.committer.describe = self.catalog.describe
         self.spawn(self.persist(self.catalog.write_catalog), permanent="periodic: write_catalog")
         self.spawn(self.committer.run(), permanent="the group committer")
@@ -342,10 +342,15 @@ class Agent(Examined):
         freed = await self.in_thread(self.blobstore.sweep, True, knows_root)
         logged = {entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline)}
         leftovers = Leftovers(self)
-        await self.in_thread(leftovers.resolve, journals, imported, logged)
+        uncommitted = await self.in_thread(leftovers.resolve, journals, imported, logged)
+        await leftovers.record(uncommitted, self.root_hashing)
         self.blobstore.trees.places.on_private = leftovers.note_arrival
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of leftover partial transfers were deleted"))
+
+    async def _prepare_commit(self, batches: list[Batch]) -> None:
+        await self.executor.record_retired(batches)
+        await self.catalog.announce(batches)
 
     def _probe_store(self) -> StoreHealth:
         health = self.store.health(self.file_layer)

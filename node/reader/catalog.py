@@ -44,6 +44,10 @@ def file_entry(path: str, digest: Digest = NO_DIGEST) -> str:
     return f'file [{json.dumps(path)}, "{digest.hex()}"]'  # encoding a list takes several times as long
 
 
+def leaving_entry(path: str) -> str:
+    return f"leaving {json.dumps(path)}"
+
+
 def writer_entry(cluster: str, last_hlc: Hlc) -> str:
     """Return the entry that ends every append."""
     return f"writer {json.dumps([FORMAT, cluster, last_hlc])}"
@@ -63,6 +67,7 @@ class Journal:
     records: dict[RecordKey, Record] = field(default_factory=dict)
     files: dict[str, Digest] = field(default_factory=dict)  # by path below the root
     serials: dict[RecordKey | str, int] = field(default_factory=dict)  # also of dropped records and forgotten paths
+    leaving: dict[str, int] = field(default_factory=dict)  # the serial of each path's last announced removal
     only: bytes = b""  # lines without this text are checked, but not applied
     _valid_at: list[array[int]] = field(default_factory=list)  # for each copy, the offsets of its valid lines
     _invalid_at: set[int] = field(default_factory=set)  # in any copy
@@ -106,6 +111,9 @@ class Journal:
             path, stated = json.loads(value)
             digest = bytes.fromhex(stated)
             self._set(self.files, str(path), None if digest == NO_DIGEST else digest, serial)
+        elif kind == "leaving":
+            path = str(json.loads(value))
+            self.leaving[path] = max(serial, self.leaving.get(path, 0))
         elif kind == "writer":
             _, self.cluster, last_hlc = json.loads(value)[:3]
             self.last_hlc = max(self.last_hlc, int(last_hlc))

@@ -20,7 +20,7 @@ from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.reader import catalog
 from protocol.composites import RETIRED
 from protocol.holds import HELD
-from protocol.names import INDEX_KIND, PART_KIND
+from protocol.names import INDEX_KIND, OWN_FOLDER, PART_KIND, is_held
 from protocol.streams.lease_record import LEASES
 from protocol.streams.trash import DELETED
 from protocol.values import NO_DIGEST, Batch, Digest, Rows, State
@@ -34,6 +34,7 @@ from storage.manifest.manifest import START
 STREAM_RECORDS = (f"{INDEX_KIND}/", f"{PART_KIND}/", f"{RETIRED}/", f"{HELD}/", f"{DELETED}/", LEASES)
 PAGE_ROWS = 200  # encoded at once on the event loop: a few milliseconds
 APPEND_SECONDS_MAX = 0.25  # that a commit waits for its lines
+ANNOUNCE_SECONDS_MAX = 2.0  # that a commit waits for the announcement of its removals
 SYNC_SECONDS = 1.0  # between syncs; the manifest has the same rows on disk meanwhile
 GROWTH_BYTES_MIN = 1 << 20  # a journal is rewritten once it has doubled, and has grown by this much
 LINES_PER_FILE_MAX = 3  # a stored file needs two lines, so up to this many, a rewrite would save little
@@ -65,6 +66,7 @@ class CatalogKeeper:
         self._waiting: list[bytes] = []
         self._appending = asyncio.Lock()
         self._append_task: asyncio.Task[None] | None = None
+        self._hung_task: asyncio.Task[None] | None = None  # no further commit waits for this append
         self._changed = asyncio.Event()
 
     async def open(self, membership: Membership) -> None:
@@ -100,6 +102,19 @@ class CatalogKeeper:
         self._is_stale = True
         self._waiting.clear()
         self._changed.set()
+
+    async def announce(self, batches: Sequence[Batch]) -> None:
+        """Name the private files that a commit will drop. A crash before `describe` would look like a rollback."""
+        forgotten = (path for batch in batches for path in batch.forget_places)
+        paths = [path for path in forgotten if path.startswith(f"{OWN_FOLDER}/") and not is_held(path)]
+        if not (paths and self._name):
+            return
+        self._waiting += [catalog.encode_line(next(self._serials), catalog.leaving_entry(path)) for path in paths]
+        if self._append_task is None or self._append_task.done():
+            self._append_task = asyncio.create_task(self._append_waiting())
+        if self._append_task is not self._hung_task:
+            _, pending = await asyncio.wait([self._append_task], timeout=ANNOUNCE_SECONDS_MAX)
+            self._hung_task = next(iter(pending), None)
 
     async def describe(self, batches: Sequence[Batch]) -> None:
         """Append committed batches before the core acknowledges them."""

@@ -4,6 +4,7 @@ A file is a leftover only if this manifest has handled it. Either its journal ha
 just before the unlink, or only `DIR/arrivals` names it, so it came just before the commit. Any other file may be the
 last copy. In particular, a root that was rolled back lists retired saves, and lacks those that replaced them.
 
+A removal is announced in the journal before its commit, so the journal has it whenever the manifest does.
 The removals in the intact journal of a lost manifest count too. Its arrivals do not: it may have committed them.
 """
 
@@ -15,14 +16,17 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from node.agent.recovery.copied_root import RootHashing
 from node.reader.catalog import read_journal
 from protocol import shell
+from protocol.clock import HybridClock
 from protocol.effects import Report
 from protocol.names import OWN_FOLDER, PRIVATE_FOLDERS, is_folder_path, is_held, private_facts
-from protocol.values import Digest, Place
+from protocol.values import Batch, Digest, Holding, Place, Rows
 from storage.archive.tree import read_tree
 from storage.blobstore.safe_paths import place_of, signature_of
 from storage.blobstore.trash import Dropped
+from storage.manifest.manifest import ManifestFailedError
 from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
@@ -33,7 +37,7 @@ ARRIVALS_BYTES_MAX = 1 << 20  # 12,000 paths; only those of the last seconds mat
 
 
 class Leftovers:
-    """The methods block."""
+    """The synchronous methods block."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -46,16 +50,23 @@ class Leftovers:
                 file.truncate(0)
             file.write(f"{path}\n")
 
-    def resolve(self, journals: Collection[str], imported: Collection[str], logged: Collection[str]) -> None:
-        """This manifest wrote `journals`, and `imported` this node's others. `logged` are the paths in the WAL."""
+    def resolve(self, journals: Collection[str], imported: Collection[str], logged: Collection[str]) -> list[Place]:
+        """Remove the leftovers, except those that a record needs. Return their unverified locations.
+
+        This manifest wrote `journals`, and `imported` are this node's others. `logged` are the paths in the WAL.
+        """
         context = self._context
         unplaced = {path: digest for path, digest in self._unplaced() if path not in logged}
         handled = self._handled(journals, imported) if unplaced else ()
         unknown = 0
+        needed = []
         for path, digest in unplaced.items():
-            is_recorded = context.manifest.thread_catalog.sharers(digest)
+            records = context.manifest.thread_catalog.sharers(digest)
+            is_recorded = bool(records)
             if is_recorded and not context.blobstore.trees.places.of(digest):
-                continue  # the inventory records it
+                if path in handled and not is_held(path):
+                    needed.append(Place(path, digest, 0, 0, records[0].size, 0, private=True))
+                continue  # the inventory records the others
             if path in handled:
                 with suppress(OSError):
                     context.blobstore.unlink(
@@ -72,6 +83,21 @@ class Leftovers:
                 f"`{adopt}` imports their snapshots"
             )
             context.report_from_thread(Report("warning", "root_not_imported", message))
+        return needed
+
+    async def record(self, needed: list[Place], hashing: RootHashing) -> None:
+        """Commit the intact ones before the core starts. It may retire their records, and would leave the files."""
+        context = self._context
+        places = await context.in_thread(hashing.intact_among, context.blobstore.trees, needed)
+        if not places:
+            return
+        seq = HybridClock(context.manifest.last_hlc()).stamp(context.now_ms())
+        digests = () if context.fleet.host(context.node).excluded else {place.digest for place in places}
+        holdings = tuple(Holding(context.node, context.store.uuid, digest, seq) for digest in digests)
+        with suppress(OSError, ManifestFailedError):  # an agent must start on a full disk; the inventory tries again
+            for folder in {(context.store.root / place.path).parent for place in places}:
+                await context.in_thread(context.blobstore.trees.files.fsync_dir, folder)
+            await context.manifest.apply([Batch(Rows(holdings=holdings), places)])
 
     def _unplaced(self) -> Iterator[tuple[str, Digest]]:
         """Yield this node's private files that have no location."""
@@ -90,12 +116,17 @@ class Leftovers:
     def _handled(self, journals: Collection[str], imported: Collection[str]) -> set[object]:
         paths: set[object] = set()
         listed: set[str] = set()
-        for name in (*journals, *imported):
+        ends = {name: read_journal(self._context.store.root, name, only_end=True)[0].last_hlc for name in journals}
+        is_ordered = len({*ends.values()} - {0}) == len(ends)
+        for name in (*sorted(ends, key=ends.__getitem__), *imported):
             journal, _ = read_journal(self._context.store.root, name, only=f"{OWN_FOLDER}/".encode())
             if journal.has_lost_lines:
                 return set()  # a lost line may list any file
             paths.update(journal.serials)
-            listed.update(journal.files)
+            leaving = journal.leaving if name in journals else {}
+            if is_ordered:  # an earlier journal remains until its successor is whole
+                listed.difference_update(leaving)
+            listed.update(path for path in journal.files if leaving.get(path, 0) <= journal.serials[path])
         if journals:
             with suppress(OSError):
                 paths.update(self._arrivals.read_text(errors="replace").splitlines())
