@@ -16,6 +16,7 @@ from protocol.effects import Publication
 from protocol.values import Batch, Holding, Rows
 from tests.support.clusters.agents import ROUTING
 from tests.support.disks.blobstores import record_of
+from tests.support.known_faults import known_fault
 
 CONTENT = b"an index"
 RECORD = record_of(CONTENT)
@@ -93,3 +94,25 @@ def test_a_removal_that_the_journal_has_missed(folder: Path, steps: str, is_kept
             assert bool(unknown_content(agent)) == is_unknown
 
     asyncio.run(body())
+
+
+def test_a_power_cut_that_loses_the_announcement_leaves_no_unknown_file(folder: Path) -> None:
+    async def body() -> bool:
+        async with recovered(folder) as agent:
+            place = await publish(agent)
+            arrival = [Batch(Rows(holdings=(Holding("a", agent.store.uuid, RECORD.digest, 1),)), (place,))]
+            removal = [Batch(forget_records=(RECORD.key,), forget_places=(place.path,))]
+            await agent.manifest.apply(arrival)
+            await agent.catalog.describe(arrival)
+            journals = [path for path in (agent.store.root / ".spore/catalog").rglob("*") if path.is_file()]
+            synced = {path: path.read_bytes() for path in journals}
+            await agent.catalog.announce(removal)
+            await agent.manifest.apply(removal)
+        for path, content in synced.items():
+            path.write_bytes(content)
+        async with recovered(folder) as agent:
+            return bool(unknown_content(agent))
+
+    is_unknown = asyncio.run(body())
+    with known_fault("Not safe after a power cut"):
+        assert not is_unknown
