@@ -143,7 +143,8 @@ def check_address(address: str) -> str:
 
 def _unwrap(word: str) -> bytes:
     padded = word + "=" * (-len(word) % 4)
-    whole = base64.b64decode(padded, altchars=b"-_", validate=True)
+    standard = padded.replace("-", "+").replace("_", "/")  # with `altchars`, Python 3.15 warns of a "+" or "/"
+    whole = base64.b64decode(standard, validate=True)
     body, checksum = whole[:-CHECKSUM_BYTES], whole[-CHECKSUM_BYTES:]
     if checksum != _checksum(body):
         raise ValueError("checksum")

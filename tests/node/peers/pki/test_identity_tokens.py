@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import example, given, seed
 from hypothesis import strategies as st
 
 from node.peers.pki.certificates import csr_key_sha256
@@ -104,6 +104,7 @@ def test_a_cut_or_mistyped_token_is_refused_at_every_place(book: TokenStore) -> 
 
 
 @given(st.text())
+@example("0/")
 def test_arbitrary_text_raises_only_token_errors(text: str) -> None:
     for word in (text, "spore1-" + text):
         with pytest.raises(TokenError):
