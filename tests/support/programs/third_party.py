@@ -51,7 +51,8 @@ ROUTINE = (
     r"waiting (until \S+ is safe|up to \d+ s).*",
     r"\S+ (was preempted|finished), and its files are safe.*",
 )
-SAVE = r"\S*(CKPT\+|checkpoint-|\.ckpt|\.pt|\.zip|\.h5|\.chk|\.cpt)\S*"  # unlike a log or a trajectory
+# The files of a save, unlike a log or a trajectory.
+SAVE = r"\S*(CKPT\+|checkpoint-|\.ckpt|\.pt|\.zip|\.h5|training_metadata\.json|\.chk|\.cpt)\S*"
 # These are true only if a save was interrupted, or if a machine was destroyed before its last writes were durable.
 AFTER_INTERRUPTION = (
     rf"{SAVE} was not completed, and is stored as ~incomplete",
