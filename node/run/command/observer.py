@@ -63,10 +63,13 @@ class Observer:
         """The request to stop a command that had to resume, and did not."""
         return self._verification.stop if self._verification else None
 
-    @property
-    def may_start_over(self) -> bool:
-        """Whether spore knows no checkpoint for the next attempt, or has a reason to doubt that it will be used."""
-        return self.report.may_start_over or not self._has_checkpoint
+    def may_start_over(self, has_interrupted_save: bool) -> bool:
+        """Whether spore knows no checkpoint for the next attempt, or has a reason to doubt that it will be used.
+
+        If an interrupted save has overwritten the restored checkpoint, the next attempt gets the state before it.
+        """
+        gets_earlier_save = has_interrupted_save and self.restored is not None
+        return self.report.may_start_over or not (self._has_checkpoint or gets_earlier_save)
 
     def choose(self, agreed: str | None, ask: Callable[..., Any] | None = None) -> None:
         """Scan the restored directories, and set `restored` to the checkpoint that the command resumes from, if any.

@@ -88,6 +88,15 @@ def test_a_command_that_had_to_resume_is_stopped_if_automatic_resume_declines(tm
     assert observer.stop is not None
 
 
+def test_an_interrupted_save_over_the_only_checkpoint_does_not_mean_starting_over(tmp_path: Path) -> None:
+    observer = observing(tmp_path, runs.READ, [])
+    (tmp_path / "out/step_5.pt").write_bytes(b"PK\x03\x04 and no end")
+    observer.finish()
+    observer.close()
+    assert observer.may_start_over(has_interrupted_save=False)
+    assert not observer.may_start_over(has_interrupted_save=True)
+
+
 def test_a_command_need_not_read_a_cache_that_is_its_only_restored_file() -> None:
     assert not is_same_training("step_1.pt", "cache.pt")
 
