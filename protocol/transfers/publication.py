@@ -58,7 +58,7 @@ class Publications:
         self._taking: dict[int, tuple[Publication, ...]] = {}  # in flight; they may displace older versions
         self._paths: dict[int, frozenset[str | None]] = {}  # their paths, computed on demand
         self._unrecorded: list[Published] = []  # published while commits fail; offers are refused meanwhile
-        self._followed: dict[RecordKey, tuple[int, str]] = {}  # the waiting request and path of each `Follow`
+        self._followed: dict[RecordKey, tuple[list[int], str]] = {}  # the waiting `Follow` requests, and their path
         self._repairs: dict[RecordKey, None] = {}  # own files that the disk damaged and that are fetched again
         self._copy_again_ms: dict[Digest, int] = {}  # for each borrowed part whose copy has just failed
         self._op = 0
@@ -225,7 +225,8 @@ class Publications:
         follows = () if there is None else (replace(there, published=True),)
 
         def done() -> None:
-            self._followed[record.key] = (event.request, path)
+            waiting, _ = self._followed.get(record.key, ([], ""))
+            self._followed[record.key] = ([*waiting, event.request], path)
             self.publish([record])
 
         def failed(error: str) -> None:
@@ -236,9 +237,10 @@ class Publications:
     def _answer_followed(self, event: Published) -> None:
         ended = [(record, place.path, "") for record, place in event.done]
         for record, path, why in [*ended, *((record, "", why) for record, why in event.failed)]:
-            request, wished = self._followed.pop(record.key, (0, ""))
-            if request:
+            requests, wished = self._followed.pop(record.key, ([], ""))
+            if requests:
                 self._drop_inherited_duplicate(record)
+            for request in requests:
                 in_the_way = Reason(Code.CONFLICT, f"cannot replace {wished}: another program has just written it")
                 error = Reason(code_in(why, Code.IO_ERROR), why) or in_the_way
                 self.ctx.emit(Answer(request, NO_REASON if path == wished else error, record))

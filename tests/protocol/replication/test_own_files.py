@@ -146,6 +146,17 @@ def test_a_user_can_make_a_path_follow_the_newest_version() -> None:
     assert asked(alpha, record(NAME, 7, at_ms=NOW + 10)).path == PATH
 
 
+def test_two_requests_to_follow_one_version_are_both_answered() -> None:
+    alpha = ready()
+    alpha.accepted(NAME, 5)
+    newer = record(NAME, 6, at_ms=NOW + 9)
+    alpha.holds_from("beta", newer)
+    (publish,) = only(alpha.done(e.Follow(7, NAME)), f.Publish)
+    alpha.done(e.Follow(8, NAME))
+    out = alpha.done(e.Published(publish.op, ((newer, alpha.published_at(publish.items[0])),)))
+    assert [(answer.request, answer.error) for answer in only(out, f.Answer)] == [(7, ""), (8, "")]
+
+
 def test_a_failed_follow_reports_why_the_path_was_unavailable() -> None:
     alpha = ready()
     alpha.accepted(NAME, 5)
