@@ -102,7 +102,7 @@ test-rollout: $(SYSTEM) ## install three nodes with Ansible, in namespaces with 
 test-seeds: $(RUNTIME) ## simulate 100 new seeds, derived from the commit
 	nice -n 19 $(BIN)/python tests/tools/seeds.py --of-commit --count 100
 
-release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the steps that this version has not passed (root, 90 minutes); STEPS="seeds kills" selects
+release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the steps that this version has not passed (root, several hours); STEPS="seeds kills" selects
 	$(BIN)/python -m tests.tools.release_check $(STEPS)
 
 nightly: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the long checks, oldest first (root); MINUTES=60 TEST_LENGTH=0.1 CHECKS="conda e2e/" run less
