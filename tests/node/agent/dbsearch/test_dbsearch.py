@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import sqlite3
+import threading
 import uuid
 from contextlib import closing
 from pathlib import Path
@@ -117,8 +118,17 @@ def test_a_replaced_file_is_not_queried_under_the_old_digest(tmp_path: Path) -> 
 
 def test_row_counts_are_cached_and_failures_are_not(tmp_path: Path) -> None:
     path = database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",))
-    copies, question = copies_of(path), RowQuery("games", "id")
-    assert asyncio.run(copies.look([DIGEST], question, -1)) == [QueryResult("failed", why=TIME_IS_UP)]
+    may_open = threading.Event()
+
+    def opening(path: Path) -> Blob:
+        may_open.wait()
+        return blob_of(path)
+
+    copies, question = copies_of(path, opening), RowQuery("games", "id")
+    try:
+        assert asyncio.run(copies.look([DIGEST], question, -1)) == [QueryResult("failed", why=TIME_IS_UP)]
+    finally:
+        may_open.set()
     assert asyncio.run(copies.look([DIGEST], question, 60)) == [QueryResult("done", False, 1)]
     path.unlink()
     assert asyncio.run(copies.look([DIGEST], question, 60)) == [QueryResult("done", False, 1)]
