@@ -412,7 +412,7 @@ class Publications:
         if place.private and self.policy.is_inherited(record):
             return True
         own = record.origin == self.ctx.node
-        if place.private or is_per_node_file(self.ctx, record.name):
+        if is_per_node_file(self.ctx, record.name) and not place.private:
             is_predecessors = self.policy.is_inherited(record)
         else:
             is_predecessors = self.policy.lineages.is_from_predecessor(record)  # also if our role does not want it

@@ -84,14 +84,6 @@ def test_a_put_has_its_path_before_it_is_durable():
         assert world.nodes[A].store.files[PATH].digest == NEW
 
 
-def test_a_replacement_machine_gets_its_predecessors_model_at_its_path():
-    world = build_case(Case("safety", 393963207832))
-    world.run()
-    assert set(world.oracle.failures) <= {Failure.NO_COPIES}
-    with known_fault("Predecessor's model without a path"):
-        assert "models/w3.pth" in world.nodes[A].store.files
-
-
 def test_a_wait_that_counts_a_long_destroyed_holder():
     world = start()
     record = put(world, A, OLD)

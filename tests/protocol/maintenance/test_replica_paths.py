@@ -266,6 +266,16 @@ def test_a_predecessors_put_becomes_a_replica_although_the_role_does_not_want_it
     assert alpha.core.ctx.place("brief/a").published == is_predecessors
 
 
+@pytest.mark.parametrize("other_name", ["other/b", "game/alpha/b"])
+def test_a_predecessors_put_gets_its_path_if_its_content_arrives_under_an_unwanted_name(other_name: str) -> None:
+    put = record("net/nets/a", 5, "alpha", meta=(("lineage", "another"),))
+    other = record(other_name, 5, "alpha", meta=(*put.meta, ("session", "20251001T120000Z-0123abcd")))
+    alpha = Bench(of=fleet(kinds=KINDS)).has(put, other, holding("beta", 5)).boot().connect("beta")
+    alpha.handle(e.Published(1, ((other, private(5)),), ()))
+    alpha.settle()
+    assert "nets/a" in [item.path for each in only(alpha.effects, f.Publish) for item in each.items]
+
+
 def test_a_found_original_is_deleted_although_an_equal_file_was_announced_after_the_tombstone() -> None:
     own = replace(A, origin="alpha", hlc=1_750_000_000)
     alpha = node([own, B], [place("nets/a", 5, mtime_s=own.hlc), replica("nets/b")])
