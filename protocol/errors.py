@@ -266,8 +266,8 @@ class Limit(IntEnum):
     """The limit that a refused offer exceeds. The values are part of the wire format."""
 
     NONE = 0
-    DISK = 1  # of one holder
-    QUOTA = 2  # of a guest's token, on all holders together
+    DISK = 1  # the space on one holder
+    QUOTA = 2  # the space that a guest's token may use on all holders together
 
 
 class Reason(str):

@@ -18,16 +18,16 @@ from protocol.values import Hlc, Record, number_in, text_in
 
 CELLS = "cells"
 # Each cause has a list in its own meta field, so that a routine one cannot displace the others.
-REPLACED = "replaced"  # by a new file
+REPLACED = "replaced"  # a new file has replaced the database
 REWRITTEN = "rewritten"
-THINNED = "thinned"  # by deletions, in any number of commits
+THINNED = "thinned"  # rows were deleted, in any number of commits
 GROWN = "grown"  # inserts at random keys could explain the overwritten pages
 FULLEST = "fullest"  # the snapshot from which deletions are being measured
 FIELDS = (REPLACED, REWRITTEN, THINNED, GROWN, FULLEST)
-SHARE_MIN = 0.25  # of the data; appending to a database overwrites only a few pages
+SHARE_MIN = 0.25  # the share of the data that must be lost; appending overwrites only a few pages
 PAGES_PER_INSERT = 4  # a split changes three siblings and their parent (`balance_nonroot` in SQLite's btree.c)
-SHARED_CHARACTERS = 1_100  # of a record's metadata, for these lists and the numbers of its parts
-RANK_CHARACTERS = 150  # for one more entry in each list
+SHARED_CHARACTERS = 1_100  # the room in a record's metadata for these lists and the numbers of its parts
+RANK_CHARACTERS = 150  # the room that one more entry in each list takes
 _ENTRY = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 
 
