@@ -36,3 +36,12 @@ def test_waste_hides_neither_a_loss_nor_missing_records(monkeypatch):
 
     monkeypatch.setattr(World, "run", run)
     assert list(seeds.findings_of(1)) == ["waste", "loss", "unclassified"]
+
+
+def test_a_continued_run_repeats_the_failed_seeds_and_those_that_have_not_run(tmp_path) -> None:
+    def run(due):
+        return ({"loss": "the reason"} if seed == 1 else {} for seed in due)
+
+    passed = tmp_path / "results/seeds.passed"
+    assert list(dict(seeds.continued(range(3), passed, run))) == [0, 1, 2]
+    assert list(dict(seeds.continued(range(4), passed, run))) == [1, 3]

@@ -19,7 +19,7 @@ from tests.support.lengths import RELEASE_LENGTH, VARIABLE
 from tests.support.paths import ROOT
 from tests.tools.long_checks import PYTEST, RESULTS, Check, Results, run_checks, version_of
 
-JOBS = 3  # steps at a time, so that no core is idle while a step waits for its last test
+JOBS = 1  # steps at a time; on two cores, the agents of several steps starve each other
 WORKERS = 6  # in all steps together, as in CI
 STEP_WORKERS_MAX = 4  # more trainers than this starve their agents
 
@@ -32,13 +32,16 @@ def _results_folder() -> Path:
     return RESULTS / f"release-{version_of(ROOT)}"
 
 
+def _passed_option(step: str) -> str:
+    return shlex.quote(f"--passed={_results_folder() / step}.passed")
+
+
 def all_steps(workers: int) -> list[Check]:
-    # The seeds use the idle time. Slowing the other steps would waste CPU, because their writers never pause.
-    steps = [Check("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py")]
+    # Beside other steps, the seeds use the idle time. Slowing those would waste CPU, because their writers never pause.
+    steps = [Check("seeds", f"nice -n 19 .venv/bin/python tests/tools/seeds.py {_passed_option('seeds')}")]
     for name in tiers.RELEASE_STEPS:
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
-        passed = shlex.quote(str(_results_folder() / f"{name}.passed"))
-        options += f" -p tests.tools.passed_tests --passed={passed}"
+        options += f" -p tests.tools.passed_tests {_passed_option(name)}"
         steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"

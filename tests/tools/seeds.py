@@ -1,6 +1,6 @@
 """Runs simulator seeds that no test pins, in all scenarios. Run it in the checkout.
 
-    python tests/tools/seeds.py [--count N] [--first SEED | --of-commit] [--workers N]
+    python tests/tools/seeds.py [--count N] [--first SEED | --of-commit] [--workers N] [--passed FILE]
 
 By default, the project's version determines the seeds. Prints the class of each failure and the command that repeats
 and shrinks it. Exits with 1 only if a class blocks a release (simulations/checks/failures.py).
@@ -14,8 +14,9 @@ import os
 import subprocess
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 
@@ -91,6 +92,22 @@ def print_results(results: Iterable[tuple[int, Findings]]) -> int:
     return int(any(failure.blocks for failure in failing))
 
 
+def continued(
+    seeds: Iterable[int], passed: Path, run: Callable[[list[int]], Iterable[Findings]]
+) -> Iterator[tuple[int, Findings]]:
+    """Run the seeds that the file `passed` does not list, and add those without any failure to it."""
+    earlier = set(passed.read_text().split()) if passed.exists() else set()
+    due = [seed for seed in seeds if str(seed) not in earlier]
+    if earlier:
+        print(f"{len(earlier)} seeds had passed in an earlier run, and are left out", flush=True)
+    passed.parent.mkdir(parents=True, exist_ok=True)
+    for seed, findings in zip(due, run(due), strict=True):
+        if not findings:
+            with passed.open("a") as file:
+                print(seed, file=file)
+        yield seed, findings
+
+
 def _heading(failure: Failure) -> str:
     return f"{'FAILED' if failure.blocks else 'not blocking'} ({failure.value})"
 
@@ -101,6 +118,7 @@ def main() -> int:
     options.add_argument("--first", type=int, default=first_seed_of_version(version_of(ROOT)))
     options.add_argument("--of-commit", action="store_true", help="derive the seeds from all files of the commit")
     options.add_argument("--workers", type=int, default=os.cpu_count() or 1)
+    options.add_argument("--passed", type=Path, help="a file that lists the passed seeds until all have passed")
     chosen = options.parse_args()
     first = chosen.first
     if chosen.of_commit:
@@ -110,7 +128,13 @@ def main() -> int:
     print(f"{len(seeds)} seeds from {first}", flush=True)
     gc.freeze()
     with ProcessPoolExecutor(chosen.workers) as pool:
-        return print_results(zip(seeds, pool.map(findings_of, seeds), strict=True))
+        run = partial(pool.map, findings_of)
+        if chosen.passed is None:
+            return print_results(zip(seeds, run(seeds), strict=True))
+        exit_code = print_results(continued(seeds, chosen.passed, run))
+    if exit_code == 0:
+        chosen.passed.unlink(missing_ok=True)
+    return exit_code
 
 
 if __name__ == "__main__":
