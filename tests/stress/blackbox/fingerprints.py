@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import sqlite3
 import tempfile
@@ -10,13 +9,16 @@ from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
+from blake3 import blake3
+
 SQLITE_MAGIC = b"SQLite format 3\0"
 CHECKPOINT_MARKER = "trainer_state.json"
 NOT_REPLICAS = {"staging", "quarantine", "trash"}  # directories whose content does not count as a copy
 
 
 def of_bytes(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:12]
+    """Every audit hashes all disks, for which SHA-256 is too slow on a CPU without SHA instructions."""
+    return blake3(content).hexdigest()[:12]
 
 
 def of_files(files: Mapping[str, bytes]) -> str:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.stress.blackbox import fingerprints, trainer
+from tests.stress.blackbox import trainer
 from tests.stress.blackbox.attempts import Attempt
 from tests.stress.blackbox.cluster import GUEST_SLOT, PATIENCE_SECONDS, Cluster, Machine, StuckError, log
 from tests.stress.blackbox.oracle import Rule, Violation
@@ -31,7 +31,7 @@ def paths_in(top: Path) -> list[Path]:
 
 
 def files_in(top: Path) -> Files:
-    return {str(path.relative_to(top)): fingerprints.of_bytes(path.read_bytes()) for path in paths_in(top)}
+    return {str(path.relative_to(top)): trainer.fingerprint(path.read_bytes()) for path in paths_in(top)}
 
 
 class Run:
