@@ -32,7 +32,9 @@ _ENTRY = re.compile(r"([0-9a-f]{1,16}):([0-9a-f]{1,16}):([0-9a-f]{1,16})")
 
 
 class Rewrite(NamedTuple):
-    amount: int  # the lost bytes; for THINNED and FULLEST, the cells of `before`
+    """An entry in one field's list. Amounts are comparable only within a list, because their units differ."""
+
+    amount: int  # REPLACED, REWRITTEN and GROWN: the lost bytes; THINNED and FULLEST: all cells of `before`
     at_ms: int
     before: Hlc  # the last snapshot with that data
 

@@ -124,11 +124,10 @@ class ResetGuard:
         now_ms = self._context.now_ms()
         change = rewrites.Change(lost_bytes, cells, tracker.source.page_bytes, self._is_new_file)
         found = rewrites.losses(head, change, now_ms)
-        if tracker.capture.knows_old_pages or rewrites.THINNED in found:
-            self._log_losses(found)
+        self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
         return meta + rewrites.meta_after(head, found, now_ms)
 
-    def _log_losses(self, found: dict[str, rewrites.Rewrite]) -> None:
+    def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
         """Log each cause's first losses in an hour, and any of twice their size, even if larger ones fill its list."""
         causes: dict[int, set[str]] = {}  # by the timestamp of the snapshot before
         for field, loss in found.items():
@@ -143,9 +142,13 @@ class ResetGuard:
             is_tiny = data_bytes(before) <= TINY_BYTES_MAX
             is_routine = fields == {rewrites.GROWN} or (is_tiny and rewrites.REPLACED not in fields)
             get = shell.command("spore", "get", self._name, "--version", before.digest.hex()[:12])
-            message = f"much of {self._name} was rewritten or deleted; `{get}` fetches the state before"
+            verb = "was" if is_measured else "may have been"
+            message = f"much of {self._name} {verb} rewritten or deleted; `{get}` fetches the state before"
             message += ", for seven days unless larger changes displace it"
-            self._context.report(Report("info" if is_routine else "warning", "database_rewritten", message))
+            if any(len(self._logged[field]) >= LOGGED_PER_HOUR for field in fields):
+                message += "; similar changes are not logged for up to an hour, and their earlier rows may not be kept"
+            level = "warning" if is_measured and not is_routine else "info"
+            self._context.report(Report(level, "database_rewritten", message))
 
     def steadiness(self) -> Meta:
         """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""

@@ -135,7 +135,9 @@ def test_repeated_replacements_are_warnings_and_do_not_flood_the_log(history):
     for _ in range(7):
         history.run(f"{CREATE}; {fill(3)}")
         history.path.rename(history.path.with_name(f"old-{history.now_ms}"))
-    assert [call.args[0].level for call in history.follower._context.report.call_args_list] == ["warning"] * 4
+    reports = [call.args[0] for call in history.follower._context.report.call_args_list]
+    assert [report.level for report in reports] == ["warning"] * 4
+    assert ["not logged" in report.message for report in reports] == [False, False, False, True]
 
 
 def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
@@ -160,6 +162,15 @@ def test_the_log_says_when_further_resets_get_no_copies():
     context.loop.run_in_executor = AsyncMock(return_value=ResetCheck(is_last=True))
     asyncio.run(ResetGuard(context, "game/live.db", "live.db").check_if_due(MagicMock(), None, 0.0))
     assert "further resets get no copies" in str(context.report.call_args)
+
+
+def test_a_rewrite_that_cannot_be_measured_is_logged(history, tmp_path):
+    before = history.run(f"{CREATE}; {fill(200)}")
+    with closing(tracker_of(history.path.name, MemoryStore(tmp_path))) as history.tracker:
+        history.run("UPDATE games SET moves = randomblob(100)")
+    (report,) = history.follower._context.report.call_args.args
+    assert "may have been" in report.message
+    assert f"--version {before.digest.hex()[:12]}" in report.message
 
 
 def test_restarts_without_the_stored_pages_do_not_displace_a_real_rewrite(history, tmp_path):
