@@ -188,14 +188,19 @@ async def earlier_runs(
     """
     own = [each.path for each in agent.watches.registry.registrations if each.is_attempt]
     found = await in_thread(partial(_runs_near, projects, own, agent.directory))
+    is_machine = await in_thread(partial(stands_for_machine, agent.directory))
+    if is_machine:
+        found |= await in_thread(partial(_runs_at_home, agent.directory))
     for volume in _volumes(ignore):
         skip = shell.command("spore", "safe", "--ignore", f"{glob.escape(volume)}/*")
         shown = os.path.join(volume, ASIDE)
         pending[shown] = Reason(Code.UNCONFIRMED, f"could not be searched for earlier runs; `{skip}` skips the volume")
         folders = await in_thread(partial(_listed_on, Path(volume)))
+        if is_machine:
+            bases = await in_thread(partial(_bases_of, Path(volume)))
+            folders |= await in_thread(partial(_users_runs_in, bases, agent.directory))
         found |= await in_thread(partial(_watches_of, folders, {Path(volume)}, agent.directory))
         del pending[shown]
-    is_machine = await in_thread(partial(stands_for_machine, agent.directory))
     if found or is_machine:
         await _learn_of_snapshots(agent, pending)
     if is_machine:
@@ -255,11 +260,31 @@ def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> d
     for project in map(Path, projects):
         bases.update(_subdirectories(project, project))
     folders = set(map(Path, listed(RUNS) if stands_for_machine(data) else ()))
+    return _watches_of(folders | _runs_in(bases, data), bases, data)
+
+
+def _runs_at_home(data: Path) -> dict[str, str]:
+    """Read the records in the home directory and one level below it, on the system disk only: others may hang."""
+    home = Path(os.path.realpath(os.path.expanduser("~")))
+    mounts = all_mounts()
+    bases = [base for base in (home, *_subdirectories(home, home)) if mount_among(str(base), mounts).point == "/"]
+    return _watches_of(_users_runs_in(bases, data), set(), data)
+
+
+def _users_runs_in(bases: Collection[Path], data: Path) -> set[Path]:
+    """Find the runs that this user may have written, also those of releases up to 0.6.0, which are in no list."""
+    folders = _runs_in(bases, data)
+    return {folder for folder in folders if os.access(folder, os.W_OK) and not mount_at(folder).is_on_server}
+
+
+def _runs_in(bases: Collection[Path], data: Path) -> set[Path]:
+    """Return the labelled directories whose private directories are in the `bases`."""
+    folders: set[Path] = set()
     for base in bases:
         served = map(served_by, _subdirectories(base / ASIDE, base))
         inside = (folder for folder in served if folder and folder.is_relative_to(base))
         folders.update(folder for folder in inside if Provenance.read(folder, data))
-    return _watches_of(folders, bases, data)
+    return folders
 
 
 def _watches_of(folders: set[Path], bases: set[Path], data: Path) -> dict[str, str]:

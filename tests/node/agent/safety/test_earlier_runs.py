@@ -55,6 +55,13 @@ def recorded(folder: Path, data: Path) -> Path:
     return private
 
 
+def labelled(folder: Path, data: Path) -> None:
+    """Leave the traces of a run of 0.6.0, which wrote no lists."""
+    folder.mkdir(parents=True, exist_ok=True)
+    make_private_directory(folder, data)
+    Provenance("run7", "run7").write(folder, data)
+
+
 def test_a_run_in_a_directory_of_runs_is_found_from_the_project(tmp_path: Path) -> None:
     recorded(tmp_path / "runs/first", tmp_path / "lost")
     assert runs_found(tmp_path / "new", tmp_path)[f"{tmp_path}/runs/first"] == "run7"
@@ -140,12 +147,34 @@ def test_a_run_on_the_disk_of_a_lost_data_directory_is_found(tmp_path: Path, mon
     assert runs_found(tmp_path / "new") == {f"{tmp_path}/{disk}/a/b/first": "run7"}
 
 
+@pytest.mark.parametrize("path", ["volume/out", "volume/code/out", "home/out", "home/code/out"])
+def test_an_unlisted_run_is_found_by_its_private_directory(tmp_path: Path, monkeypatch, path: str) -> None:
+    monkeypatch.setenv("HOME", f"{tmp_path}/home")
+    labelled(tmp_path / path, tmp_path / "lost")
+    assert runs_found(tmp_path / "new") == {f"{tmp_path}/{path}": "run7"}
+
+
+def test_a_home_directory_on_a_file_server_is_not_searched(tmp_path: Path, volume: Path, monkeypatch) -> None:
+    mounts.MOUNTS_FILE.write_text(mounts.MOUNTS_FILE.read_text().replace("- xfs", "- nfs4"))
+    monkeypatch.setenv("HOME", str(volume))
+    labelled(volume / "out", tmp_path / "elsewhere")
+    assert not runs_found(tmp_path / "new")
+
+
+def test_a_label_shows_that_an_ended_rental_used_the_system_disk(tmp_path: Path) -> None:
+    labelled(tmp_path / "out", tmp_path / "lost")
+    agent = new_node(tmp_path / "new", f"{tmp_path}/out")
+    agent.core.members.is_alive.return_value = False
+    found = asyncio.run(earlier_runs.earlier_runs(agent, [], (), {}))
+    with known_fault("Unrecorded directory"):
+        assert found
+
+
 def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> None:
     folder = volume / "a/b/first"
     folder.mkdir(parents=True)
     assert runs_found(tmp_path / "new", stored=str(folder)) == {str(folder): "run7"}
-    make_private_directory(folder, tmp_path / "lost")
-    Provenance("run7", "run7").write(folder, tmp_path / "lost")
+    labelled(folder, tmp_path / "lost")
     found = runs_found(tmp_path / "new")
     with known_fault("Unrecorded directory"):
         assert found
