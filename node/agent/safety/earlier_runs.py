@@ -226,28 +226,36 @@ async def _learn_of_snapshots(agent: Agent, pending: dict[str, Reason]) -> None:
 async def _written_here(agent: Agent, ignore: Sequence[str]) -> dict[str, str]:
     """Return the directories here whose paths are those of snapshots, each with the watch that wrote there last.
 
-    Any node may have had a volume. The data directory's own disk was not that of a live node or of another rental.
+    Any node may have had a volume. The data directory's own disk was not that of a live node. It was that of an ended
+    rental only if a run has labelled the directory here, because rentals often have the same paths.
     """
     members = agent.core.members
     mounts = all_mounts()
     own_mount = await in_thread(partial(mount_at, agent.directory))
     indexes = sorted(agent.core.streams.indexes(WATCH_KIND), key=lambda index: index.order, reverse=True)
     watches: dict[tuple[str, bool], str] = {}
+    of_ended_nodes: set[str] = set()
     for index in indexes:
         writer = index.origin
+        path = text_in(index.meta, "path")
+        if not members.is_alive(writer):
+            of_ended_nodes.add(path)
         is_persistent = members.row(writer) is not None and not (
             members.is_ephemeral(writer) or writer in members.guests
         )
         may_be_predecessor = writer == agent.node or (is_persistent and not members.is_alive(writer))
-        watches.setdefault((text_in(index.meta, "path"), may_be_predecessor), short_name(called(index.name)))
+        watches.setdefault((path, may_be_predecessor), short_name(called(index.name)))
 
     def existing() -> dict[str, str]:
         found: dict[str, str] = {}
         for (path, may_be_predecessor), watch in watches.items():
             mount = mount_among(path, mounts)
             is_local = _is_volume(mount) or mount.point == "/"
-            may_be_here = is_local and (may_be_predecessor or mount != own_mount) and os.path.isabs(path)
-            if may_be_here and not ignores_directory(path, ignore) and os.path.isdir(path) and os.access(path, os.R_OK):
+            may_be_here = is_local and os.path.isabs(path) and not ignores_directory(path, ignore)
+            if not (may_be_here and os.path.isdir(path) and os.access(path, os.R_OK)):
+                continue
+            is_labelled = path in of_ended_nodes and Provenance.read(Path(path), agent.directory) is not None
+            if may_be_predecessor or mount != own_mount or is_labelled:
                 found.setdefault(os.path.realpath(path), watch)
         return found
 

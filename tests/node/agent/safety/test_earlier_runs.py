@@ -161,13 +161,14 @@ def test_a_home_directory_on_a_file_server_is_not_searched(tmp_path: Path, volum
     assert not runs_found(tmp_path / "new")
 
 
-def test_a_label_shows_that_an_ended_rental_used_the_system_disk(tmp_path: Path) -> None:
-    labelled(tmp_path / "out", tmp_path / "lost")
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_a_label_shows_that_an_ended_rental_used_the_system_disk(tmp_path: Path, is_alive: bool) -> None:
+    (tmp_path / "out").mkdir()
     agent = new_node(tmp_path / "new", f"{tmp_path}/out")
-    agent.core.members.is_alive.return_value = False
-    found = asyncio.run(earlier_runs.earlier_runs(agent, [], (), {}))
-    with known_fault("Unrecorded directory"):
-        assert found
+    agent.core.members.is_alive.return_value = is_alive
+    assert not asyncio.run(earlier_runs.earlier_runs(agent, [], (), {}))
+    labelled(tmp_path / "out", tmp_path / "lost")
+    assert bool(asyncio.run(earlier_runs.earlier_runs(agent, [], (), {}))) != is_alive
 
 
 def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> None:
