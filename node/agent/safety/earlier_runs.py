@@ -281,7 +281,7 @@ def _runs_at_home(data: Path) -> dict[str, str]:
 
 def _users_runs_in(bases: Collection[Path], data: Path) -> set[Path]:
     """Find the runs that this user may have written, also those of releases up to 0.6.0, which are in no list."""
-    folders = _runs_in(bases, data)
+    folders = _runs_in({*bases} - {outermost(data)}, data)  # its records lead to other mounts, which may hang
     return {folder for folder in folders if os.access(folder, os.W_OK) and not mount_at(folder).is_on_server}
 
 

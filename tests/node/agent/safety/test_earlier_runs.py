@@ -161,6 +161,19 @@ def test_a_home_directory_on_a_file_server_is_not_searched(tmp_path: Path, volum
     assert not runs_found(tmp_path / "new")
 
 
+def test_the_search_at_home_does_not_touch_a_file_server(tmp_path: Path, volume: Path, monkeypatch) -> None:
+    mounts.MOUNTS_FILE.write_text(mounts.MOUNTS_FILE.read_text().replace("- xfs", "- nfs4"))
+    monkeypatch.setenv("HOME", f"{tmp_path}/home")
+    monkeypatch.setattr("node.saves.private_directory._device", lambda path: path.is_relative_to(volume))
+    data = tmp_path / "home/.spore"
+    data.mkdir(parents=True)
+    assert make_private_directory(volume, data).is_relative_to(data)
+    lstat = MagicMock(wraps=os.lstat)
+    monkeypatch.setattr(os, "lstat", lstat)
+    assert not runs_found(data)
+    assert str(volume) not in {str(call.args[0]) for call in lstat.call_args_list}
+
+
 @pytest.mark.parametrize("is_alive", [False, True])
 def test_a_label_shows_that_an_ended_rental_used_the_system_disk(tmp_path: Path, is_alive: bool) -> None:
     (tmp_path / "out").mkdir()
