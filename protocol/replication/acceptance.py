@@ -81,7 +81,6 @@ class Acceptance:
         self.keep_predecessors: Callable[[Record], None] = lambda record: None  # called before each new record
         self.lineages = lineages
         self.reclaim_path: Callable[[Record], None] = lambda record: None  # fetches or publishes a version
-        self.belongs_here: Callable[[Record], bool] = lambda record: False  # whether this node would get a replica
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
     # --- puts ---
@@ -121,8 +120,6 @@ class Acceptance:
         """Record a put as a new version of its name, or as another copy of a known one."""
         versions = self.ctx.versions(put.name)
         current = versions[0] if versions else None
-        if put.place and not put.known and self._is_unlisted_replica(put.place, versions):
-            put = replace(put, place=replace(put.place, published=True))
         if current is not None and current.hlc >= HLC_MAX:
             why = f"{put.name}: no timestamp can rank above that of {current.origin}'s version; use a new name"
             self._refuse(put.request, Reason(Code.CONFLICT, why))
@@ -144,24 +141,14 @@ class Acceptance:
 
     def _deleted_replica(self, place: Place, versions: list[Record]) -> Record | None:
         """Return the deleted version of which a scan has found a replica, after a crash lost that file's location."""
-        return next(filter(self.ctx.deleted, self._originals_of(place, versions)), None)
-
-    def _is_unlisted_replica(self, place: Place, versions: list[Record]) -> bool:
-        """Whether a scanned file is a replica that an earlier run stored, but did not list before it crashed.
-
-        A user's copy can look the same. It stays the user's, unless this node would have stored that very file itself.
-        """
-        if not self.lineages.earlier_run_ms or self.ctx.place(place.path) is not None:
-            return False
-        originals = self._originals_of(place, versions)
-        from_other_stores = (each for each in originals if self.backlog.origin_store(each) not in (b"", self.ctx.store))
-        return any(map(self.belongs_here, from_other_stores))
-
-    def _originals_of(self, place: Place, versions: list[Record]) -> list[Record]:
-        """Return the versions that other writers were seen to write, and that have a file's content and time."""
-        writer = self.ctx.writer(self.ctx.node)
-        foreign = (each for each in versions if each.hlc >= SCANNED_MAX and self.ctx.writer(each.origin) != writer)
-        return [each for each in foreign if each.digest == place.digest and modified_ns(each) == place.mtime_ns]
+        for version in versions:
+            is_copy = version.digest == place.digest and modified_ns(version) == place.mtime_ns
+            is_foreign = version.hlc >= SCANNED_MAX and self.ctx.writer(version.origin) != self.ctx.writer(
+                self.ctx.node
+            )
+            if is_copy and is_foreign and self.ctx.deleted(version):
+                return version
+        return None
 
     def inherit(self, event: Inherit) -> None:
         """Record a part whose bytes the fleet already has. It needs no WAL entry: the record it shares them with stays

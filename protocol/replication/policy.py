@@ -171,10 +171,6 @@ class Policy:
             return False
         return not self._beyond_retention(kind, record)
 
-    def would_replicate(self, record: Record) -> bool:
-        """Whether this node's role or its rank calls for a replica of a version, whatever copies exist already."""
-        return not self.refusal(record) and (self.wants(record) or self.is_target(record))
-
     def concerns(self, record: Record) -> bool:
         """Whether we may have to fetch a version. Our own versions are fetched only to replace a removed one."""
         return not self.is_own(record) or names_removed(record)

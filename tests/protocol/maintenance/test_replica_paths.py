@@ -276,19 +276,6 @@ def test_a_predecessors_put_gets_its_path_if_its_content_arrives_under_an_unwant
     assert "nets/a" in [item.path for each in only(alpha.effects, f.Publish) for item in each.items]
 
 
-@pytest.mark.parametrize("doubt", ["", "first start", "observed write", "other time", "listed", "not placed here"])
-def test_a_replica_whose_location_a_crash_has_lost_stays_a_replica(doubt: str, monkeypatch) -> None:
-    name = "other/nets/a" if doubt == "not placed here" else A.name
-    version = record(name, 5, meta=(("mtime", 1_750_000_000 * 10**9),))
-    mtime_s = 1_750_000_000 + (doubt == "other time")
-    listed = [place("nets/a", 5, mtime_s=mtime_s)] if doubt == "listed" else []
-    alpha = Bench(of=fleet(kinds=KINDS)).has(version, holding("beta", 5), places=listed)
-    alpha.boot(last_hlc=0 if doubt == "first start" else version.hlc).connect("beta")
-    monkeypatch.setattr(alpha.core.policy, "is_target", lambda version: False)
-    alpha.done(alpha.put(name, 5, mtime_s=mtime_s, known=doubt == "observed write"))
-    assert alpha.core.ctx.place("nets/a").published == (not doubt)
-
-
 def test_a_found_original_is_deleted_although_an_equal_file_was_announced_after_the_tombstone() -> None:
     own = replace(A, origin="alpha", hlc=1_750_000_000)
     alpha = node([own, B], [place("nets/a", 5, mtime_s=own.hlc), replica("nets/b")])
