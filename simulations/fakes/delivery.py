@@ -19,12 +19,15 @@ from simulations.fakes.watcher import SimWatcher
 CHECK_MS = 30_000  # as between the agent's sweeps
 
 
-def take_inventory(node: SimProcess, watcher: SimWatcher) -> None:
-    """Report the replicas at unwatched paths that the manifest lacks, because a crash came before their commit."""
+def take_inventory(node: SimProcess, watcher: SimWatcher, has_links: bool) -> None:
+    """Report the replicas that the manifest lacks, because a crash came before their commit.
+
+    At a watched path, only its hard link tells a replica from a user's file (`storage.blobstore.inventory`).
+    """
     found = []
     for path, file in node.store.files.items():
         is_unlisted = not (file.users or path.startswith(f"{OWN_FOLDER}/") or node.disk.catalog.place(path))
-        if is_unlisted and not file.synced_by and not watcher.is_artifact(path):
+        if is_unlisted and not file.synced_by and (has_links or not watcher.is_artifact(path)):
             place = replace(node.store.place(path, False), published=True)
             found += [(version, place) for version in claims(node.core.ctx, place)[:1]]
     if found:

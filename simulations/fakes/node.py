@@ -110,6 +110,7 @@ class SimNode:
         self.seed = 0  # the next run's seed, if it was drawn in advance
         self.fuse = 0  # steps until the planned crash; 0 means none
         self.power = False  # whether the planned crash is a power loss
+        self.has_links = False  # whether the last run's unsynced hard links to its replicas have survived
         self.io_fails = False
         self.clock_offset_ms = 0
         self.stalled = False  # the process is paused, and its events are queued
@@ -172,7 +173,7 @@ class SimNode:
         self._poll_space()
         self.watcher.start()
         if self.is_recent:
-            self.later(0, take_inventory, self, self.watcher)
+            self.later(0, take_inventory, self, self.watcher, self.has_links)
             self.later(CHECK_MS, check_delivery, self)
 
     def crash(self, power: bool) -> None:
@@ -184,6 +185,7 @@ class SimNode:
 
     def _end(self, power: bool, quick: bool) -> None:
         self.up = False
+        self.has_links = not (power or self.store.shared)  # a root peer's replicas have no link of ours
         self.life += 1
         self.fuse = 0
         self.stalled = False
