@@ -264,7 +264,10 @@ def test_only_the_python_workers_of_a_local_torchrun_are_wrapped(line: str, is_w
 
 def test_the_shell_of_srun_is_alone_but_the_tasks_of_an_srun_in_it_are_not() -> None:
     env = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_NODES": "2", "SLURM_PTY_PORT": "40000"}
-    with subprocess.Popen(["bash"], stdin=subprocess.PIPE) as typed_in:
+    with subprocess.Popen(["bash"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as typed_in:
+        # Popen returns before the kernel has set up the new program's /proc/PID/cmdline.
+        typed_in.stdin.write(b"echo started\n")
+        assert typed_in.stdout.readline() == b"started\n"
         assert detect(["python"], env | {"SLURM_TASK_PID": str(typed_in.pid)}) == Launch()
     assert detect(["python"], env | {"SLURM_TASK_PID": str(os.getpid())}).hosts == 2
 

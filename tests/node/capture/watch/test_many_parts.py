@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import os
 import tarfile
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from node.capture.watch import snapshotter
 from protocol.composites import EPOCH_RECORDS_MAX, PARTS_MAX
 from storage.errors import FileChangingError
 from storage.snapshots import packs
@@ -25,6 +27,7 @@ def watched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Watched:
     monkeypatch.setattr(packs, "PACKED_BYTES_MAX", PACKED_BYTES)
     monkeypatch.setattr(packs, "PACK_BYTES", 2 * PACKED_BYTES)
     monkeypatch.setattr(packs, "CLASS_BYTES", (32, 256, PACKED_BYTES // 2))
+    monkeypatch.setattr(snapshotter, "UPDATE_SECONDS", math.inf)  # a busy machine would end with a partial snapshot
     return Watched(tmp_path)
 
 
