@@ -1,7 +1,7 @@
-"""Tests that the released version's public interface still exists: commands, options, fields, settings and names.
+"""Tests that every release's public interface still exists: commands, options, fields, settings and names.
 
-The same function extracts each table from both versions, so no list needs maintenance. Additions are allowed. An
-existing entry must not disappear, change its type, or require more arguments.
+The same function extracts each table from a release and from this tree, so no list needs maintenance. Additions
+are allowed. An existing entry must not disappear, change its type, or require more arguments.
 """
 
 from __future__ import annotations
@@ -9,17 +9,17 @@ from __future__ import annotations
 import inspect
 import json
 import re
-from collections.abc import Callable
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from simulations.compat.history import sources
-from simulations.compat.released import COMMIT
 from tests.support.clusters.agents import GENEROUS_SECONDS, running, started, written
-from tests.support.clusters.released import keep_released, python, released_spore
+from tests.support.clusters.released import BEFORE_HOLDS, RELEASES, keep_released, python, released_spore
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -98,50 +98,121 @@ def settings() -> Table:
 
 
 def metrics() -> Table:
-    from node.agent.health.metrics import GAUGES
+    import node.agent.health.metrics as module
 
-    return dict.fromkeys(GAUGES, True)
+    return dict.fromkeys([*module.GAUGES, *getattr(module, "RUN_GAUGES", ())], True)
 
 
-RELEASED_IMPORTS = {
-    "node.cli.app": "node.cli.commands",
-    "node.base.ipc.routes import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
-    "node.agent.health.metrics": "node.metrics",
+def python_names() -> Table:
+    """Return the client's public names, with the parameters of each function and the attributes of each class."""
+    import dataclasses
+    import inspect
+
+    import spore
+
+    def described(value: Any) -> Table:
+        if inspect.isclass(value):
+            fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
+            names = [*dir(value), *(field.name for field in fields)]
+            return {name: True for name in names if not name.startswith("_")}
+        parameters = inspect.signature(value).parameters.values()
+        named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+        return {
+            "needs": [p.name for p in named if p.default is p.empty],
+            "arguments": [p.name for p in named if p.kind is not p.KEYWORD_ONLY],
+            **{f"{p.name}=": True for p in named},
+        }
+
+    return {name: described(getattr(spore, name)) for name in spore.__all__}
+
+
+# What the functions above import, and what older releases called it: the file that shows it, and the import.
+FORMER_IMPORTS = {
+    "node.cli.app": {"node/cli/commands.py": "node.cli.commands"},
+    "node.base.ipc.routes import ROUTES": {
+        "node/admin/requests.py": "node.admin.requests import COMMANDS as ROUTES",
+        "node/ipc/routes.py": "node.ipc.routes import ROUTES",
+        "node/ipc/requests.py": "node.ipc.requests import ROUTES",
+    },
+    "node.agent.health.metrics": {"node/metrics.py": "node.metrics", "node/agent/metrics.py": "node.agent.metrics"},
 }
+# The differences between 0.3.1 and every later release. Command lines for 0.3.1 still work.
+SINCE_0_3_1 = {
+    "/commands/run/--dir/repeated was False and is True",
+    "/commands/logs/folder is gone",  # only the name of the positional argument has changed
+    "/commands/logs/arguments was ['folder'] and is ['subject']",
+}
+# An editable install would supply a module that the release lacks, and the test would compare this tree with itself.
+ONLY_RELEASED_MODULES = """
+import os, sys
+for name, module in list(sys.modules.items()):
+    assert not name.startswith(("node.", "spore.")) or module.__file__.startswith(os.getcwd()), name
+"""
 
 
-@pytest.mark.parametrize("table", [commands, requests, settings, metrics])
-def test_nothing_from_the_released_interface_was_removed(table: Callable[[], Table], released_code: Path) -> None:
-    program = f"from __future__ import annotations\nimport json\n{inspect.getsource(table)}\n"
-    for current, then in RELEASED_IMPORTS.items():
-        program = program.replace(current, then)
-    # An editable install would supply a module that the release lacks, and the test would compare this tree with
-    # itself.
-    foreign = "[m for n, m in sys.modules.items() if n.startswith('node.') and not m.__file__.startswith(os.getcwd())]"
-    ending = f"import os, sys\nprint(json.dumps({table.__name__}()))\nassert not {foreign}"
-    released = json.loads(python(released_code, "-c", program + ending))
-    assert len(released) > 10
-    assert lost(released, json.loads(json.dumps(table()))) == []
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
+def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A checkout of a release. The client's symlinks need `tar`."""
+    folder = tmp_path_factory.mktemp(request.param, numbered=False)
+    archive = subprocess.check_output(["git", "archive", request.param, "--", ".", ":!tests"], cwd=ROOT)
+    subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)
+    yield folder
+    shutil.rmtree(folder)
+
+
+def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table:
+    functions = "\n".join(inspect.getsource(table) for table in tables)
+    for current, former in FORMER_IMPORTS.items():
+        then = next((name for file, name in former.items() if (release / file).exists()), current)
+        functions = functions.replace(current, then)
+    calls = ", ".join(f"{table.__name__!r}: {table.__name__}()" for table in tables)
+    lines = [
+        "from __future__ import annotations",
+        "import json, os, sys",
+        "sys.path.insert(0, os.path.abspath('client'))",
+        functions,
+        f"print(json.dumps({{{calls}}}))",
+        ONLY_RELEASED_MODULES,
+    ]
+    return json.loads(python(release, "-c", "\n".join(lines)))
+
+
+def test_nothing_from_the_released_interface_was_removed(release: Path) -> None:
+    tables = [commands, requests, settings, metrics]
+    if (release / "client").exists():
+        tables.append(python_names)
+    released = tables_of_release(release, tables)
+    assert all(len(table) > 10 for table in released.values())
+    today = {table.__name__: table() for table in tables}
+    expected = SINCE_0_3_1 if release.name == BEFORE_HOLDS else set()
+    assert set(lost(released, json.loads(json.dumps(today)))) == expected
 
 
 # --- tables extracted from other files ---
 
 
-def test_every_variable_of_the_released_role_still_exists() -> None:
-    for path, released in sources(COMMIT, "deploy/ansible/roles").items():
-        if "/defaults/" in path:
-            defaults = [yaml.safe_load(text) for text in (released, (ROOT / path).read_bytes())]
-            before, after = ({name: type(value).__name__ for name, value in found.items()} for found in defaults)
-            assert len(before) > 10
-            assert lost(before, after) == []
+def test_every_variable_of_the_released_role_and_chart_still_exists(release: Path) -> None:
+    files = [*release.glob("deploy/ansible/roles/*/defaults/*"), *release.glob("deploy/helm/*/values.yaml")]
+    assert files
+    for file in files:
+        before = value_types(yaml.safe_load(file.read_bytes()))
+        after = value_types(yaml.safe_load((ROOT / file.relative_to(release)).read_bytes()))
+        assert len(before) > 5
+        assert lost(before, after) == []
 
 
-def test_every_environment_variable_in_the_released_docs_is_still_read() -> None:
-    released = variables(
-        "".join(text.decode(errors="replace") for text in sources(COMMIT, "README.md", "docs").values())
-    )
+def value_types(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: value_types(field) for name, field in value.items()}
+    return type(value).__name__
+
+
+def test_every_environment_variable_in_the_released_docs_is_still_read(release: Path) -> None:
+    pages = [release / "README.md", *release.glob("docs/**/*.md")]
+    released = variables("".join(page.read_text() for page in pages))
     assert len(released) > 10
-    files = [path for folder in ("protocol", "node", "deploy") for path in (ROOT / folder).rglob("*") if path.is_file()]
+    folders = ("protocol", "storage", "node", "client", "deploy")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
     read = "".join(path.read_text() for path in files if path.suffix in (".py", ".sh", ".yml", ".yaml", ".j2"))
     assert released - variables(read) == set()
 
@@ -171,17 +242,17 @@ def shape(value: Any) -> Any:
 
 
 @pytest.mark.processes
-def test_every_response_field_of_released_agents_still_exists(released_code: Path) -> None:
+def test_every_response_field_of_released_agents_still_exists(release: Path) -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
     with running(hosts, only=("b",), linger_seconds=None, min_copies=2) as fleet:
-        keep_released(fleet, released_code, "a")
+        keep_released(fleet, release, "a")
         started(fleet, "a")
         for node, name in (("a", "one"), ("b", "two")):  # each has one of two required copies, so both are at risk
             written(fleet, node, f"models/{name}.pth", node.encode())
         fleet.until(lambda: all(len(fleet.rows(node, "ls")) == 2 for node in "ab"), "both know both", GENEROUS_SECONDS)
         for line in READING:
             command = (*line.split(), "--json")
-            released = shape(json.loads(released_spore(fleet, released_code, "a", *command)))
+            released = shape(json.loads(released_spore(fleet, release, "a", *command)))
             today = shape(json.loads(fleet.spore("b", *command).stdout))
             assert released, line
             assert today, line

@@ -22,6 +22,9 @@ BEFORE_HOLDS = "679cbc42"  # release 0.3.1
 BEFORE_CATALOG = "66611251"  # release 0.4.0
 BEFORE_ROLES = "4bfd2900"  # release 0.5.0
 BEFORE_AGES = "fec13d79"  # release 0.6.0
+BEFORE_SOURCE_SYNCS = "517e7541"  # release 0.7.0
+# Every commit that users have installed. Add each new release.
+RELEASES = (COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG, BEFORE_ROLES, BEFORE_AGES, BEFORE_SOURCE_SYNCS)
 
 
 def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:
