@@ -12,10 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.paths import ROOT
+from tests.tools.revisions import current_revision
 
 RESULTS = ROOT / "build/checks"
 PYTEST = ".venv/bin/pytest -q --tier long"
 POLL_SECONDS = 0.05
+BEFORE_REVISIONS = " on "  # in a result
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,18 +25,33 @@ class Check:
     name: str
     command: str  # for a shell in the checkout
     runs_alone: bool = False  # it has deadlines, or uses all cores
+    passed_list: Path | None = None  # while this file exists, the command continues an earlier run
 
 
 class Results:
-    """A directory with one file per check, which has the check's last result."""
+    """A directory with one file per check, which has the check's last result and the revisions on which it ran.
 
-    def __init__(self, folder: Path) -> None:
+    A result has several revisions if the check continued an earlier run, or if the checkout changed meanwhile.
+    """
+
+    def __init__(self, folder: Path, checkout: Path = ROOT) -> None:
         self._folder = folder
+        self._checkout = checkout
+
+    def begin(self, check: Check) -> None:
+        is_continued = check.passed_list is not None and check.passed_list.exists()
+        if not is_continued:
+            self._revisions_path(check).unlink(missing_ok=True)
+        self._add_revision(check)
 
     def record(self, check: Check, result: str) -> None:
-        path = self._path(check)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"{result}\n")
+        self._add_revision(check)
+        revisions = dict.fromkeys(self._revisions_path(check).read_text().split())
+        self._path(check).write_text(f"{result}{BEFORE_REVISIONS}{' '.join(revisions)}\n")
+
+    def revisions(self, check: Check) -> list[str]:
+        """Return the revisions of the last result."""
+        return self.last(check).partition(BEFORE_REVISIONS)[2].split()
 
     def last(self, check: Check) -> str:
         path = self._path(check)
@@ -49,6 +66,15 @@ class Results:
 
     def _path(self, check: Check) -> Path:
         return self._folder / f"{check.name}.txt"
+
+    def _revisions_path(self, check: Check) -> Path:
+        return self._folder / f"{check.name}.revisions"
+
+    def _add_revision(self, check: Check) -> None:
+        path = self._revisions_path(check)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            print(current_revision(self._checkout), file=file)
 
 
 def version_of(root: Path) -> str:
@@ -67,6 +93,7 @@ def run_checks(checks: Iterable[Check], results: Results, jobs: int, seconds: fl
         while waiting and _fit_together([*running, waiting[0]], jobs):
             check = waiting.popleft()
             print(f"\n== {check.name}: started", flush=True)
+            results.begin(check)
             process = subprocess.Popen(check.command, shell=True, cwd=ROOT, stdin=subprocess.DEVNULL)
             running[check] = (process, time.monotonic())
         time.sleep(POLL_SECONDS)

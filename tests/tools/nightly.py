@@ -83,7 +83,7 @@ def main() -> int:
     failed = [] if chosen.list else rotate(checks, results, chosen.jobs, chosen.minutes * 60)
     for check in checks:
         if chosen.list or not results.has_passed(check):
-            print(f"{results.last(check):20} {check.name}")
+            print(f"{results.last(check):32} {check.name}")
     print(f"{sum(map(results.has_passed, checks))} of {len(checks)} checks passed their last run")
     return 1 if failed else 0
 

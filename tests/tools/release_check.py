@@ -4,6 +4,7 @@
 
 Without arguments, it runs the steps that this version has not passed. A named step always runs. A failed step does not
 stop the others. A step that has failed or was interrupted continues with the tests that have not passed.
+The summary shows each step's commits, and names the steps that have passed only on other product code.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from __future__ import annotations
 import argparse
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tests import tiers
 from tests.support.lengths import RELEASE_LENGTH, VARIABLE
 from tests.support.paths import ROOT
 from tests.tools.long_checks import PYTEST, RESULTS, Check, Results, run_checks, version_of
+from tests.tools.revisions import has_same_product
 
 JOBS = 1  # steps at a time; on two cores, the agents of several steps starve each other
 WORKERS = 6  # in all steps together, as in CI
@@ -32,17 +34,20 @@ def _results_folder() -> Path:
     return RESULTS / f"release-{version_of(ROOT)}"
 
 
-def _passed_option(step: str) -> str:
-    return shlex.quote(f"--passed={_results_folder() / step}.passed")
+def _continuable(name: str, command: str) -> Check:
+    """Return a step whose command takes the option `--passed`."""
+    passed_list = _results_folder() / f"{name}.passed"
+    option = shlex.quote(f"--passed={passed_list}")
+    return Check(name, f"{command} {option}", passed_list=passed_list)
 
 
 def all_steps(workers: int) -> list[Check]:
+    steps = [Check("test-all", "make --no-print-directory test-all", runs_alone=True)]
     # Beside other steps, the seeds use the idle time. Slowing those would waste CPU, because their writers never pause.
-    steps = [Check("seeds", f"nice -n 19 .venv/bin/python tests/tools/seeds.py {_passed_option('seeds')}")]
+    steps.append(_continuable("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py"))
     for name in tiers.RELEASE_STEPS:
-        options = f"--step {name} -n {workers} --dist worksteal --durations 10"
-        options += f" -p tests.tools.passed_tests {_passed_option(name)}"
-        steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
+        options = f"--step {name} -n {workers} --dist worksteal --durations 10 -p tests.tools.passed_tests"
+        steps.append(_continuable(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"
     steps.append(Check("self-play-notices", notices, runs_alone=True))
@@ -53,12 +58,23 @@ def due_names(steps: Sequence[Check], results: Results) -> list[str]:
     return [step.name for step in steps if not results.has_passed(step)]
 
 
+def outdated_names(steps: Iterable[Check], results: Results) -> list[str]:
+    """Return the steps that have passed, wholly or partly, on other product code than the checkout's."""
+    names = []
+    for step in filter(results.has_passed, steps):
+        revisions = results.revisions(step)
+        is_current = bool(revisions) and all(has_same_product(ROOT, revision) for revision in revisions)
+        if not is_current:
+            names.append(step.name)
+    return names
+
+
 def main() -> int:
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("steps", nargs="*")
     options.add_argument("--jobs", type=int, default=JOBS, help="steps at a time")
     chosen = options.parse_args()
-    results = Results(_results_folder())
+    results = Results(_results_folder(), ROOT)
     names = list(dict.fromkeys(chosen.steps)) or due_names(all_steps(WORKERS), results)
     jobs = max(1, min(chosen.jobs, len(names)))
     workers = min(STEP_WORKERS_MAX, WORKERS // jobs)
@@ -68,7 +84,10 @@ def main() -> int:
     failed = run_checks([steps[name] for name in names], results, jobs)
     print(f"\n== version {version_of(ROOT)}")
     for step in steps.values():
-        print(f"{step.name:12} {results.last(step)}")
+        print(f"{step.name:18} {results.last(step)}")
+    if outdated := outdated_names(steps.values(), results):
+        print("\nThese steps have passed only on other product code. Repeat those that the changes can affect:")
+        print(f'make release-check STEPS="{" ".join(outdated)}"')
     return 1 if failed else 0
 
 
