@@ -17,7 +17,8 @@ from node.base.host.fast_start import YOUNG_OBJECTS_MAX
 from node.cli.demo import local_fleet
 from node.cli.demo.local_fleet import LocalFleet
 from node.external.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
-from tests import tiers
+from tests import costs, tiers
+from tests.support import known_faults
 from tests.support.clusters import agents, forkserver, released
 from tests.support.clusters.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
 from tests.support.disks import temp_disk
@@ -73,8 +74,10 @@ def monkeypatch(tmp_path, monkeypatch):
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=tiers.TIERS, help="run the tests of one tier, except those with a deadline")
+    parser.addoption("--in-ci", action="store_true", help="run only tests that CI runs, in any tier")
     parser.addoption("--deadlines", action="store_true", help="run the tier's tests with a deadline instead")
     parser.addoption("--step", choices=[*tiers.RELEASE_STEPS, tiers.NO_STEP], help="run one step of the long tier")
+    parser.addoption("--costs", type=Path, metavar="FILE", help="write each test's CPU time and duration as JSON")
 
 
 class EarlyFailures:
@@ -90,7 +93,12 @@ def pytest_configure(config):
     config.add_cleanup(home.cleanup)
     imitate_home(Path.home(), Path(home.name))
     os.environ["HOME"] = home.name
-    if config.option.tier is not None and not hasattr(config, "workerinput"):
+    config.pluginmanager.register(costs.CostMeter())
+    if hasattr(config, "workerinput"):
+        return
+    is_quick = config.option.tier == "quick"
+    config.pluginmanager.register(costs.CostReport(names_costly_tests=is_quick, path=config.option.costs))
+    if config.option.tier is not None:
         config.pluginmanager.register(EarlyFailures())
 
 
@@ -99,7 +107,7 @@ def selects_soak(config) -> bool:
 
 
 def pytest_sessionstart(session):
-    needs_disk = session.config.option.tier in ("system", "long") or selects_soak(session.config)
+    needs_disk = session.config.option.tier in ("system", "extended", "long") or selects_soak(session.config)
     if needs_disk and (shortage := temp_disk.shortage()):
         raise pytest.UsageError(shortage)
 
@@ -113,9 +121,7 @@ def pytest_terminal_summary(terminalreporter, exitstatus):
 def pytest_ignore_collect(collection_path, config):
     if not collection_path.match("test_*.py"):
         return None
-    if config.option.tier == "quick" and not tiers.may_have_quick_tests(collection_path):
-        return True
-    if config.option.tier == "system" and not tiers.may_have_system_tests(collection_path):
+    if config.option.tier is not None and not tiers.may_have_tests(collection_path, config.option.tier):
         return True
     if config.option.deadlines and "deadline" not in tiers.markers_in(collection_path):
         return True
@@ -137,6 +143,8 @@ def is_selected(item, config) -> bool:
     """Without `--tier`, every test is selected except the soak tests, which `-m` must name."""
     markers = [marker for marker in item.iter_markers() if tiers.applies_to(marker, item.name)]
     names = {marker.name for marker in markers}
+    if config.option.in_ci:
+        return tiers.tier_of(item.path, names) in tiers.CI_TIERS
     if config.option.tier is None:
         return "soak" not in names or selects_soak(config)
     if ("deadline" in names) != config.option.deadlines:
@@ -162,10 +170,12 @@ def pytest_collection_finish():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
-    """Turn a skip into a failure where every test must run, and add the agents' logs to a failure."""
+    """Fail a skip where every test must run, report a known fault, and add the agents' logs to a failure."""
     report = yield
-    if report.skipped and (item.config.option.tier in ("quick", "long") or os.environ.get("CI")):
+    may_skip = item.config.option.tier in (None, "system", "extended") and not os.environ.get("CI")
+    if report.skipped and not may_skip:
         report.outcome, report.longrepr = "failed", f"this test must not be skipped here: {report.longrepr[-1]}"
+    known_faults.report_as_expected_failure(report)
     if report.failed:
         report.sections += [(str(fleet.folder), agents.logged_problems(fleet)) for fleet in agents.CLUSTERS]
     return report

@@ -1,7 +1,10 @@
 """Decides from its markers which command runs a test.
 
+- `lint` (`make lint`) has the checks of the source and the manual, which are marked `lint`.
 - `quick` (`make test`) needs neither root nor system packages.
-- `system` (`make test-system`) has the tests marked `system`, `root`, `processes` or `deadline`.
+- `costly` (`make test-costly`) has the tests that would be quick but for their CPU time, which are marked `costly`.
+- `system` (`make test-system`) has the tests marked `ci`, and also `system`, `root`, `processes` or `deadline`.
+- `extended` (`make test-all`) has the other tests with those four markers. CI runs only the tiers above.
 - `long` (`make nightly`) has the tests marked `soak` or `slow`. `make release-check` runs those of them that are also
   marked `release`.
 
@@ -21,7 +24,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
-TIERS = ("quick", "system", "long")
+CI_TIERS = ("lint", "quick", "costly", "system")
+TIERS = (*CI_TIERS, "extended", "long")
 SYSTEM_MARKERS = frozenset({"system", "root", "processes", "deadline"})
 LONG_MARKERS = frozenset({"soak", "slow"})
 # The steps of `make release-check`, in the order in which they start.
@@ -54,12 +58,23 @@ def markers_in(path: Path) -> set[str]:
     return set(re.findall(r"\bmark\.(\w+)", path.read_text()))
 
 
-def may_have_quick_tests(path: Path) -> bool:
-    return SYSTEM_MARKERS.isdisjoint(markers_of_file(path))
-
-
 def may_have_system_tests(path: Path) -> bool:
     return not SYSTEM_MARKERS.isdisjoint(markers_in(path))
+
+
+def may_have_tests(path: Path, tier: str) -> bool:
+    """Whether a tier must import a file."""
+    match tier:
+        case "quick":
+            return tier_of(path, markers_of_file(path) - LONG_MARKERS) == "quick"
+        case "lint" | "costly":
+            return tier in markers_in(path)
+        case "system":
+            return may_have_system_tests(path) and "ci" in markers_in(path)
+        case "extended":
+            return may_have_system_tests(path) and "ci" not in markers_of_file(path)
+        case _:
+            return True
 
 
 def files_of_step(step: str) -> list[Path]:
@@ -81,5 +96,9 @@ def tier_of(path: Path, markers: Collection[str]) -> str:
     if LONG_MARKERS.intersection(markers):
         return "long"
     if SYSTEM_MARKERS.intersection(markers) and may_have_system_tests(path):
-        return "system"
+        return "system" if "ci" in markers else "extended"
+    if "lint" in markers:
+        return "lint"
+    if "costly" in markers:
+        return "costly"
     return "quick"

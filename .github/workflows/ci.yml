@@ -27,3 +27,4 @@ jobs:
       - run: make lint
       - run: make types
       - run: make test
+      - run: make test-costly

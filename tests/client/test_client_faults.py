@@ -78,6 +78,7 @@ def test_without_an_agent_the_error_says_how_to_get_one(tmp_path: Path, monkeypa
         spore.start(directory=folder)
 
 
+@pytest.mark.ci
 def test_a_socket_without_permission_names_the_group_to_join(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as closed, connection.address_of(tmp_path / "agent.sock") as address:
         closed.bind(address)
@@ -94,6 +95,7 @@ def restarted(fleet: LocalFleet, node: str) -> None:
     fleet.start(node)
 
 
+@pytest.mark.ci
 def test_put_and_get_restart_when_the_agent_is_killed_midway(fleet: LocalFleet) -> None:
     folder, beginnings = write_folder(Path("large"), {"weights": os.urandom(12 << 20)}), []
 

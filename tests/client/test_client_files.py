@@ -152,6 +152,7 @@ def games_in(path: Path) -> int:
         return int(connection.execute("SELECT count(*) FROM games").fetchone()[0])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["WAL", "DELETE"])
 @pytest.mark.parametrize("name", ["games.db", "what? #1"])
 def test_copying_a_database_keeps_the_callers_locks(tmp_path: Path, name: str, journal: str) -> None:
@@ -166,6 +167,7 @@ def test_copying_a_database_keeps_the_callers_locks(tmp_path: Path, name: str, j
         assert "database is locked" in other.stderr
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["WAL", "DELETE"])
 def test_a_closed_database_is_copied_verbatim_and_gets_no_sidecar(tmp_path: Path, journal: str) -> None:
     database(tmp_path / "games.db", journal).close()
@@ -174,6 +176,7 @@ def test_a_closed_database_is_copied_verbatim_and_gets_no_sidecar(tmp_path: Path
     assert sorted(os.listdir(tmp_path)) == ["copy", "games.db"]
 
 
+@pytest.mark.costly
 def test_a_snapshot_includes_the_wal_of_a_crashed_program(tmp_path: Path) -> None:
     with closing(database(tmp_path / "live.db", "WAL")):
         for source, target in (("live.db", "left.db"), ("live.db-wal", "left.db-wal"), ("live.db", "plain.db")):
@@ -183,6 +186,7 @@ def test_a_snapshot_includes_the_wal_of_a_crashed_program(tmp_path: Path) -> Non
     assert "rows" in spore.compare(tmp_path / "left.db", tmp_path / "plain.db").problems[0]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("change", ["DELETE FROM games WHERE rowid = 7", "INSERT INTO games VALUES ('more')"])
 def test_a_replica_equals_an_open_database_while_it_has_the_same_rows(tmp_path: Path, change: str) -> None:
     source = write_folder(tmp_path / "source", {"notes-wal": b"no sidecar"})
@@ -199,6 +203,7 @@ def test_a_replica_equals_an_open_database_while_it_has_the_same_rows(tmp_path: 
     assert different.startswith("the rows of")
 
 
+@pytest.mark.costly
 def test_a_corrupt_database_fails_the_check_and_the_comparison_with_itself(tmp_path: Path) -> None:
     path = tmp_path / "games.db"
     database(path, "DELETE").close()

@@ -18,7 +18,7 @@ import spore
 from deploy import bundle
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
 SOURCES = sorted([*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")])

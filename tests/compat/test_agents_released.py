@@ -44,7 +44,7 @@ from tests.support.disks.folders import write_folder
 from tests.support.paths import ROOT
 from tests.support.programs.checkpoints import COMPLETE
 
-pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
+pytestmark = [pytest.mark.ci, pytest.mark.processes, pytest.mark.release("upgrades")]
 FOUR = {**HOSTS, "d": {"provider": "four"}}
 CHECKPOINT = COMPLETE["Hugging Face Trainer"][1]
 RELEASED, TODAY = ("a", "b"), ("c", "d")

@@ -22,6 +22,7 @@ except ValueError:
 """
 
 
+@pytest.mark.ci
 def test_a_released_agent_does_not_take_a_guest_for_a_member(tmp_path: Path) -> None:
     code, (key, authority), (_, request) = unpacked(tmp_path), create_ca("test", now=1e9), create_csr("gpu1")
     for scope, expected in ((None, "gpu1"), (GuestScope(("model/*",)), "rejected")):

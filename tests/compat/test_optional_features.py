@@ -14,7 +14,7 @@ from storage import files
 from storage.files import FileLayer
 from tests.tools.optional_features import in_the_product, is_optional, unguarded
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 
 def test_every_optional_feature_has_a_fallback() -> None:

@@ -70,6 +70,7 @@ def got(fleet: LocalFleet, node: str, name: str) -> bytes:
     return target.read_bytes()
 
 
+@pytest.mark.ci
 def test_data_directories_of_a_killed_release_are_opened_on_another_machine(left: tuple[LocalFleet, Any]) -> None:
     fleet, expected = left
     started(fleet)

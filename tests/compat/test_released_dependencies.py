@@ -16,6 +16,7 @@ def names_of(requirements: list[str]) -> set[str]:
     return {re.split(r"[^\w.-]", requirement)[0].lower() for requirement in requirements}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "commit",
     [

@@ -57,6 +57,7 @@ def test_a_seed_that_once_found_a_bug_still_passes(seed: int) -> None:
     assert run("half-upgraded", seed=seed).violations == ()
 
 
+@pytest.mark.ci
 def test_every_second_node_runs_the_released_core() -> None:
     world = build_case(Case("half-upgraded", nodes=8))
     world.start()
@@ -67,6 +68,7 @@ def test_every_second_node_runs_the_released_core() -> None:
     assert {type(core.members).__module__ for core in old} == {f"{PACKAGE}.membership"}
 
 
+@pytest.mark.ci
 def test_the_released_core_uses_no_current_code() -> None:
     released()
     modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == PACKAGE]
@@ -78,6 +80,7 @@ def test_the_released_core_uses_no_current_code() -> None:
 # --- conversion between versions ---
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "value",
     [
@@ -96,6 +99,7 @@ def test_a_value_survives_a_round_trip(value: Any) -> None:
     assert released().back(there) == value
 
 
+@pytest.mark.ci
 def test_a_message_is_converted_by_the_codecs_of_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     frames: list[bytes] = []
     crossing = ValueMapper("protocol", PACKAGE)
@@ -131,6 +135,7 @@ def put(module: ModuleType, name: str, fields: list[Any]) -> None:
     setattr(module, name, make_dataclass(name, fields, frozen=True, namespace={"__module__": module.__name__}))
 
 
+@pytest.mark.ci
 def test_a_field_that_the_other_version_lacks_is_dropped_and_gets_its_default_on_the_way_back(versions: Any) -> None:
     earlier, later = versions
     there = ValueMapper("later", "earlier")(later.Row("a", more=9))
@@ -138,6 +143,7 @@ def test_a_field_that_the_other_version_lacks_is_dropped_and_gets_its_default_on
     assert ValueMapper("earlier", "later")(there) == later.Row("a", more=5)
 
 
+@pytest.mark.ci
 def test_a_moved_class_is_found_and_an_enum_member_is_matched_by_name(versions: Any) -> None:
     earlier, later = versions
     there = ValueMapper("earlier", "later")(earlier.Moved((earlier.Row("a"), earlier.State.GONE)))
@@ -145,11 +151,13 @@ def test_a_moved_class_is_found_and_an_enum_member_is_matched_by_name(versions: 
     assert there.rows == (later.Row("a"), later.State.GONE)
 
 
+@pytest.mark.ci
 def test_a_class_that_the_other_version_lacks_is_reported(versions: Any) -> None:
     with pytest.raises(UnknownClassError, match="earlier has no Added"):
         ValueMapper("later", "earlier")(versions[1].Added())
 
 
+@pytest.mark.ci
 def test_input_unknown_to_the_released_agent_never_reaches_its_core() -> None:
     catalog = MemoryCatalog("cluster", "a")
     core = ReleasedCore("a", bytes(16), Fleet("cluster", hosts={"a": Host("a")}), catalog, Random(1), 1)
@@ -161,6 +169,7 @@ def test_input_unknown_to_the_released_agent_never_reaches_its_core() -> None:
 # --- files ---
 
 
+@pytest.mark.ci
 def test_the_released_agent_ingests_an_unknown_file_before_replacing_it() -> None:
     fleet = Fleet("cluster", hosts={"a": Host("a")})
     disk, store = LocalDisk(MemoryCatalog("cluster", "a")), StoreDisk(bytes(16), False, 1 << 40)
@@ -173,6 +182,7 @@ def test_the_released_agent_ingests_an_unknown_file_before_replacing_it() -> Non
     assert store.files["models/a"].digest == b"u" * 32
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("public_rentals")
 def test_the_first_writer_counts_as_a_holder_when_a_released_node_puts_the_same_content() -> None:
     report = run("half-upgraded", seed=586739710743)
@@ -182,6 +192,7 @@ def test_the_first_writer_counts_as_a_holder_when_a_released_node_puts_the_same_
 # --- without git history ---
 
 
+@pytest.mark.ci
 def test_without_git_history_the_scenario_fails_with_a_one_line_error(tmp_path: Path) -> None:
     for package in ("protocol", "simulations", "node"):
         shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))

@@ -21,6 +21,7 @@ from tests.support.paths import ROOT
 pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["8068889", "679cbc4", "6661125", "4bfd290"])
 @pytest.mark.parametrize(
     "commit",

@@ -23,7 +23,7 @@ from tests.support.components.command_line import until
 from tests.support.known_faults import known_fault
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 CHART = ROOT / "deploy/helm/spore"
 OLDEST = "1.29"

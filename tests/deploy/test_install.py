@@ -18,6 +18,7 @@ pytestmark = pytest.mark.system
 INSTALL = ROOT / "deploy/ansible/roles/spore_agent/files/install.py"
 
 
+@pytest.mark.ci
 def test_a_bundle_has_a_package_for_each_requested_python_and_architecture(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

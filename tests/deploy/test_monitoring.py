@@ -14,7 +14,7 @@ from node.config import parse_fleet
 from tests.support.clusters.agents import tool
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 SPECIFICATION = importlib.util.spec_from_file_location("generate", ROOT / "deploy/monitoring/generate.py")
 assert SPECIFICATION is not None

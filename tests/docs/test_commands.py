@@ -10,6 +10,8 @@ from simulations import SCENARIOS
 from tests.docs.pages import DOCS
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.lint
+
 
 def options_of(command: click.Command) -> set[str]:
     return {

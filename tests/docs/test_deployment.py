@@ -4,9 +4,13 @@ import ast
 import inspect
 import re
 
+import pytest
+
 from tests.stress.fleet import page, sequence
 from tests.stress.fleet.forms import FORMS
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.lint
 
 PLAYBOOKS = ROOT / "deploy" / "ansible"
 

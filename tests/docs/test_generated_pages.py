@@ -8,6 +8,8 @@ from protocol.log_events import LogEvent
 from tests.support.paths import ROOT
 from tests.tools.reference import FOLDER, PAGES
 
+pytestmark = pytest.mark.lint
+
 
 @pytest.mark.parametrize("name", PAGES)
 def test_the_page_is_current(name: str) -> None:

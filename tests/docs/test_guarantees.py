@@ -9,6 +9,8 @@ import pytest
 from tests.support.guarantees import PAGE, TEST
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.lint
+
 
 @pytest.mark.parametrize(("file", "name"), sorted(set(TEST.findall(PAGE))))
 def test_the_named_test_exists(file: str, name: str) -> None:

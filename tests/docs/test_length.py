@@ -2,7 +2,11 @@
 
 import math
 
+import pytest
+
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.lint
 
 README_WORDS_MAX = 1_100  # about 1,000, with room for whole sentences
 VERSION_LINES_MAX = 100  # two screens

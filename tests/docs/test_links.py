@@ -9,6 +9,8 @@ import pytest
 from tests.docs.pages import DOCS, read
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.lint
+
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 TREES = ("protocol", "storage", "simulations", "node")
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

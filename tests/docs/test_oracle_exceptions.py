@@ -10,6 +10,8 @@ import pytest
 from tests.docs.pages import read
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.lint
+
 SECTION = read("internals/testing.md").partition("### The oracle's exceptions")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][1:]
 LINK = re.compile(r"\[([^\]]+)\]\([^)]+\)")

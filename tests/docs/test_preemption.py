@@ -8,6 +8,8 @@ from node.agent.preemption import monitor
 from protocol.fleet import OTHER_FLUSH_SECONDS, PROVIDER_FLUSH_SECONDS, WITHOUT_NOTICE
 from tests.docs.pages import read
 
+pytestmark = pytest.mark.lint
+
 PAGE = read("reference/preemption.md")
 
 

@@ -2,8 +2,12 @@
 
 import re
 
+import pytest
+
 from tests.docs.pages import DOCS
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.lint
 
 README = ROOT / "README.md"
 

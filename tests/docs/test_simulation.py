@@ -14,6 +14,8 @@ from tests.docs.pages import read
 from tests.support.components.command_line import spore
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.costly
+
 HOSTS = (ROOT / "distributed_hosts.yaml").read_text()
 
 

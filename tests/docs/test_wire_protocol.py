@@ -12,6 +12,8 @@ from protocol.wire import codec
 from protocol.wire.codec import _TABLE
 from tests.docs.pages import read, rows
 
+pytestmark = pytest.mark.lint
+
 PROTOCOL = read("internals/protocol.md")
 NUMBERS = {kind: number for number, (kind, *_) in _TABLE.items()}
 STRUCTURES = (

@@ -15,6 +15,8 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.source_files import PACKAGES, place, sources, tree
 
+pytestmark = pytest.mark.lint
+
 FUNCTION_LINES_MAX = 70  # fits on one screen
 
 # The project packages that each package may import. Only the CLI imports the simulator, for `spore simulate`.

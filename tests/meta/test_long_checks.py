@@ -13,6 +13,7 @@ import pytest
 
 from tests import conftest, tiers
 from tests.support import lengths
+from tests.support.disks.trees import write
 from tests.support.paths import ROOT
 from tests.tools import nightly, release_check
 from tests.tools.long_checks import Check, Results, run_checks
@@ -41,6 +42,55 @@ def test_a_step_runs_again_only_after_a_failure_by_name_or_for_another_version(t
     assert run("2") == (0, ["bad", "good"])
 
 
+def test_the_summary_names_the_steps_that_passed_only_on_other_product_code(tmp_path, monkeypatch, capsys):
+    checkout = tmp_path / "checkout"
+    checkout.mkdir()
+    partly_passed = tmp_path / "continued.passed"
+    continued = Check("continued", f"touch {partly_passed}; test -e {tmp_path}/fixed", passed_list=partly_passed)
+    monkeypatch.setattr(release_check, "all_steps", lambda workers: [Check("whole", "true"), continued])
+    monkeypatch.setattr(release_check, "RESULTS", tmp_path)
+    monkeypatch.setattr(release_check, "ROOT", checkout)
+    monkeypatch.setattr(release_check, "version_of", lambda root: "1")
+
+    def git(*arguments):
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
+        return subprocess.check_output(["git", *identity, *arguments], cwd=checkout, text=True).strip()
+
+    def commit(path):
+        write(checkout / path)
+        git("add", ".")
+        git("commit", "--quiet", "--message", path)
+        return git("rev-parse", "--short=8", "HEAD")
+
+    def run(*names):
+        """Return the revisions of each passed step, and the steps to repeat."""
+        monkeypatch.setattr("sys.argv", ["release_check", *names])
+        release_check.main()
+        output = capsys.readouterr().out
+        return dict(re.findall(r"(\w+) +passed in \d+ s on (.+)", output)), re.findall(r'STEPS="(.+)"', output)
+
+    git("init", "--quiet")
+    first = commit("node/first.py")
+    assert run() == ({"whole": first}, [])
+    commit("tests/test_more.py")
+    commit("README.md")
+    assert run("whole")[1] == []
+
+    fix = commit("node/fix.py")
+    (tmp_path / "fixed").touch()
+    revisions, outdated = run()
+    assert revisions["continued"] == f"{first} {fix}"
+    assert outdated == ["whole continued"]
+    partly_passed.unlink()
+    assert run("whole", "continued") == ({"whole": fix, "continued": fix}, [])
+
+    uncommitted = write(checkout / "node/uncommitted.py")
+    assert run("whole") == ({"whole": f"{fix}+uncommitted", "continued": fix}, ["whole continued"])
+    uncommitted.unlink()
+    assert run()[1] == ["whole"]
+
+
+@pytest.mark.costly
 def test_a_failed_step_continues_with_the_tests_that_have_not_passed(tmp_path):
     (tmp_path / "test_step.py").write_text(
         "import os\n"
@@ -93,8 +143,16 @@ def pytest_runs(commands):
             yield SimpleNamespace(option=option), {ROOT / word for word in rest if word.startswith("tests/")}
 
 
-@pytest.mark.parametrize("markers", [(), (pytest.mark.root,), (pytest.mark.soak,)], ids=["plain", "root", "soak"])
-def test_some_command_runs_every_test_whatever_its_markers(markers):
+def marker_sets(path):
+    """Yield sets of markers that a test in this file may have. A system marker may also be imported."""
+    of_file = tiers.markers_of_file(path)
+    yield from (of_file, of_file | {"root"}, of_file | {"soak"})
+    for name in tiers.markers_in(path) & {"lint", "costly", "ci", "deadline"}:
+        yield from (of_file | {name}, of_file | {name, "root"})
+
+
+@pytest.mark.lint
+def test_some_command_runs_every_test_whatever_its_markers():
     """The nightly checks have one command for each file in which pytest finds tests with `nightly.TESTS`."""
     recipes = re.findall(r"^\t\$\(PYTEST\).*", (ROOT / "Makefile").read_text(), re.MULTILINE)
     checks = [*nightly.all_checks([""]), *release_check.all_steps(1)]
@@ -102,6 +160,7 @@ def test_some_command_runs_every_test_whatever_its_markers(markers):
     for path in (ROOT / "tests").rglob("test_*.py"):
         configs = [config for config, files in runs if not files or path in files]
         configs = [config for config in configs if not conftest.pytest_ignore_collect(path, config)]
-        of_file = [getattr(pytest.mark, name) for name in tiers.markers_of_file(path)]
-        item = SimpleNamespace(path=path, name="test_any", iter_markers=[*markers, *of_file].copy)
-        assert any(conftest.is_selected(item, config) for config in configs), path
+        for names in marker_sets(path):
+            markers = [getattr(pytest.mark, name) for name in names]
+            item = SimpleNamespace(path=path, name="test_any", iter_markers=markers.copy)
+            assert any(conftest.is_selected(item, config) for config in configs), (path, names)

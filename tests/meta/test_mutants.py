@@ -10,6 +10,8 @@ sys.path.insert(0, str(ROOT / "tests/mutants"))
 
 from run import Mutant, all_mutants
 
+pytestmark = pytest.mark.lint
+
 
 @pytest.mark.parametrize("mutant", all_mutants(), ids=lambda mutant: mutant.name)
 def test_each_mutant_matches_exactly_once_and_produces_valid_code(mutant: Mutant) -> None:

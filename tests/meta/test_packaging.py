@@ -68,6 +68,7 @@ def test_the_command_is_installed_and_can_be_called() -> None:
     assert callable(command.load())
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["protocol.py", "simulations*"])
 @pytest.mark.system
 @pytest.mark.parametrize("shadow", ["node.py", "protocol.py", "storage/__init__.py", "simulations/__init__.py"])
@@ -112,6 +113,7 @@ def imported() -> dict[str, str]:
     return {name: by for name, by in found.items() if name not in sys.stdlib_module_names and name not in PACKAGES}
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_every_library_that_is_imported_is_declared() -> None:
     known = declared(PROJECT["project"]["dependencies"]) | BROUGHT_ALONG
@@ -136,6 +138,7 @@ def test_the_required_psutil_needs_only_the_process_entries_of_proc() -> None:
     assert tuple(map(int, found.removeprefix("psutil>=").split("."))) >= (7, 1)
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
 def test_process_metrics_can_be_read_when_proc_shows_only_processes() -> None:
@@ -153,6 +156,7 @@ f = open(sys.argv[1])
 print(writer_of(f.fileno()).name)"""
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
 def test_the_unit_lets_the_agent_see_that_another_user_is_writing(tmp_path: Path) -> None:
@@ -169,6 +173,7 @@ def test_the_unit_lets_the_agent_see_that_another_user_is_writing(tmp_path: Path
     assert (done.stdout, done.stderr) == ("PRESENT\n", "")
 
 
+@pytest.mark.costly
 def test_a_backport_beside_the_packages_does_not_hide_the_standard_library(tmp_path):
     for package in PACKAGES:
         (tmp_path / package).symlink_to(ROOT / package)

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.lint
+
 ROOT = Path(__file__).parents[2]
 VALUE = "\0"  # stands for any value that is inserted into a text
 SUBCOMMANDS = "|".join(path.stem for path in (ROOT / "node/cli/cmd").glob("[a-z]*.py"))

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import ast
 
+import pytest
+
 from tests.support.source_files import place, sources, tree
+
+pytestmark = pytest.mark.lint
 
 REMOVING_CALLS = (
     "unlink",

@@ -24,11 +24,13 @@ def test_every_class_is_printed_and_only_the_harmless_ones_pass(failure, capsys)
     assert f"({failure.value}): safety 1\n" in output
 
 
+@pytest.mark.costly
 def test_an_exception_is_unclassified(monkeypatch):
     monkeypatch.setattr(World, "run", lambda world: 1 // 0)
     assert "ZeroDivisionError" in seeds.findings_of(1)["unclassified"]
 
 
+@pytest.mark.costly
 def test_waste_hides_neither_a_loss_nor_missing_records(monkeypatch):
     def run(world):
         world.oracle.violation("a needless offer", Failure.WASTE)

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.lint
+
 TESTS = ROOT / "tests"
 IMPORT = re.compile(r"^ *(?:from (?:tests|\.)\S* import (?:\([^)]*\)|.*)|import tests\b.*)", re.MULTILINE)
 

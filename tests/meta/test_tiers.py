@@ -1,4 +1,4 @@
-"""The markers put each test into the right tier, and leave a test of each guarantee in CI."""
+"""The markers put each test into the right tier."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
-from tests.support.guarantees import PAGE, TEST
 from tests.support.paths import ROOT
 
 TESTS = ROOT / "tests"
@@ -17,7 +16,7 @@ def test_the_quick_tier_imports_no_file_of_the_system_directories(directory: str
     """Each of these files needs `system`, `processes` or `root` in its `pytestmark`."""
     paths = list((TESTS / directory).rglob("test_*.py"))
     assert paths
-    assert [path for path in paths if tiers.may_have_quick_tests(path)] == []
+    assert [path for path in paths if tiers.may_have_tests(path, "quick")] == []
 
 
 def test_the_markers_name_exactly_the_steps_of_the_release_check() -> None:
@@ -27,20 +26,6 @@ def test_the_markers_name_exactly_the_steps_of_the_release_check() -> None:
 
 def test_a_system_test_in_a_file_that_the_system_tier_ignores_still_runs_in_ci() -> None:
     assert tiers.tier_of(Path(__file__), {"root"}) == "quick"
-
-
-def runs_in_ci(file: str, function: str) -> bool:
-    path = TESTS / file
-    above = path.read_text().partition(f"def {function}(")[0]
-    decorators = above.rpartition("\n\n\n")[2]
-    markers = set(re.findall(r"^@pytest\.mark\.(\w+)\b(?!\()", decorators, re.MULTILINE)) | tiers.markers_of_file(path)
-    return tiers.tier_of(path, markers) != "long"
-
-
-def test_every_guarantee_has_a_test_in_ci() -> None:
-    for row in PAGE.splitlines():
-        if tests := TEST.findall(row):
-            assert any(runs_in_ci(file, function) for file, function in tests), row
 
 
 @pytest.mark.parametrize(

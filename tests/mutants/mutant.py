@@ -24,6 +24,10 @@ class Mutant:
     new: str
     command: str
 
+    @property
+    def pytest_arguments(self) -> str:
+        return self.command.partition("seeds ")[0].strip()
+
 
 LOSING = "Losing data"
 CORRUPTING = "Corrupting data"

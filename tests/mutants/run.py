@@ -1,12 +1,12 @@
 """Apply each mutant to a copy of the code and check that a test or the simulator catches it.
 
-    python tests/mutants/run.py [--workers N] [WORDS…] [--of MODULE…]
+    python tests/mutants/run.py [--workers N] [--random COUNT] [WORDS…] [--of MODULE…]
 
 WORDS select the mutants whose heading, name and command together contain all of them. MODULE is a file in this
 directory, without its suffix.
 
-Every command must also pass on the unmodified code. Exits with 1 if a mutant survives. The simulator must report a
-violation in two seeds, because a single one may be chance.
+A command runs only the tests that CI runs, and must also pass on the unmodified code. Exits with 1 if a mutant
+survives. The simulator must report a violation in two seeds, because a single one may be chance.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import os
+import random
 import re
 import shlex
 import shutil
@@ -92,7 +93,7 @@ def commands(line: str, tree: Path, noticed: int) -> list[list[str]]:
     tests, _, seeds = line.partition("seeds ")
     found = []
     if tests.strip():
-        plain = ["-q", "-p", "no:cacheprovider", "-p", "no:benchmark"]
+        plain = ["-q", "-p", "no:cacheprovider", "-p", "no:benchmark", "--in-ci"]
         found.append([sys.executable, "-m", "pytest", *plain, *shlex.split(tests)])
     if seeds:
         found.append([sys.executable, "-c", SEEDS, seeds, str(tree), str(noticed)])
@@ -169,9 +170,9 @@ def is_selected(mutant: Mutant, words: list[str]) -> bool:
     return all(word.lower() in description for word in words)
 
 
-def main(words: list[str], modules: list[str], workers: int) -> int:
+def main(words: list[str], modules: list[str], workers: int, count: int | None) -> int:
     chosen = [mutant for module in modules for mutant in all_mutants(module) if is_selected(mutant, words)]
-    chosen = sampled(chosen)
+    chosen = sampled(chosen) if count is None else random.sample(chosen, min(count, len(chosen)))
     pending: dict[str, list[Mutant]] = {}  # by command
     for mutant in chosen:
         pending.setdefault(mutant.command, []).append(mutant)
@@ -190,5 +191,6 @@ if __name__ == "__main__":
     options.add_argument("words", nargs="*")
     options.add_argument("--of", nargs="*", choices=sorted(path.stem for path in Path(__file__).parent.glob("*.py")))
     options.add_argument("--workers", type=int, default=WORKERS)
+    options.add_argument("--random", type=int, metavar="COUNT", help="draw this many of the selected mutants")
     arguments = options.parse_args()
-    sys.exit(main(arguments.words, arguments.of or ["*"], arguments.workers))
+    sys.exit(main(arguments.words, arguments.of or ["*"], arguments.workers, arguments.random))

@@ -35,6 +35,7 @@ def test_stamps_of_one_millisecond_count_up() -> None:
     assert stamps == list(range(stamps[0], stamps[0] + 1_000))
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.lists(times, min_size=1))
 def test_stamps_rise_and_are_never_used_again_however_the_wall_clock_jumps(wall: list[int]) -> None:

@@ -23,6 +23,7 @@ SETS = st.sets(st.integers(0, 300))
 AT = Position("00000000000000ab", 7)
 
 
+@pytest.mark.costly
 @given(SETS, SETS, st.integers(0, 300))
 def test_numbers_behave_like_sets(a, b, limit):
     assert list(Numbers.of(a)) == sorted(a)
@@ -35,6 +36,7 @@ def test_numbers_behave_like_sets(a, b, limit):
     assert set(Numbers.of(a).below(limit)) == {n for n in a if n < limit}
 
 
+@pytest.mark.costly
 @given(SETS, st.integers(8, 60))
 def test_widening_keeps_every_number_and_fits_the_limit(numbers, characters):
     widened = Numbers.of(numbers).widened(characters)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ from protocol.multimap import Multimap
 STEPS = st.lists(st.tuples(st.booleans(), st.integers(0, 2), st.integers(0, 3)), max_size=40)
 
 
+@pytest.mark.costly
 @given(STEPS)
 def test_it_returns_the_remaining_values_in_insertion_order(
     steps: list[tuple[bool, int, int]],

@@ -95,6 +95,7 @@ def test_the_bounds_are_counted_in_bytes_and_are_inclusive() -> None:
         check_path(longest[:100] + "/" + longest[100:])
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(anything)
 def test_a_path_that_passes_stays_below_its_root(path: str) -> None:
@@ -233,6 +234,7 @@ def test_every_local_name_is_published_below_the_root_and_outside_the_reserved_d
     assert published == (f"{PEERS_FOLDER}/{origin}/{path}" if others else path)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(anything, nodes, nodes, st.booleans())
 def test_every_received_name_is_published_below_the_root_or_refused(

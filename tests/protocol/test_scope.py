@@ -89,6 +89,7 @@ def test_unusable_globs_are_rejected(globs: list[str]) -> None:
         guest_scope(globs, [], None, KINDS)
 
 
+@pytest.mark.costly
 @seed(1)
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.text('ab/*[]?."\\é ', max_size=8), max_size=3), st.integers(0, 60), st.text('[]",1{a', max_size=3))

@@ -16,6 +16,7 @@ def split_by(program, line):
     return os.fsdecode(done.stdout).split("\0")[:-1]
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None)
 @given(st.lists(WORDS, min_size=1, max_size=8))
 @example(["best $(echo 2).pth", "it's `echo 2`", "", "a\n"])

@@ -15,6 +15,8 @@ from simulations.workloads.options import Options, with_writes
 from simulations.workloads.script import Write
 from simulations.world import World
 
+pytestmark = pytest.mark.costly
+
 ROLES = {"player": "selfplay", "trainer": "training", "other": "coordinator"}
 GAME = "game/player0/games/one.db"
 HOPS_MS = 800  # an urgent row crosses this fleet in less

@@ -29,6 +29,7 @@ def wait(world: World, duration_ms: int) -> None:
     world.schedule.run_until(world.schedule.now_ms + duration_ms)
 
 
+@pytest.mark.costly
 @gc_disabled()
 def test_a_configuration_and_a_revocation_reach_sixty_nodes_within_two_virtual_seconds() -> None:
     world, configurations = started(60, seed=1, domains=4)
@@ -88,6 +89,7 @@ def concurrent_applies(seed: int) -> int:
     return len(lost)
 
 
+@pytest.mark.costly
 def test_concurrent_applies_with_partitions_converge() -> None:
     assert sum(map(concurrent_applies, range(5))) > 0
 

@@ -100,6 +100,7 @@ def test_traffic_in_an_idle_cluster_is_reported(world: World) -> None:
     assert world.inspection.traffic(5 * 6 * 2_060, 6_000) == "an idle node sends 2060 bytes a second"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("writes_rows", [False, True])
 def test_endless_traffic_is_reported_even_if_nodes_keep_writing_rows(world: World, monkeypatch, writes_rows) -> None:
     def send() -> None:
@@ -129,6 +130,7 @@ def test_a_flood_of_waste_does_not_hide_a_later_violation(world: World) -> None:
     assert [failure.blocks for failure in world.oracle.failures] == [False, True]
 
 
+@pytest.mark.costly
 def test_runs_request_missing_rows_so_the_check_is_not_vacuous() -> None:
     world = build("partition", None, 1)
     world.options = replace(world.options, heal_ms_max=200_000)

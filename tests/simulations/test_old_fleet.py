@@ -10,6 +10,8 @@ from simulations.checks import oracle
 from simulations.checks.failures import Failure
 from simulations.scenarios import build
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.mark.slow(cases=["2", "3", "4"])
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])

@@ -34,6 +34,7 @@ def points(line: ElementTree.Element) -> list[tuple[float, float]]:
     return [(float(x), float(y)) for x, y in pairs]
 
 
+@pytest.mark.costly
 def test_a_run_is_drawn_as_three_panels_with_units_and_its_command() -> None:
     svg = drawn(Case("convergence", nodes=4))
     said = words(svg)
@@ -44,11 +45,13 @@ def test_a_run_is_drawn_as_three_panels_with_units_and_its_command() -> None:
         assert curve in said
 
 
+@pytest.mark.costly
 def test_the_same_run_gives_the_same_picture() -> None:
     case = Case("convergence", nodes=3, seed=2)
     assert ElementTree.tostring(drawn(case)) == ElementTree.tostring(drawn(case))
 
 
+@pytest.mark.costly
 def test_nothing_is_drawn_outside_of_the_page() -> None:
     svg = drawn(Case("partition", seed=2))
     _, _, width, height = (float(part) for part in svg.attrib["viewBox"].split())
@@ -102,6 +105,7 @@ def test_the_ideal_curve_doubles_each_hop(nodes: int, hops: int) -> None:
     assert [share for _, share in ideal] == sorted(share for _, share in ideal)
 
 
+@pytest.mark.costly
 def test_the_command_writes_the_file_and_the_file_names_the_command(tmp_path: Path) -> None:
     target = tmp_path / "run.svg"
     done = CliRunner().invoke(spore, ["simulate", "convergence", "--nodes", "3", "--plot", str(target)])
@@ -111,6 +115,7 @@ def test_the_command_writes_the_file_and_the_file_names_the_command(tmp_path: Pa
     assert re.search(r"PASSED: \d+ artifacts accepted, none lost \(3 nodes\)", said)
 
 
+@pytest.mark.costly
 def test_an_unwritable_file_gives_a_one_line_error(tmp_path: Path) -> None:
     words = ["simulate", "convergence", "--nodes", "3", "--plot", str(tmp_path / "no" / "run.svg")]
     done = CliRunner().invoke(spore, words)

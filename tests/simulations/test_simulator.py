@@ -46,6 +46,7 @@ def assert_kept(report: Report) -> None:
     assert report.accepted >= 5, f"{report.reproduce} accepted next to nothing and proves nothing"
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["crash-8", "disk-full-4"])
 @pytest.mark.system
 @pytest.mark.parametrize(("scenario", "seeds"), [("first-light", 5), ("crash", 8), ("disk-full", 4)])
@@ -72,6 +73,7 @@ def test_many_more_seeds_break_no_promise(scenario: str, first: int, last: int) 
         assert_kept(run(scenario, seed=seed))
 
 
+@pytest.mark.costly
 def test_without_faults_records_spread_in_logarithmic_hops() -> None:
     report = run("convergence", seed=1)
     assert_kept(report)
@@ -153,6 +155,7 @@ def test_a_seed_that_found_a_bug_stays_clean(scenario: str, nodes: int | None, s
     assert_kept(run(scenario, nodes, seed))
 
 
+@pytest.mark.costly
 def test_a_cluster_from_a_hosts_file_can_be_simulated() -> None:
     hosts_file = ROOT / "distributed_hosts.yaml"
     report = run("first-light", seed=1, fleet=load_fleet(hosts_file), hosts="distributed_hosts.yaml")
@@ -161,6 +164,7 @@ def test_a_cluster_from_a_hosts_file_can_be_simulated() -> None:
     assert report.reproduce == "spore simulate first-light --hosts distributed_hosts.yaml --seed 1"
 
 
+@pytest.mark.costly
 def test_a_report_names_the_command_that_reproduces_it() -> None:
     report = run("convergence", 3, 7)
     assert report.reproduce == "spore simulate convergence --nodes 3 --seed 7"

@@ -21,6 +21,7 @@ def broadcast(nodes: int, seed: int, gigabytes: int = 4, deaths: int = 0) -> tup
     return world, world.clients.figures()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_broadcast_takes_little_more_than_the_minimum_time(seed: int) -> None:
     world, figures = broadcast(8, seed)
@@ -30,6 +31,7 @@ def test_a_broadcast_takes_little_more_than_the_minimum_time(seed: int) -> None:
     assert figures["source_sent"] <= 1.6  # the source also fills gaps after sending everything once
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("public_rentals")
 def test_a_dying_receiver_barely_delays_the_others() -> None:
     world, figures = broadcast(8, 3, deaths=1)

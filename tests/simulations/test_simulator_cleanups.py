@@ -9,6 +9,8 @@ from protocol.maintenance.temporary_names import TemporaryNames
 from protocol.values import RENAMED_MARK, SPACE_MARK, STREAMED_MARK
 from simulations.scenarios import Case, build_case, run_case
 
+pytestmark = pytest.mark.costly
+
 CASE = Case("cleanups", seed=6)
 MARKS = (SPACE_MARK, STREAMED_MARK, RENAMED_MARK)
 

@@ -16,6 +16,8 @@ from simulations.world import World, gc_disabled
 from tests.support.core.rentals import GRACE_SECONDS, Rental, draw_rental
 from tests.support.known_faults import known_fault
 
+pytestmark = pytest.mark.costly
+
 PAYLOAD_SHARE = 0.955  # the rest of a link carries the headers of Ethernet, IP, TCP and TLS
 FLUSH_MS = int((GRACE_SECONDS * (1 - EXIT_SHARE) + OVERTIME_SECONDS) * 1000)
 START_MS = 5_000  # by then the nodes have connected

@@ -70,6 +70,7 @@ def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
     assert point not in finished(SHORT).env.bites
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("field", "value", "point"),
     [
@@ -95,6 +96,7 @@ def test_every_fault_has_a_name() -> None:
     assert [getattr(only(options, ()), field) for field in RATES.values()] == [0] * len(RATES)
 
 
+@pytest.mark.costly
 def test_a_storm_destroys_every_ephemeral_machine_and_notifies_half() -> None:
     options = replace(SHORT, nodes=9, shape=Shape(ephemeral_share=1 / 3), storm=True, busy_ms=25_000)
     world = finished(options)
@@ -104,6 +106,7 @@ def test_a_storm_destroys_every_ephemeral_machine_and_notifies_half() -> None:
     assert world.env.bites["notice_given"] == 1
 
 
+@pytest.mark.costly
 def test_an_upgrade_restarts_every_node_and_peers_tolerate_unknown_fields() -> None:
     world = finished(replace(SHORT, upgrade=True, busy_ms=40_000, operations=40))
     assert all(node.newer for node in world.nodes.values())
@@ -243,6 +246,7 @@ def test_a_cut_of_one_way_stops_one_way_only() -> None:
     assert fault_state.passes("a", "b")
 
 
+@pytest.mark.costly
 def test_a_cut_separates_only_its_two_sides() -> None:
     world = started(6)
     names = sorted(world.nodes)
@@ -380,6 +384,7 @@ def test_shapes_of_fleets() -> None:
     assert all(len({fleet.host(name).own_domain for name in members}) == 1 for members in groups.values())
 
 
+@pytest.mark.costly
 def test_a_script_partitions_the_cluster_and_heals_it() -> None:
     world = finished(replace(SHORT, script=(Action("halve", 2_000, 6_000),)))
     assert world.env.bites["partition_cut"] > 0

@@ -15,6 +15,8 @@ from simulations.workloads.options import LARGE_FLEET, Options
 from simulations.world import World
 from tests.support.lengths import scaled
 
+pytestmark = pytest.mark.costly
+
 QUIET = Options(nodes=30, operations=0, busy_ms=8_000, settled=True)
 
 

@@ -46,12 +46,14 @@ def lag_seconds(world):
     return lag.max_seconds
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 6))])
 @pytest.mark.parametrize(("hubs", "players", "writer"), [(3, 30, "t0"), (3, 10, "p1"), (1, 2, "p1"), (1, 14, "t0")])
 def test_a_small_model_reaches_every_player_within_five_seconds(hubs, players, writer, seed):
     assert lag_seconds(started(hubs, players, GAMES, models(writer), seed=seed)) <= LAG_SECONDS_MAX
 
 
+@pytest.mark.costly
 def test_players_get_models_from_the_last_hub():
     world = started(3, 10, GAMES, models("t0"), first_write_ms=35_000)
     world.schedule.run_until(5_000)
@@ -70,6 +72,7 @@ def test_a_player_is_served_if_it_or_a_hub_is_upgraded(older, monkeypatch):
     assert lag_seconds(started(3, 10, GAMES, models("t0"))) <= LAG_SECONDS_MAX
 
 
+@pytest.mark.costly
 def test_a_player_gets_each_row_from_two_hubs_and_few_players_return_it():
     world = started(5, 20, models("t0"))
     world.schedule.run_until(5_000)

@@ -104,6 +104,7 @@ def test_a_shared_root_gets_the_files_that_any_of_its_hosts_wants() -> None:
     assert "rollouts/a" in world.nodes["node-02"].store.files
 
 
+@pytest.mark.costly
 def test_newest_also_limits_what_a_host_fetches_for_another_on_its_root() -> None:
     fleet = generate_fleet(Random(1), 7, Shape(shared_kinds=True))
     hosts = {name: replace(host, role="training") for name, host in fleet.hosts.items()}
@@ -145,6 +146,7 @@ def test_a_new_machine_gets_the_model_of_a_predecessor_whose_clock_was_ahead() -
     assert "models/a.pth" in node.store.files
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "case",
     [

@@ -28,6 +28,7 @@ def self_play_fleet(random: Random) -> Fleet:
     return replace(fleet, hosts=hosts, kinds=kinds)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("scenario", ["crash", "partition"])
 def test_players_end_with_the_trainers_last_whole_model(scenario: str, seed: int) -> None:

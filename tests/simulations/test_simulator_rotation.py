@@ -11,6 +11,8 @@ from protocol.replication.deletion import Deletions
 from protocol.values import ROTATED_MARK, Record
 from simulations.scenarios import Case, build_case, run_case
 
+pytestmark = pytest.mark.costly
+
 CASE = Case("checkpoints", seed=1, nodes=4, operations=10)
 
 

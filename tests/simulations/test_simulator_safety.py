@@ -145,6 +145,7 @@ def test_a_replication_settles_on_a_node_whose_root_was_replaced() -> None:
     assert run("safety", seed=103322).passed
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("public_rentals")
 def test_a_row_that_every_node_has_is_no_difference() -> None:
     assert run("safety", seed=103309).passed
@@ -161,11 +162,13 @@ def test_a_root_may_vanish_while_a_fetched_file_is_committed() -> None:
     assert run("safety", seed=391).passed
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("public_rentals")
 def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image() -> None:
     assert run("safety", seed=745).passed
 
 
+@pytest.mark.costly
 @pytest.mark.slow(cases=["the origin cannot write its file"])
 @pytest.mark.parametrize(
     "seed",

@@ -10,6 +10,7 @@ from protocol.gossip.batching import Batches
 from simulations import run
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "seed", [7, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (3, 5, 28, 43, 120, 310))]
 )

@@ -27,6 +27,7 @@ WEIGHTS = tuple(Random(index).randbytes(MINIATURE_BYTES) for index in range(CHUN
 TRAINED = tuple(changed(chunk, 1, Random(chunk)) for chunk in WEIGHTS)
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["swarm-*"])
 @pytest.mark.system
 @pytest.mark.parametrize(
@@ -111,6 +112,7 @@ def test_the_origin_withdraws_the_speculative_uploads_of_a_deleted_file(world: W
     assert uploaded(world) == set()
 
 
+@pytest.mark.costly
 def test_the_speculative_uploads_of_a_dead_origin_expire(world: World) -> None:
     grow(world, WEIGHTS)
     world.nodes["a"].vanish()
@@ -130,6 +132,7 @@ def saved_twice(world: World) -> set[str]:
     return holders(world, first)
 
 
+@pytest.mark.costly
 def test_slightly_changed_weights_are_sent_as_deltas_to_the_previous_holders(world: World) -> None:
     before = saved_twice(world)
     digest = close(world, TRAINED)
@@ -137,6 +140,7 @@ def test_slightly_changed_weights_are_sent_as_deltas_to_the_previous_holders(wor
     assert holders(world, digest) == before
 
 
+@pytest.mark.costly
 def test_a_corrupt_delta_base_causes_whole_chunks_to_be_sent_without_a_penalty(world: World) -> None:
     for name in saved_twice(world):
         world.nodes[name].store.rotten[digest_of(WEIGHTS)] = {7: TRAINED[8]}

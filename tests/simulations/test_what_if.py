@@ -46,12 +46,14 @@ def test_a_swarm_of_seeds_breaks_no_promise(first: int) -> None:
         assert report.coverage == 1.0
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("public_rentals")
 def test_a_leaving_node_may_list_a_conflict_copy_under_its_new_name() -> None:
     """The first name was deleted just before."""
     assert run("swarm", seed=700186).violations == ()
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["spot-storm", "nfs-fleet", "deletes", "rolling-restart", "flaky-wan"])
 @pytest.mark.system
 @pytest.mark.parametrize(
@@ -124,6 +126,7 @@ def test_an_invalid_request_is_rejected_with_a_one_line_error(request_: Request,
     assert request_.text in str(refused.value)
 
 
+@pytest.mark.costly
 def test_a_what_if_run_without_faults_loses_nothing() -> None:
     report = run_case(what_if(fleet_of("a", "b", "c")))
     assert (report.lost, report.losses, report.violations, report.at_risk) == (0, (), (), 0)
@@ -131,6 +134,7 @@ def test_a_what_if_run_without_faults_loses_nothing() -> None:
     assert report.accepted == 12
 
 
+@pytest.mark.costly
 def test_killed_hosts_are_gone_and_the_others_make_new_copies() -> None:
     case = what_if(fleet_of("a", "b", "c", "d"), Request("kill", "d:30"))
     world = build_case(case)
@@ -141,6 +145,7 @@ def test_killed_hosts_are_gone_and_the_others_make_new_copies() -> None:
     assert run_case(case).lost == 0  # everything was replicated by then
 
 
+@pytest.mark.costly
 def test_an_artifact_whose_holders_all_die_is_reported_as_lost() -> None:
     case = what_if(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     report = run_case(case)
@@ -153,6 +158,7 @@ def test_an_artifact_whose_holders_all_die_is_reported_as_lost() -> None:
         assert loss.accepted_seconds < 90
 
 
+@pytest.mark.costly
 def test_an_artifact_whose_origin_dies_before_replication_is_reported_as_lost() -> None:
     slow = fleet_of("a", "b", "c", "d")
     hosts = {name: replace(host, bandwidth_limit=Bandwidth.megabytes(1)) for name, host in slow.hosts.items()}
@@ -163,6 +169,7 @@ def test_an_artifact_whose_origin_dies_before_replication_is_reported_as_lost() 
     assert all(loss.why.code is Code.UNDER_REPLICATED for loss in undelivered)
 
 
+@pytest.mark.costly
 def test_a_setting_that_prevents_the_loss_is_found() -> None:
     case = what_if(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     found = remedies(case, run_case(case))
@@ -171,6 +178,7 @@ def test_a_setting_that_prevents_the_loss_is_found() -> None:
     assert remedies(case, replace(run_case(case), lost=0)) == ()
 
 
+@pytest.mark.costly
 def test_progress_is_reported_from_the_start_and_does_not_change_the_run() -> None:
     case, heard = what_if(fleet_of("a", "b", "c"), Request("kill", "a:20")), list[tuple[float, float]]()
     watched = run_case(replace(case, watch=lambda at, busy: heard.append((at, busy))))
@@ -179,12 +187,14 @@ def test_progress_is_reported_from_the_start_and_does_not_change_the_run() -> No
     assert max(later[0] - earlier[0] for earlier, later in pairwise(heard)) <= 0.25
 
 
+@pytest.mark.costly
 def test_a_full_host_rejects_its_own_puts_and_replicas_go_elsewhere() -> None:
     report = run_case(what_if(fleet_of("a", "b", "c", "d"), Request("fill", "b")))
     assert report.refused > 0
     assert (report.lost, report.violations, report.at_risk) == (0, (), 0)
 
 
+@pytest.mark.costly
 def test_the_cluster_converges_after_a_partition_of_two_hosts() -> None:
     case = what_if(fleet_of("a", "b", "c", "d"), Request("partition", "a|b:5-25"))
     report = run_case(case)
@@ -192,6 +202,7 @@ def test_the_cluster_converges_after_a_partition_of_two_hosts() -> None:
     assert (report.coverage, report.lost, report.violations) == (1.0, 0, ())
 
 
+@pytest.mark.costly
 def test_a_shared_root_outlives_its_machines() -> None:
     fleet = fleet_of("a", "b", "c", "d")
     shared = {name: replace(fleet.hosts[name], nfs_group="a", domain="domain-1") for name in ("a", "b")}
@@ -202,6 +213,7 @@ def test_a_shared_root_outlives_its_machines() -> None:
     assert not world.oracle.violations  # which requires that b serves the copies of a
 
 
+@pytest.mark.costly
 def test_the_workload_does_not_depend_on_the_settings() -> None:
     names = []
     for copies in (1, 2):
@@ -256,6 +268,7 @@ def failing(case: Case) -> Report:
     return replace(good(), violations=lines, reproduce=case.command)
 
 
+@pytest.mark.costly
 def test_a_failing_case_is_shrunk_to_its_minimum() -> None:
     case = Case("crash", seed=3, nodes=12)
     small, report = shrink(case, failing(case), failing)
@@ -276,6 +289,7 @@ def test_a_smaller_case_that_breaks_another_rule_is_not_taken() -> None:
     assert shrink(case, found, other) == (case, found)
 
 
+@pytest.mark.costly
 def test_rules_are_violations_without_times_names_and_numbers() -> None:
     report = replace(good(), violations=("at 10 ms: node-01 told 3 lies",))
     assert rules(report) == rules(replace(report, violations=("at 99 ms: node-02 told 4 lies",)))
@@ -302,6 +316,7 @@ def test_the_text_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     assert f"--hosts {hosts} --kill '[hv]*:20' --kill 'nebius*:21' --operations 3 --seed 1" in result.stdout
 
 
+@pytest.mark.costly
 def test_the_json_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts.yaml"
     there = ", ".join(f"{name}: {{address: 10.0.0.{at}, domain: {name}}}" for at, name in enumerate("abcd", 1))
@@ -317,6 +332,7 @@ def test_the_json_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     assert facts["shrunk"] is None
 
 
+@pytest.mark.costly
 def test_losses_are_printed_before_the_time_limited_search_for_remedies(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts.yaml"
     there = ", ".join(f"{name}: {{address: 10.0.0.{at}, domain: {name}}}" for at, name in enumerate("abcd", 1))
@@ -329,6 +345,7 @@ def test_losses_are_printed_before_the_time_limited_search_for_remedies(tmp_path
     assert re.fullmatch(r"FAILED: \d+ artifacts accepted, \d+ would have been lost", result.stdout.splitlines()[-1])
 
 
+@pytest.mark.costly
 def test_a_passing_what_if_run_exits_with_0() -> None:
     result = simulate("--hosts", str(HOSTS), "--fill", "vultr-sp-1")
     assert result.exit_code == 0

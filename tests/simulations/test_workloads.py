@@ -62,6 +62,7 @@ def test_every_write_is_counted_in_the_lags_the_traffic_and_the_disks(tmp_path: 
     assert sum(host["sent_bytes"] for host in report["hosts"]) == pytest.approx(9e6, rel=0.02)
 
 
+@pytest.mark.costly
 def test_a_partition_shows_in_the_lag_and_is_not_cut_short(tmp_path: Path) -> None:
     report = report_of(tmp_path, "--write p:game:20kB:3s --seconds 6 --partition p|t*:5-30")
     assert report["converged"]
@@ -76,6 +77,7 @@ def test_hosts_without_an_address_converge_through_a_relay(tmp_path: Path) -> No
     assert relay["sent_bytes"] == relay["received_bytes"] > relay["disk_bytes"]
 
 
+@pytest.mark.costly
 def test_the_run_waits_for_a_writer_to_replace_the_parts_of_its_destroyed_holders() -> None:
     fleet = load_fleet(Path(__file__).parents[2] / "distributed_hosts.yaml")
     writes = (read_write("role=selfplay:game:20kB:5s"),)
@@ -83,11 +85,13 @@ def test_the_run_waits_for_a_writer_to_replace_the_parts_of_its_destroyed_holder
     assert (report.converged, report.obstacles, report.violations) == (True, (), ())
 
 
+@pytest.mark.costly
 def test_a_database_is_compacted_and_pruned(tmp_path: Path) -> None:
     trainer = report_of(tmp_path, "--write p:game:20kB:2s:database=70MiB --seconds 170")["hosts"][1]
     assert (70 << 20) + 84 * 20_000 < trainer["disk_bytes"] < trainer["received_bytes"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("line", "settings", "code", "says"),
     [
@@ -121,6 +125,7 @@ def test_missing_convergence_is_reported_but_passes_without_the_option(tmp_path:
     assert result.stdout.endswith("none lost, but the cluster did not converge\n")
 
 
+@pytest.mark.costly
 def test_late_convergence_fails_and_the_printed_command_repeats_it(tmp_path: Path) -> None:
     line = "--write t1:model:20MB:1m --seconds 3 --disk 9GB --converge-within 5"
     report = report_of(tmp_path, line, t1={"bandwidth_limit": "1 MB/s"})
@@ -138,6 +143,7 @@ def test_a_shrunk_workload_is_a_valid_command() -> None:
     assert smallest == replace(case, seconds=4)  # --write excludes --operations
 
 
+@pytest.mark.costly
 def test_a_resend_loop_is_not_blamed_on_the_uplink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     on_arrived = Inbound.on_arrived
 
@@ -150,6 +156,7 @@ def test_a_resend_loop_is_not_blamed_on_the_uplink(tmp_path: Path, monkeypatch: 
     assert "times without a fault" in report["violations"][0]
 
 
+@pytest.mark.costly
 def test_an_uplink_that_has_drained_excuses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Policy, "wants", lambda *_: False)
     report = report_of(tmp_path, "--write p:game:16MB:1m:files --seconds 6", p={"bandwidth_limit": "70 kB/s"})
@@ -157,6 +164,7 @@ def test_an_uplink_that_has_drained_excuses_nothing(tmp_path: Path, monkeypatch:
     assert "and lacks it" in report["violations"][0]
 
 
+@pytest.mark.costly
 def test_a_missing_delivery_without_an_obstacle_is_a_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Policy, "wants", lambda *_: False)
     report = report_of(tmp_path, GAMES)

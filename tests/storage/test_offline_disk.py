@@ -29,6 +29,7 @@ def folder(tmp_path: Path) -> Path:
     return left
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("content", [b"no database at all", b"SQLite format 3\0" + bytes(5_000)])
 def test_unreplicated_artifacts_are_read_despite_a_damaged_manifest(folder: Path, content: bytes) -> None:
     (folder / "manifest.db").write_bytes(content)
@@ -49,6 +50,7 @@ def test_reading_an_offline_disk_never_modifies_it(folder: Path) -> None:
     assert {path: path.stat().st_mtime_ns for path in folder.rglob("*")} == before
 
 
+@pytest.mark.costly
 def test_a_damaged_page_of_a_manifest_costs_only_the_records_near_it(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
     records = [record(f"npz/{number:04}.npz", 5) for number in range(1_000)]

@@ -59,6 +59,7 @@ def test_a_chunk_list_that_is_cut_within_a_digest_matches_nothing() -> None:
     assert not list_matches(root_digest(2 * CHUNK_BYTES, [packed]), 2 * CHUNK_BYTES, split_leaves(packed))
 
 
+@pytest.mark.costly
 def test_chunk_lists_are_read_one_at_a_time_and_stay_packed(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
         lists = {}

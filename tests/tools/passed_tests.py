@@ -20,7 +20,8 @@ class PassedTests:
         items[:] = [item for item in items if item.nodeid not in self._earlier]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if self._is_worker or not report.passed:
+        has_known_fault = hasattr(report, "wasxfail")
+        if self._is_worker or not (report.passed or has_known_fault):
             return
         if report.when == "call":
             self._called.add(report.nodeid)

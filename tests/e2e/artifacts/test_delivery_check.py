@@ -65,6 +65,7 @@ def test_a_sync_fails_on_a_node_that_cannot_learn_of_newer_files() -> None:
         assert "[peer_unreachable]" in cut_off.stderr
 
 
+@pytest.mark.ci
 def test_a_trainer_reports_which_files_it_lacks_and_why() -> None:
     (port,) = free_ports(1)
     hosts = {"a": {}, "b": {**TRAINER, "max_bytes": "3 MB", "metrics_port": port}}
@@ -167,6 +168,7 @@ def test_a_file_that_stays_missing_raises_an_alert_on_another_node() -> None:
         fleet.until(lambda: webhook.about("not_delivered", "b", "resolved"), "it is resolved", 150)
 
 
+@pytest.mark.ci
 def test_deleted_names_leave_their_paths_whatever_shares_their_bytes_and_a_changed_replica_is_named() -> None:
     kinds = {
         "net": {"paths": ["nets/*.bin"], "folders": ["nets/*/"], "strategy": "broadcast"},

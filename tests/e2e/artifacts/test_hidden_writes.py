@@ -66,6 +66,7 @@ def test_an_open_file_is_safe_while_it_stays_empty(fleet: LocalFleet) -> None:
         assert not is_safe(fleet, 1)
 
 
+@pytest.mark.ci
 def test_an_edit_in_the_middle_of_a_streamed_log_is_found(fleet: LocalFleet, tmp_path: Path) -> None:
     path = fleet.nodes["a"].root / "runs/stdout"
     with path.open("wb", 0) as log:
@@ -97,6 +98,7 @@ def test_a_small_log_is_compared_while_it_is_mapped(fleet: LocalFleet) -> None:
             assert_replicated(fleet, path)
 
 
+@pytest.mark.ci
 def test_a_changed_file_in_a_partly_deleted_checkpoint_is_found(fleet: LocalFleet) -> None:
     folder = save_checkpoint(fleet.nodes["a"].root / "runs", 1, 17 << 20)
     assert is_safe(fleet)
@@ -112,6 +114,7 @@ def test_a_changed_file_in_a_partly_deleted_checkpoint_is_found(fleet: LocalFlee
     folder.rmdir()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("how", ["closed", "still open", "through a link", "during a restart"])
 def test_a_write_that_keeps_size_and_time_is_found(fleet: LocalFleet, how: str) -> None:
     folder = f"runs/{how.replace(' ', '-')}"
@@ -158,6 +161,7 @@ def test_verify_keeps_a_write_that_kept_size_and_time(fleet: LocalFleet) -> None
     assert_replicated(fleet, largest)
 
 
+@pytest.mark.ci
 def test_mapped_writes_to_a_root_in_memory_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     with folder_in_memory() as folder:
         monkeypatch.setattr(tempfile, "tempdir", str(folder))

@@ -57,6 +57,7 @@ def planned(fleet: LocalFleet, name: str, asked: str) -> set[str]:
     return set()
 
 
+@pytest.mark.ci
 def test_the_holders_match_the_plan_and_every_skipped_node_has_a_reason(fleet: LocalFleet) -> None:
     put(fleet, "a", "model", "best.pth", 2)
     for node in "abcd":  # every node gives the same plan once it knows of the copies
@@ -71,6 +72,7 @@ def test_the_holders_match_the_plan_and_every_skipped_node_has_a_reason(fleet: L
         assert facts["others"] == [{"node": "d", "why": "it does not receive the kind model", "why_code": "excluded"}]
 
 
+@pytest.mark.ci
 def test_a_pin_fetches_an_artifact_that_is_replicated_only_on_request(fleet: LocalFleet) -> None:
     put(fleet, "a", "npz", "set.npz", 1)
     (free, *_) = sorted({"b", "c", "d"} - holders(fleet, "a", "npz/set.npz"))
@@ -116,6 +118,7 @@ def test_the_router_view_shows_the_age_of_the_newest_version_and_where_it_is_mis
     assert [advice["action"] for advice in fleet.ask("a", "recommend") if not advice["by_itself"]] == ["issuer"]
 
 
+@pytest.mark.ci
 def test_expiry_deletes_only_old_artifacts_that_match(fleet: LocalFleet) -> None:
     put(fleet, "a", "checkpoint", "old-1", 2)
     put(fleet, "a", "checkpoint", "old-2", 2)
@@ -157,6 +160,7 @@ def copied(there: Path) -> dict[str, bytes]:
     return {path.name.rpartition(".")[0]: path.read_bytes() for path in there.rglob("*.????????????")}
 
 
+@pytest.mark.ci
 def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_path: Path) -> None:
     """The node also backs up artifacts that it does not store. An excluded node makes no backups, but its artifacts are
     backed up.

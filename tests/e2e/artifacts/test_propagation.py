@@ -46,6 +46,7 @@ def database(path):
     return closing(connection)
 
 
+@pytest.mark.ci
 def test_the_deletions_and_moves_of_a_rental_and_of_a_consumer_spread():
     with running(HOSTS, KINDS, min_copies=1) as fleet:
         consumer, rental = (fleet.nodes[node].root for node in "ab")

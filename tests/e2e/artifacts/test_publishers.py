@@ -113,6 +113,7 @@ def test_a_players_puts_and_databases_are_kept_and_not_published(fleet: LocalFle
         assert fleet.where("c", "model/models/elo.db") is None
 
 
+@pytest.mark.ci
 def test_trainers_promote_in_turn_and_roll_back(fleet: LocalFleet) -> None:
     first, second = model(), model()
     for node, content in (("a", first), ("b", second), ("a", first), ("b", model())):
@@ -120,6 +121,7 @@ def test_trainers_promote_in_turn_and_roll_back(fleet: LocalFleet) -> None:
         promoted(fleet, node, "models/best.pth.sha256", hashlib.sha256(content).hexdigest().encode())
 
 
+@pytest.mark.ci
 def test_a_cut_off_file_replaces_no_whole_one_in_any_kind(fleet: LocalFleet, tmp_path: Path) -> None:
     path, name = "open/cut.pth", "open/open/cut.pth"
     best, following = promoted(fleet, "a", path), model()

@@ -13,7 +13,7 @@ from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holds, plain, running, started, written
 from tests.support.clusters.payloads import sent_payload, staged_bytes
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 MIB = 1 << 20
 SIZE = 40 * MIB
 SLOW = "8 MB/s"  # an upload from one node takes five seconds, which is long enough to interrupt it

@@ -42,6 +42,7 @@ def all_can_upload(fleet: LocalFleet, count: int) -> None:
     fleet.until(lambda: all(bucket_of(fleet, n)["uploaders"] == count for n in names), "all know", GENEROUS_SECONDS)
 
 
+@pytest.mark.ci
 def test_the_cheapest_node_uploads_each_version_once_and_a_new_cluster_restores_all(store: Store) -> None:
     url, hosts = f"{store.new_bucket()}/fleet", {**HOSTS, "b": {"provider": "two", "egress_price": 0.01}}
     folder = {"config.json": b"{}", "model.safetensors": safetensors({"w": 100_000})}
@@ -228,6 +229,7 @@ def test_missing_objects_are_reported_and_objects_reported_as_uploaded_exist(sto
         assert missing()[0] == "~/out"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("refusing", [False, True])
 def test_the_final_flush_of_a_single_node_uploads_to_the_bucket_or_reports_the_rest(
     store: Store, refusing: bool

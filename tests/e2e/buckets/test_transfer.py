@@ -83,6 +83,7 @@ def held(world: World, when: Callable[[Asked], object]) -> tuple[threading.Event
     return reached, released
 
 
+@pytest.mark.ci
 def test_nodes_share_the_work_on_files_and_one_large_object_in_both_directions(world: World) -> None:
     size = sum(map(len, (FILES | LARGE).values()))
     up = world.transfer(fill(world.folder / "a", FILES | LARGE), world.url, "--nodes", "gpu-*", "--json").report()
@@ -222,6 +223,7 @@ def test_a_directory_and_a_file_are_not_uploaded_to_the_same_object(world: World
     assert world.store.contents(world.url) == {"checkpoint/twin.tar": b"the file"}
 
 
+@pytest.mark.ci
 def test_nodes_access_only_the_locations_that_their_hosts_file_allows(world: World, tmp_path: Path) -> None:
     def refusal(*places: object) -> str:
         (message,) = world.transfer(*places, "--nodes", "gpu-1", "--json").report(1)["failed_messages"]

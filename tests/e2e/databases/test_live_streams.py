@@ -60,6 +60,7 @@ def keeps_apart(fleet: LocalFleet, dump: str) -> None:
     fleet.until(is_kept, "the rows from before the reset are kept", GENEROUS_SECONDS)
 
 
+@pytest.mark.ci
 def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_its_machine() -> None:
     with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
         writer.path.parent.mkdir()
@@ -152,6 +153,7 @@ def test_the_rows_of_a_database_are_kept_after_a_reset_in_place(reset: str, game
         no_faults(fleet)
 
 
+@pytest.mark.ci
 def test_the_rows_in_the_wal_of_a_small_database_are_kept_when_it_is_recreated() -> None:
     with running() as fleet, program(fleet.nodes["a"].root / PATH) as writer:
         writer.path.parent.mkdir()

@@ -26,6 +26,7 @@ def reads(fleet, reader, games, *, closes=False):
     fleet.until(has_them, f"the reader finds {games} games", GENEROUS_SECONDS)
 
 
+@pytest.mark.ci
 def test_a_replica_at_a_watched_path_is_ingested_only_after_a_real_edit():
     with (
         running({"a": {}, "b": {"role": "training"}}, KINDS, min_copies=1) as fleet,
@@ -48,6 +49,7 @@ def test_a_replica_at_a_watched_path_is_ingested_only_after_a_real_edit():
         assert reader.run(COUNT) == [[4]]
 
 
+@pytest.mark.ci
 def test_the_nodes_of_a_shared_root_update_one_file_in_turn(tmp_path):
     trainer = {"role": "training", "root": str(tmp_path)}
     with (

@@ -18,7 +18,7 @@ from node.config import HOSTS_FILE_NAME
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, durable, holds, running, started, written
 from tests.support.clusters.netns import Machines, machines, spread
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 RECORDS, PORT = 500, 7946
 HALVES = (("a", "b"), ("c", "d"))
 

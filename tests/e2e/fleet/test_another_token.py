@@ -69,6 +69,7 @@ def expire(home: LocalFleet, gpu: Machine) -> None:
     own.certificate_path.write_bytes(old)
 
 
+@pytest.mark.ci
 def test_another_scope_applies_beside_a_live_run(home: LocalFleet, gpu: Machine, tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).mkdir()

@@ -47,6 +47,7 @@ def check(line: dict[str, Any], code: str) -> None:
     assert matched == next((codes for _, codes in RELEASED if code in codes), None), line
 
 
+@pytest.mark.ci
 def test_the_released_patterns_classify_errors_as_their_codes_do() -> None:
     with running(HOSTS, only=("a",)) as fleet, address_of(fleet.nodes["a"].folder / SOCKET_NAME) as address:
         sockets = [socket.socket(socket.AF_UNIX) for _ in range(CONNECTIONS_MAX + 1)]

@@ -11,7 +11,7 @@ import pytest
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, plain, running, started, written
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 PAIR = ("b", "c")  # while it is up, the first in name order receives for both
 
 

@@ -26,7 +26,7 @@ from tests.support.clusters.agents import (
 )
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 BUGGY_AGENT = """
 import os, sys
 from node.cli import main

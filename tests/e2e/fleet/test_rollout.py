@@ -29,6 +29,7 @@ def state_of(fleet: LocalFleet, asked: str, node: str) -> str:
     return next(str(row["state"]) for row in fleet.ask(asked, "peers") if row["node"] == node)
 
 
+@pytest.mark.ci
 def test_a_drained_node_has_no_needed_copies_and_can_be_removed_permanently() -> None:
     """The node's replicas are moved to other nodes before it is removed. Rejoining makes it a member again."""
     with running(FOUR) as fleet:
@@ -96,6 +97,7 @@ def test_a_rejected_node_reports_the_reason_and_the_command_to_rejoin() -> None:
         assert f"`spore join TOKEN {fleet.nodes['b'].folder} --anew`" in said
 
 
+@pytest.mark.ci
 def test_the_ca_is_rotated_without_a_restart_and_nodes_that_restart_later_are_admitted() -> None:
     """One node is a former issuer and still has the old CA key."""
     with running() as fleet:

@@ -31,7 +31,7 @@ from tests.support.clusters.agents import (
     written,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from node.config import HOSTS_FILE_NAME
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, holds, logged, running, signalled, written
 from tests.support.error_codes import printed_code
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 MIB = 1 << 20
 
 

@@ -102,6 +102,7 @@ def test_an_impossible_mirror_fails_with_a_one_line_error(
     assert mirrors(fleet, "desk") == []
 
 
+@pytest.mark.ci
 def test_saves_moves_modes_rules_and_a_checkout_are_mirrored_as_they_happen(fleet: LocalFleet, source: Path) -> None:
     places = [workspace(fleet, node) / "live" for node in ("gpu-1", "gpu-2")]
     for command in ("init -b main", "add .", "commit -m one", "checkout -b other", "mv lib net", "commit -m two"):
@@ -251,6 +252,7 @@ def test_a_released_agent_on_either_side_is_reported(released_code: Path, source
             fleet.kill(asker)
 
 
+@pytest.mark.ci
 def test_over_ssh_neither_side_needs_an_agent(source: Path) -> None:
     there, back = source.parent / "$(echo it's) `here`", source.parent / "back"
     place = f"{getpass.getuser()}@127.0.0.1:{there}/"

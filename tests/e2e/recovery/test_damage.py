@@ -34,6 +34,7 @@ def fleet() -> Iterator[LocalFleet]:
         yield made
 
 
+@pytest.mark.ci
 def test_a_corrupt_replica_is_quarantined_reported_and_fetched_again(fleet: LocalFleet) -> None:
     content = os.urandom(3 << 20)
     written(fleet, "a", "models/rots.pth", content)
@@ -53,6 +54,7 @@ def test_a_corrupt_replica_is_quarantined_reported_and_fetched_again(fleet: Loca
         holds(fleet, node, "models/rots.pth", content)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [5_000, 3 << 20])
 def test_get_uses_other_holders_when_the_local_copy_is_damaged(fleet: LocalFleet, tmp_path: Path, size: int) -> None:
     content, path = os.urandom(size), f"models/get-{size}.pth"
@@ -68,6 +70,7 @@ def test_get_uses_other_holders_when_the_local_copy_is_damaged(fleet: LocalFleet
         holds(fleet, node, path, content)
 
 
+@pytest.mark.ci
 def test_get_of_a_damaged_directory_or_of_one_file_in_it_uses_other_holders(fleet: LocalFleet, tmp_path: Path) -> None:
     files = {"config": b"small", "weights": os.urandom(3 << 20)}
     given = write_folder(tmp_path / "given", files)
@@ -119,6 +122,7 @@ def test_a_manifest_is_not_rebuilt_under_a_running_agent(fleet: LocalFleet) -> N
     assert "is running; stop it" in done.stderr
 
 
+@pytest.mark.ci
 def test_a_manifest_is_rebuilt_from_files_and_peers_and_old_versions_never_win(fleet: LocalFleet) -> None:
     first, new, own, unheard = (os.urandom(size) for size in (80_000, 90_000, 150_000, 70_000))
     for name in ("step", "other"):

@@ -114,6 +114,7 @@ def test_a_plain_copy_of_a_data_directory_works_at_once(old):
         assert_next_attempt_resumes(fleet)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "loss", ["rolled back", "release 0.4.0", *(pytest.param(x, marks=soak) for x in ("deleted", "damaged"))]
 )
@@ -137,6 +138,7 @@ def test_a_lost_manifest_is_filled_before_the_first_answer(old, loss):
         assert fleet.spore("home", "safe", check=False).returncode == 1
 
 
+@pytest.mark.ci
 def test_a_new_cluster_with_other_names_and_kinds_imports_an_old_root(old, monkeypatch):
     monkeypatch.setattr(local_fleet, "CLUSTER", "another")
     with new_cluster("new", {}) as fleet:
@@ -171,6 +173,7 @@ def test_the_snapshots_in_a_root_without_a_catalog_return_without_their_names(ol
         assert {restored_step(fleet, "home", name) for name in names} >= {1, 2, 3}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("part", ["files", pytest.param(".", marks=soak)])
 def test_adopt_brings_back_runs_holds_and_rollbacks(old, part):
     with running({"new": {}}, KINDS) as fleet:

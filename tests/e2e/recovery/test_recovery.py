@@ -128,6 +128,7 @@ def games_in(path):
         return database.execute("SELECT count(*) FROM games").fetchone()[0]
 
 
+@pytest.mark.ci
 def test_each_kind_of_data_returns_from_a_plain_copy_of_one_root(disk, tmp_path):
     before = contents(disk.root)
     for name in (*disk.directories, *disk.files, DATABASE):
@@ -348,6 +349,7 @@ def surviving(source, damaged, expected):
 SEEDS = [(*range(7), 134), pytest.param(sampled(range(8, 150)), marks=pytest.mark.soak)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 def test_damage_to_a_root_costs_only_the_files_that_it_touches(disk, tmp_path, seeds):
     source = tmp_path / "source"
@@ -356,6 +358,7 @@ def test_damage_to_a_root_costs_only_the_files_that_it_touches(disk, tmp_path, s
         check_damaged(source, "run7", disk.directories["run7"], tmp_path / "case", seed)
 
 
+@pytest.mark.ci
 @pytest.mark.system
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 def test_damage_to_a_downloaded_bucket_costs_only_the_files_that_it_touches(store, tmp_path, seeds):

@@ -79,6 +79,7 @@ def retired(fleet, node, name, count=1):
     return fleet.until(found, "they are in the trash", GENEROUS_SECONDS)
 
 
+@pytest.mark.ci
 def test_a_retired_save_is_listed_restored_held_and_continued(fleet, tmp_path):
     train(fleet, tmp_path, 4)
     retired(fleet, "c", "run", 3)
@@ -132,6 +133,7 @@ def test_a_guest_reads_no_trash_and_purges_nothing():
 CASES = [(rule, share) for rule in wrong_rules.RULES for share in (0, 0.5)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("rule", "kept_share"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.soak) for case in CASES[1:])]
 )

@@ -14,7 +14,7 @@ import pytest
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holders, holds, running, started, written
 from tests.support.disks.folders import read_folder, write_folder
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.ci, pytest.mark.processes]
 
 STEP = "checkpoints/step-1"
 SECTIONS = {"kinds": {"step": {"folders": ["checkpoints/step-*"], "complete": "DONE"}}}

@@ -60,6 +60,7 @@ def saves(fleet: LocalFleet) -> tuple[bytes, bytes]:
     return good, torn
 
 
+@pytest.mark.ci
 def test_the_version_before_a_torn_save_is_listed_and_fetched_on_every_node(
     fleet: LocalFleet, saves: tuple[bytes, bytes]
 ) -> None:

@@ -39,7 +39,7 @@ sys.exit(3)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.root
 def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) -> None:
     env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -52,6 +52,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     assert "checkpoint-8 (step 8) to the trainer of transformers; --no-auto-resume turns this off" in done.stdout
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "scenarios",
     [
@@ -86,6 +87,7 @@ def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path,
     compare(tmp_path, scenarios, PYTHONPATH=str(added), RELEASE=str(release))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("length", ["short", pytest.param("long", marks=pytest.mark.soak)])
 def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> None:
     commits = (released.BEFORE_ROLES, released.BEFORE_AGES) if length == "long" else ()

@@ -71,6 +71,7 @@ def clean_up(spore, target):
     Machine.until(lambda: stored() == [0, 0, 0], "the run takes no space")
 
 
+@pytest.mark.ci
 def test_home_frees_the_space_of_a_guest_that_is_gone(tmp_path):
     with running({"home": {}}) as home:
 

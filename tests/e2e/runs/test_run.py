@@ -57,6 +57,7 @@ def listed(set_up: SetUp, name: str, state: str) -> dict[str, object]:
     return Machine.until(row, f"{name} is listed as {state}")
 
 
+@pytest.mark.ci
 @set_ups(ci="fleet")
 def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "1", "first") as first, set_up.rent(tmp_path / "2", "second") as second:
@@ -92,6 +93,7 @@ def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(set_up: S
         assert second.run("../moving", ["true"]) == 2
 
 
+@pytest.mark.ci
 @set_ups(ci="fleet", without="to")
 def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "disk", "cut-off") as machine:
@@ -121,6 +123,7 @@ def test_a_writer_that_was_replaced_while_it_was_frozen_stops(set_up: SetUp, tmp
         assert second.process.poll() is None
 
 
+@pytest.mark.ci
 def test_an_agent_that_is_signalled_too_stays_for_the_last_save(tmp_path: Path) -> None:
     slow = 'trap "sleep 3; echo last >$0/late.txt; exit 0" TERM; echo started; while :; do sleep 0.1; done'
     with (
@@ -215,6 +218,7 @@ def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_pa
                 step = last_step(machine)
 
 
+@pytest.mark.ci
 def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Machine(tmp_path / "1", store.env) as first, Machine(tmp_path / "2", store.env) as second:

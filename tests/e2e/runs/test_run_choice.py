@@ -67,6 +67,7 @@ def run(set_up: SetUp, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return Run(set_up, tmp_path_factory.mktemp("run"))
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["fleet-abcd"])
 @pytest.mark.parametrize("homes", ["aaaa", "abcd"])
 @set_ups(ci="fleet")

@@ -18,6 +18,7 @@ def appending(machine, more=""):
     return ["sh", "-c", f"echo step | tee -a $0/state; {more} exit 3", machine.outputs]
 
 
+@pytest.mark.ci
 def test_a_run_that_is_stored_in_memory_is_not_called_safe(tmp_path):
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, Machine(tmp_path / "1") as machine:
         assert machine.run("run7", appending(machine), "--to", memory) == 3

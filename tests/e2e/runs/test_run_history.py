@@ -104,6 +104,7 @@ def test_a_restart_from_zero_is_protected_although_the_agent_restarts_before_the
         )
 
 
+@pytest.mark.ci
 @set_ups(ci="fleet")
 def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_up, machine):
     in_directory(machine, "zero")
@@ -131,6 +132,7 @@ def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_
     assert "snapshot_retired" in log
 
 
+@pytest.mark.ci
 @set_ups(ci="fleet")
 def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, machine, tmp_path):
     in_directory(machine, "held")
@@ -150,6 +152,7 @@ def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, 
     ]  # two starts
 
 
+@pytest.mark.ci
 @set_ups(ci="fleet", without="to")
 def test_a_name_is_not_taken_silently(set_up, machine, tmp_path):
     in_directory(machine, "alice")
@@ -181,6 +184,7 @@ def test_a_name_is_not_taken_silently(set_up, machine, tmp_path):
     assert [row["path"] for row in set_up.snapshots(machine, "shared") if row["rule"] == "protected"] == [str(alice)]
 
 
+@pytest.mark.ci
 def test_old_history_makes_room_for_the_newest_save(tmp_path):
     with (
         running(KEEPERS, max_bytes=7_500_000) as small,

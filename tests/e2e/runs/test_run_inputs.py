@@ -53,6 +53,7 @@ def files_in(folder: Path) -> dict[str, str]:
     return {name: path.read_text() for name, path in found.items()}
 
 
+@pytest.mark.ci
 def test_later_attempts_get_the_first_version_until_the_user_asks_for_the_newest(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:

@@ -24,7 +24,8 @@ def is_watched(machine: Machine) -> bool:
         return any(row["watched"] for row in client.ask("watches"))
 
 
-@pytest.mark.slow(cases=["*-after-1000", "*-before-0900"])
+@pytest.mark.ci(cases=["*-before-0900"])
+@pytest.mark.slow(cases=["*-after-1000"])
 @pytest.mark.parametrize(("copied", "loaded"), [("never", "1000"), ("before", "0900"), ("after", "1000")])
 @set_ups(ci="home", without="to")
 def test_an_attempt_is_killed_with_its_agent(set_up: SetUp, tmp_path: Path, copied: str, loaded: str) -> None:

@@ -34,6 +34,7 @@ def shown(fleet: LocalFleet, run: str, ending: str, *options: str) -> str:
     return str(fleet.until(text, f"the output ends with {ending!r}", GENEROUS_SECONDS))
 
 
+@pytest.mark.ci
 @set_ups(ci="fleet", without="to")
 def test_output_outlives_its_machine_and_is_followed_across_a_move(set_up: SetUp, tmp_path: Path) -> None:
     printing = r"echo x >$0/a; printf '\033[31mone\033[0m\n\r1%%\r2%%\n'; echo two >&2; printf bar; exec sleep 600"

@@ -14,7 +14,7 @@ from tests.support.disks.trees import safetensors, write
 from tests.support.programs.layouts import LAYOUTS
 from tests.support.servers.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 SAVE_BYTES = 6 << 20  # too large for a pack
 
@@ -102,7 +102,6 @@ def test_a_run_uploads_again_what_its_bucket_has_lost(store, tmp_path):
         assert (machine.outputs / "model.safetensors").read_bytes() == content
 
 
-@pytest.mark.slow
 def test_a_job_sends_a_lost_share_again_before_it_exits(fleet, tmp_path):
     layout = LAYOUTS["DCP"]
     contents = [os.urandom(SAVE_BYTES), os.urandom(SAVE_BYTES)]

@@ -46,6 +46,7 @@ def events_in(file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
+@pytest.mark.ci
 @set_ups(ci="to")
 def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(machine: Machine, tmp_path: Path) -> None:
     command, file = [sys.executable, "-c", TRAIN, machine.outputs], tmp_path / "events"
@@ -171,6 +172,7 @@ def test_a_bucket_keeps_every_directory(store: Store, tmp_path: Path) -> None:
         assert (tmp_path / folder / "b.log").read_text() == expected
 
 
+@pytest.mark.ci
 @set_ups(ci="home")
 def test_a_job_that_slurm_preempted_is_not_finished(machine: Machine, tmp_path: Path) -> None:
     """The trainer got SIGTERM from Slurm and exited 0. squeue lists the other jobs of an array too."""
@@ -181,6 +183,7 @@ def test_a_job_that_slurm_preempted_is_not_finished(machine: Machine, tmp_path: 
         assert machine.start("graceful", shell(machine, SAVE.format(job)), prefix=prefix).wait() == code
 
 
+@pytest.mark.ci
 @set_ups(ci="home")
 def test_a_command_may_delete_its_directory_after_a_success_but_not_move_it(machine: Machine) -> None:
     assert machine.run("tidy", shell(machine, f"{SAVE.format(1)}; rm -r $0"), "--wait", 0) == 0, machine.said()

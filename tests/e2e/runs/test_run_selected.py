@@ -21,6 +21,7 @@ TORN = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("origin", ["no snapshot", "after the snapshot", "the last attempt"])
 def test_a_torn_save_is_neither_offered_nor_found(set_up: SetUp, tmp_path: Path, origin: str) -> None:
     machine = set_up.shared()

@@ -13,6 +13,7 @@ from tests.support.programs.checkouts import check_out, run_in
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.ci
 def test_safe_names_only_unsaved_work_and_hidden_files():
     with running({"a": {}, "b": {}}, min_copies=1, ignore_files=["*.csv"]) as fleet:
 

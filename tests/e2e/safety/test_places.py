@@ -161,6 +161,7 @@ def recovered(fleet, user, folder):
     return {path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [3, *(pytest.param(4 + n, marks=pytest.mark.soak) for n in range(scaled(30)))])
 def test_every_file_comes_back_from_a_machine_that_was_called_safe(fleet, tmp_path, seed):
     with Shell(tmp_path / "disk") as machine:
@@ -227,6 +228,7 @@ def test_a_finished_run_is_skipped_only_if_it_has_stored_these_directories(fleet
         assert runs()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("scope", ["watch/run7/*", pytest.param("", marks=pytest.mark.soak)])
 def test_one_command_makes_unknown_content_safe(fleet, tmp_path, scope):
     terms = {"guest": True, "write": [scope]} if scope else {"ephemeral": True}

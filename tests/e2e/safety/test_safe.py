@@ -53,6 +53,7 @@ def copied_games(fleet: LocalFleet, node: str) -> int:
     return games_in(copy) if copy.exists() else 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "command", [["flush"], ["wait", f"game/a/{GAMES}", "--copies", "2"], ["safe"], ["drain", "--copies", "2"]]
 )
@@ -116,6 +117,7 @@ def test_ignore_patterns_excuse_exactly_the_files_that_they_match() -> None:
         assert "'*'" not in advice
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("path", "seconds"), [("checkpoints/just-before", 0.0), ("checkpoints/on-sigterm", 1.0)])
 def test_a_checkpoint_that_is_being_written_when_shutdown_starts_is_saved(
     fleet: LocalFleet, path: str, seconds: float
@@ -138,6 +140,7 @@ def test_continuous_writes_do_not_block_a_flush(fleet: LocalFleet) -> None:
     assert committed(fleet, "games/busy.db")
 
 
+@pytest.mark.ci
 def test_destroying_a_machine_that_was_reported_safe_loses_nothing() -> None:
     with running() as others:
         answers = [ended(others, f"spot-{number}", Random(number), 2.0) for number in range(3)]

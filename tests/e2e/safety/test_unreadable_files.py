@@ -45,6 +45,7 @@ def save(elsewhere, target, mode):
     draft.rename(target)
 
 
+@pytest.mark.ci
 def test_a_run_with_unreadable_weights_is_at_risk_and_its_restore_fails(fleet, tmp_path):
     outputs = tmp_path / "outputs"
     said = tmp_path / "said"

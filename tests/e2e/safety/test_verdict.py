@@ -59,6 +59,7 @@ def refuses(fleet, node, deadline, has_reason):
     fleet.until(is_explained, f"{node} gives the reason", GENEROUS_SECONDS)
 
 
+@pytest.mark.ci
 def test_only_copies_that_their_holders_confirm_count_and_a_last_copy_is_moved():
     with running(**QUIET) as fleet:
         own = written(fleet, "a", PATH, content := os.urandom(200_000))
@@ -173,6 +174,7 @@ def test_an_old_file_that_was_moved_into_an_incomplete_replica_is_not_safe(name,
             refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @pytest.mark.parametrize("path", [PATH, "games/live.db"])
 def test_a_file_that_cannot_be_recorded_on_a_full_disk_is_not_safe_until_there_is_space(tmp_path, path):
@@ -195,6 +197,7 @@ def test_a_file_that_cannot_be_recorded_on_a_full_disk_is_not_safe_until_there_i
                 fleet.stop()
 
 
+@pytest.mark.ci
 def test_a_group_needs_a_copy_outside_it_and_every_member_is_checked():
     hosts = {"a": {}, "gpu-1": {"ephemeral": True}, "gpu-2": {"ephemeral": True}}
     with running(hosts) as fleet:

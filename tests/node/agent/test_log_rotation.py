@@ -19,6 +19,7 @@ for word in ("one", "two", "three"):
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "mode", "expected"),
     [

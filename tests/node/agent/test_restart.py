@@ -79,6 +79,7 @@ def test_an_effect_that_cannot_be_performed_halts_the_core(tmp_path: Path) -> No
     run(body)
 
 
+@pytest.mark.costly
 def test_all_revocations_are_loaded(tmp_path: Path) -> None:
     since = {f"node-{number}": number for number in range(LIST_ROWS_MAX + 5)}
     records = tuple(

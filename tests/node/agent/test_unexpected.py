@@ -132,6 +132,7 @@ def test_thread_exceptions_and_library_warnings_are_logged_with_time_and_level(
     assert (said[2], said[-1]) == ("Traceback (most recent call last):", "KeyError: 'missing'")
 
 
+@pytest.mark.costly
 def test_an_unawaited_exception_is_reported_as_a_fault(caplog: pytest.LogCaptureFixture) -> None:
     reports: list[Report] = []
 
@@ -203,6 +204,7 @@ def test_a_traceback_in_a_log_is_reported_completely() -> None:
     assert list(_whole(log, 4)) == [log[4]]
 
 
+@pytest.mark.costly
 def test_a_dead_permanent_task_shows_in_status_metrics_and_the_watchdog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -255,6 +255,7 @@ def test_drain_mentions_files_written_at_the_last_moment(agent: Agent) -> None:
 # --- simulate ---
 
 
+@pytest.mark.costly
 def test_simulate_prints_the_stable_fields() -> None:
     facts = printed("simulate", "convergence", "--nodes", "3", "--seed", "7")
     assert list(facts) == [

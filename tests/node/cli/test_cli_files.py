@@ -45,6 +45,7 @@ def test_put_of_one_file_prints_an_object_with_the_stable_fields(agent: Agent) -
     assert (request.wait_copies, request.domains, request.timeout_seconds, request.mode) == (2, 1, 60.0, 0o640)
 
 
+@pytest.mark.costly
 def test_put_of_several_files_prints_a_list_in_their_order(agent: Agent) -> None:
     for number in range(300):
         Path(f"{number}.pth").write_bytes(bytes(number * 400))
@@ -112,6 +113,7 @@ def test_an_error_shared_by_many_files_is_printed_once(agent: Agent) -> None:
     assert result.stderr == f"spore: {expected} [unknown_kind]\n"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("change", ["cut", "rewritten"])
 def test_a_large_file_that_changes_while_it_is_read_is_not_put_and_the_others_are(agent: Agent, change: str) -> None:
     for name in ("a", "z"):
@@ -136,6 +138,7 @@ def test_a_large_file_that_changes_while_it_is_read_is_not_put_and_the_others_ar
     assert set(agent.api.held) == {"model/z"}
 
 
+@pytest.mark.costly
 def test_a_database_in_use_is_put_with_all_that_was_committed(agent: Agent, tmp_path: Path) -> None:
     live = tmp_path / "live"
     with writing(live, "wal") as writer:
@@ -166,6 +169,7 @@ def test_a_database_in_use_that_cannot_be_copied_is_refused_with_the_reason(agen
     assert agent.api.puts == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [0, 5, LARGE])
 def test_standard_input_is_put_from_a_pipe_or_a_file(agent: Agent, size: int) -> None:
     content = os.urandom(size)
@@ -180,6 +184,7 @@ def test_standard_input_is_put_from_a_pipe_or_a_file(agent: Agent, size: int) ->
     assert agent.api.held == {"model/piped": content, "model/redirected": content}
 
 
+@pytest.mark.costly
 def test_an_interrupted_put_prints_one_line_and_exits_with_1(agent: Agent) -> None:
     Path("a").write_bytes(b"x")
     agent.call(agent.api.gate.clear)
@@ -192,6 +197,7 @@ def test_an_interrupted_put_prints_one_line_and_exits_with_1(agent: Agent) -> No
     until(lambda: agent.api.cancelled == ["a"])
 
 
+@pytest.mark.costly
 def test_unanswered_puts_fail_when_the_agent_dies(agent: Agent) -> None:
     for number in range(20):
         Path(f"{number}").write_bytes(b"x")

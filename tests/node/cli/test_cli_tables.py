@@ -56,6 +56,7 @@ def test_wide_characters_keep_the_columns_aligned(shown: Any) -> None:
         assert len({cell_len(line) for line in lines}) == 1
 
 
+@pytest.mark.costly
 def test_any_table_fits_any_terminal_and_a_pipe_loses_nothing(shown: Any) -> None:
     random = Random(1)
     for _ in range(150):
@@ -73,6 +74,7 @@ def test_a_name_keeps_its_beginning_and_its_end() -> None:
     assert shortened("abc" + "e\u0301" * 40, 7) == "ab…" + "e\u0301" * 4
 
 
+@pytest.mark.costly
 def test_a_command_says_what_wide_would_show_and_wide_shows_it(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "COLUMNS", "80")
     name = put(agent, LONG, b"x")

@@ -64,6 +64,7 @@ def test_the_starter_file_is_valid_and_equals_the_defaults() -> None:
     assert found.warnings == ()
 
 
+@pytest.mark.costly
 def test_every_commented_setting_of_the_starter_file_can_be_uncommented() -> None:
     starter = starter_hosts_file("my-fleet", "gpu-1", "10.0.0.5")
     lines = [index for index, line in enumerate(starter.splitlines()) if re.match(r"\s+# [a-z_]+: \S", line)]
@@ -150,6 +151,7 @@ def test_a_byte_order_mark_is_accepted() -> None:
     assert parse_fleet(b"\xef\xbb\xbfcluster: c\nhosts: {a: }\n").cluster == "c"
 
 
+@pytest.mark.costly
 def test_the_number_of_reported_errors_is_limited() -> None:
     text = "cluster: c\nhosts: {a: {" + ", ".join(f"k{index}: 1" for index in range(3000)) + "}}\n"
     assert len(inspect_fleet(text).errors) == PROBLEMS_MAX
@@ -255,6 +257,7 @@ def test_the_config_hash_depends_on_values_and_not_on_formatting() -> None:
     assert first.hash != third.hash
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_the_hash_is_the_same_in_every_process() -> None:
     code = f"from node.config import load_fleet; print(load_fleet({str(ROOT)!r}).hash)"
@@ -319,6 +322,7 @@ def test_every_bad_variable_is_named() -> None:
     assert str(caught.value).startswith("environment: SPORE_")
 
 
+@pytest.mark.costly
 def test_configuration_needs_no_heavy_package() -> None:
     code = (
         "import sys; import node.config; "
@@ -344,6 +348,7 @@ def only_config_errors(text: str | bytes) -> None:
     assert spoken.replace("\n", "").isprintable()
 
 
+@pytest.mark.costly
 @settings(max_examples=300, deadline=None)
 @given(st.one_of(st.text(), st.binary()))
 def test_arbitrary_input_raises_nothing_but_a_configuration_error(text: str | bytes) -> None:
@@ -357,12 +362,14 @@ YAML_BITS = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.costly
 @settings(max_examples=300, deadline=None)
 @given(st.lists(YAML_BITS, max_size=30))
 def test_shuffled_pieces_of_yaml_raise_nothing_but_a_configuration_error(bits: list[str]) -> None:
     only_config_errors("".join(bits))
 
 
+@pytest.mark.costly
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_a_damaged_example_raises_nothing_but_a_configuration_error(data: st.DataObject) -> None:

@@ -80,6 +80,7 @@ def test_rows_are_a_table_and_a_column(rows: str) -> None:
     assert parse_fleet(sync("kinds: {game: {rows: Games.game_id}}\n")).kinds[0].rows == "Games.game_id"
 
 
+@pytest.mark.costly
 def test_a_file_without_bucket_settings_keeps_its_released_config_hash(released_code: Path) -> None:
     place = "allowed_external_storage: [{host: x, path: /y}]"
     text = sync(f"  {place}\n", f"hosts:\n  a: {{{place}}}\n")

@@ -183,6 +183,7 @@ FILES = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.costly
 @seed(23)
 @settings(max_examples=150)
 @given(FILES)

@@ -64,6 +64,7 @@ def test_an_impossible_change_is_explained(key: str, value: str, message: str) -
         changed(STARTER, key, value)
 
 
+@pytest.mark.costly
 @settings(max_examples=60, derandomize=True)
 @given(st.sampled_from(["json", "flow", "no last newline"]), st.text("ab1 \n:#,{}[]'\"&*!|-\\\u2028é", max_size=10))
 def test_no_value_changes_another_setting(layout: str, value: str) -> None:

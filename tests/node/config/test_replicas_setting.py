@@ -39,6 +39,7 @@ def test_a_bad_value_is_refused_with_its_cause(text: str, cause: str) -> None:
     assert cause in error
 
 
+@pytest.mark.costly
 def test_every_accepted_value_gives_valid_paths_that_no_kind_matches() -> None:
     random = Random(83)
     for _ in range(100):

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ def journal_of(changes):
     return lines, {key: record for key, record in records.items() if record}
 
 
+@pytest.mark.costly
 @given(CHANGES, st.randoms(use_true_random=False))
 def test_one_intact_copy_of_each_line_suffices_in_any_order(changes, random):
     lines, expected = journal_of(changes)
@@ -38,6 +40,7 @@ def test_one_intact_copy_of_each_line_suffices_in_any_order(changes, random):
     assert journal.records == expected
 
 
+@pytest.mark.costly
 @given(CHANGES, st.integers(2, 20))
 def test_a_torn_append_is_no_damage(changes, cut):
     lines, _ = journal_of(changes)

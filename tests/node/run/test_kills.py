@@ -127,12 +127,14 @@ def record_of(folder: Path, command: list[str]) -> UnclosedFiles:
     return UnclosedFiles.read(str(folder))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("case", CASES)
 def test_a_file_is_unclosed_if_a_kill_closed_it(tmp_path: Path, case: str) -> None:
     command, unclosed = CASES[case]
     assert set(record_of(tmp_path, command).mtimes_ns) == unclosed
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("ending", "marks"),
     [
@@ -171,6 +173,7 @@ with attempts.recording(folder.parent, "run", folder) as supervisor.on_wake:
 """
 
 
+@pytest.mark.costly
 def test_the_record_of_an_attempt_covers_its_writes_before_it_ends(tmp_path: Path) -> None:
     (tmp_path / "outputs").mkdir()
     command = [sys.executable, "-c", RECORDED]

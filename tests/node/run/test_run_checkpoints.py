@@ -224,6 +224,7 @@ def test_a_script_without_a_clear_place_for_the_arguments_is_refused(script: str
         with_arguments(["sh", "-c", script], ["--resume"])
 
 
+@pytest.mark.costly
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from(PIECES), max_size=20).map("".join))
 def test_any_script_is_read_or_refused(script: str) -> None:

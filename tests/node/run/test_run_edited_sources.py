@@ -41,6 +41,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path / "project"
 
 
+@pytest.mark.costly
 def test_a_call_with_steps_left_resumes_and_names_each_edited_file_that_it_loads(project: Path) -> None:
     attempt(project, 6)
     for name in PROJECT:
@@ -49,12 +50,14 @@ def test_a_call_with_steps_left_resumes_and_names_each_edited_file_that_it_loads
     assert attempt(project.rename(project.with_name("moved")), 20) == (20, [])
 
 
+@pytest.mark.costly
 def test_a_finished_call_trains_again_after_an_edit_during_its_attempt(project: Path) -> None:
     attempt(project, 20, MEANWHILE="open('helpers/loss.py', 'w').write('FIXED = True')")
     assert attempt(project, 6) == (0, [])
     assert attempt(project, 20) == (6, [])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("edited", "beginning"), [("unused.py", 20), ("reward.py", 0)])
 def test_a_copy_of_the_code_is_compared_instead_of_its_original(project: Path, edited: str, beginning: int) -> None:
     attempt(project, 20)
@@ -70,6 +73,7 @@ def test_a_label_of_0_5_0_is_compared_by_its_classes(step: int, code: str, resum
     assert (not verdict.objections) is resumes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("second_mistake", "beginning"), [("1 / 0", 6), ("typo", 0)])
 def test_edits_lift_a_rejection_until_a_failure_repeats(project: Path, second_mistake: str, beginning: int) -> None:
     attempt(project, 6)

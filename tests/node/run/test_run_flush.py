@@ -15,6 +15,7 @@ QUEUED = {"path": "samples.bin", "why": "waits for the next snapshot", "why_code
 UPLOAD_SECONDS = 1_000
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("pending", "is_durable", "waits_for_upload"),
     [([INCOMPLETE], True, False), ([INCOMPLETE], False, True), ([INCOMPLETE, QUEUED], True, True)],

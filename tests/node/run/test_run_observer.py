@@ -159,6 +159,7 @@ def test_links_to_data_do_not_hide_a_link_to_checkpoints() -> None:
     assert scan.links[LINKS_MAX:] == [Path("checkpoints")]
 
 
+@pytest.mark.costly
 def test_only_the_temporary_directory_of_a_killed_attempt_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

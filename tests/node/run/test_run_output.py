@@ -46,6 +46,7 @@ PIPES = {"cwd": ROOT, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "sta
 SECONDS_MAX = 30
 
 
+@pytest.mark.costly
 def test_every_byte_reaches_its_own_output_without_an_agent() -> None:
     program = "import random, sys; r = random.Random(1); "
     program += "[(sys.stdout, sys.stderr)[n % 2].buffer.write(r.randbytes(n * 1000)) for n in range(120)]"
@@ -55,6 +56,7 @@ def test_every_byte_reaches_its_own_output_without_an_agent() -> None:
     assert (ran.stdout, ran.stderr) == (b"".join(chunks[::2]), b"".join(chunks[1::2]))
 
 
+@pytest.mark.costly
 def test_outputs_to_one_file_keep_their_order_and_are_complete_at_the_exit(tmp_path: Path) -> None:
     script = "for n in $(seq 500); do echo $n; echo $n >&2; done; echo last >&2; sleep 60 & echo $! >$0"
     with (tmp_path / "log").open("wb") as log:
@@ -165,6 +167,7 @@ def test_a_killed_relay_is_replaced() -> None:
     assert (process.returncode, printed.count(b"\n")) == (0, 300_000)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["sys.executable = '/missing'", "relay.__file__ = '/missing'"])
 def test_the_supervisor_forwards_if_the_relay_cannot_be_restarted(fault: str) -> None:
     script = SUPERVISE.replace("ending =", f"from node.run.command.output import relay\n{fault}\nending =")
@@ -243,6 +246,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.costly
 def test_the_command_keeps_its_terminal_with_size_debugger_and_job_control(tmp_path: Path) -> None:
     with in_a_shell(tmp_path, INTERACTIVE) as screen:
         screen.shows(b"terminals True True True\r\nsize 90x30\r\n")
@@ -331,6 +335,7 @@ def test_a_display_of_several_lines_does_not_fill_the_transcript() -> None:
     assert text == "before\na\nb\na 999\nb 999\nc 999\n" + "after\n" * 5
 
 
+@pytest.mark.costly
 def test_any_bytes_give_harmless_text_in_bounded_memory() -> None:
     pieces = [b"\x1b", b"[", b"]", b"A", b"B", b"9", b"2K", b"\r", b"\n", b"\b", b"\x07", b"\xc2", b"\x9b", b"x" * 3000]
     for seed in range(200):

@@ -74,6 +74,7 @@ def attempt(project: Path, *command: str) -> tuple[list[str], list[str]]:
     return [each[6:] for each in lines if "split" in each], [each[5:] for each in lines if "game" in each]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "line",
     [
@@ -93,10 +94,12 @@ def test_only_the_trainer_repeats_its_randomness(tmp_path: Path, line: str) -> N
     assert len({*splits, *games, *next_games}) == 1 + 2 * len(games) > 1
 
 
+@pytest.mark.costly
 def test_the_command_itself_keeps_its_seed_with_other_arguments(tmp_path: Path) -> None:
     assert attempt(tmp_path, "python", "main.py") == attempt(tmp_path, "python", "main.py", "--alpha", "2")
 
 
+@pytest.mark.costly
 def test_a_loop_repeats_a_seed_only_until_the_training_has_finished(tmp_path: Path) -> None:
     line = "python main.py; touch finish; python main.py; python main.py"
     crashed, retried, following = attempt(tmp_path, "sh", "-c", line)[0]
@@ -125,6 +128,7 @@ def program(code: str) -> tuple[str, ...]:
     return "python", "-c", f"{start}\n{code}"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "code",
     [
@@ -148,6 +152,7 @@ def test_numbers_are_not_repeated_after_data_workers_or_an_earlier_call(
     assert set(first).isdisjoint(attempt(tmp_path, *command)[0])
 
 
+@pytest.mark.costly
 def test_logs_settings_copies_and_earlier_data_leave_the_seed(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -162,6 +167,7 @@ def test_logs_settings_copies_and_earlier_data_leave_the_seed(
     assert "warning" not in said
 
 
+@pytest.mark.costly
 def test_a_script_that_skips_its_finished_training_plays_new_games(tmp_path: Path) -> None:
     (tmp_path / "finish").touch()
     command = program("os.path.exists('out/last.ckpt') or train(); play(); play(); open('games', 'a')")
@@ -174,6 +180,7 @@ def test_the_seed_in_an_older_label_of_a_second_call_is_not_offered(tmp_path: Pa
     assert os.listdir(tmp_path / "seeds") == ["one"]
 
 
+@pytest.mark.costly
 def test_the_import_of_rich_is_no_draw_and_hides_none(tmp_path: Path) -> None:
     for before, repeats in (("pass", True), ("random.random()", False)):
         project = tmp_path / str(repeats)
@@ -184,11 +191,13 @@ def test_the_import_of_rich_is_no_draw_and_hides_none(tmp_path: Path) -> None:
         assert (attempt(project, *command) == attempt(project, *command)) == repeats
 
 
+@pytest.mark.costly
 def test_a_query_of_git_or_the_gpu_is_no_worker(tmp_path: Path) -> None:
     command = program("random.random(); os.system('git log -1'); os.system('nvidia-smi -i 0'); train()")
     assert attempt(tmp_path, *command) == attempt(tmp_path, *command)
 
 
+@pytest.mark.costly
 def test_threads_can_build_tuples_while_others_open_files(tmp_path: Path) -> None:
     code = (
         "from concurrent.futures import ThreadPoolExecutor; sys.setswitchinterval(1e-6)\n"
@@ -198,6 +207,7 @@ def test_threads_can_build_tuples_while_others_open_files(tmp_path: Path) -> Non
     assert attempt(tmp_path, *program(code))[1] == ["300"]
 
 
+@pytest.mark.costly
 @pytest.mark.slow(cases=["socket"])
 @pytest.mark.parametrize(
     "code",

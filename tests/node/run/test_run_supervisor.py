@@ -158,6 +158,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "saves", "saved"),
     [("ckpt.pt.tmp", 1, ["saved"]), ("step-{}.pt", 50, ["saved"]), ("samples.bin", 1, [])],
@@ -181,6 +182,7 @@ def test_a_suspended_supervisor_invents_no_signal(tmp_path: Path) -> None:
         assert rest(process) == ["got 12", "saved", "ended 0"]
 
 
+@pytest.mark.costly
 def test_the_workers_of_a_crashed_launcher_are_stopped(tmp_path: Path) -> None:
     with supervised([*PYTHON, LAUNCHER, *trainer("SIGTERM")], tmp_path / "notice") as process:
         os.kill(int(Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()), signal.SIGKILL)
@@ -204,6 +206,7 @@ def test_ctrl_c_reaches_the_command_once_and_is_no_preemption(tmp_path: Path) ->
     os.close(theirs)
 
 
+@pytest.mark.costly
 def test_a_second_ctrl_c_stops_a_background_job_that_outlives_the_command(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     program = SUPERVISE.replace("lambda text: None", "lambda text: print(text, flush=True)")

@@ -36,6 +36,7 @@ def test_files_written_by_torch_are_parsed(tmp_path: Path) -> None:
     assert read_shards(tmp_path / ".metadata") == {"__0_0.distcp": 1577, "__1_0.distcp": 1577}
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["time"])
 @pytest.mark.system
 @pytest.mark.parametrize(
@@ -127,6 +128,7 @@ def test_a_pre_zip_torch_file_is_not_cut_off_however_many_tensors_it_has(tmp_pat
 quick = settings(max_examples=100, deadline=None, derandomize=True)
 
 
+@pytest.mark.costly
 @quick
 @given(st.dictionaries(st.text(max_size=5), st.integers(0, 50), max_size=4), st.data())
 def test_a_truncated_safetensors_file_is_damaged(
@@ -147,6 +149,7 @@ def test_truncated_metadata_is_damaged(length: int) -> None:
     assert answer(BytesIO(REAL_METADATA[:length])) == "null"
 
 
+@pytest.mark.costly
 @quick
 @given(st.binary(max_size=200), st.sampled_from([b"", b"\x80\x04", b"PK\x03\x04", b":W&B\xe1\xbe\x00", b"{"]))
 def test_random_bytes_raise_only_damaged_errors(

@@ -166,6 +166,7 @@ def test_a_legacy_megatron_checkpoint_is_complete_when_the_tracker_names_it(tmp_
     assert lacks(folder) == ""
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("said", ["global_step50", ""])
 def test_a_checkpoint_is_complete_if_its_run_died_before_updating_the_tracker(tmp_path: Path, said: str) -> None:
     """A missing tracker is awaited only until the directory is at rest and its files are intact."""
@@ -388,6 +389,7 @@ def test_line_breaks_and_invalid_bytes_are_escaped_in_the_reason(tmp_path: Path)
     assert lacks(folder) == r"\udcff.pt is empty"
 
 
+@pytest.mark.costly
 def test_thousands_of_files_are_checked_quickly(tmp_path: Path) -> None:
     shards = {f"__{rank}_0.distcp": bytes(20) for rank in range(4000)}
     folder = write_folder(tmp_path / "step-5", shards | {".metadata": metadata(dict.fromkeys(shards, 20))})

@@ -66,6 +66,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("at_once_bytes", "hook"), [(0, "on_block"), (AT_ONCE_BYTES_MAX, "on_read")])
 @seed(38)
 @settings(max_examples=EXAMPLES, database=None, phases=[Phase.generate])
@@ -111,6 +112,7 @@ def test_every_snapshot_equals_the_database(
         shutil.rmtree(folder)
 
 
+@pytest.mark.costly
 @seed(38)
 @settings(max_examples=40, database=None)
 @given(st.data())
@@ -230,6 +232,7 @@ def test_a_deleted_wal_with_an_unsalted_commit_loses_nothing(bench: Bench, is_re
     bench.check()
 
 
+@pytest.mark.costly
 def test_an_unsalted_commit_of_a_crashed_writer_is_discarded_as_sqlite_does(bench: Bench) -> None:
     bench.start("WAL", before="PRAGMA locking_mode=EXCLUSIVE")
     commit_without_salts(bench)
@@ -313,6 +316,7 @@ def test_a_reader_that_is_paused_in_a_scan_holds_up_nothing(bench: Bench, mode: 
     assert results == [[[0, 0, 0]]]
 
 
+@pytest.mark.costly
 def test_half_a_transaction_is_never_read(bench: Bench) -> None:
     bench.start("DELETE")
     before = bench.copy.dump()
@@ -392,6 +396,7 @@ while True:
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("mode", "commits"), [("WAL", 10**9), ("WAL", 1), ("DELETE", 1), ("TRUNCATE", 10**9)])
 def test_snapshots_beside_a_running_writer_are_consistent(bench: Bench, mode: str, commits: int) -> None:
     bench.run(f"{CREATE}; {fill(1_000)}; UPDATE games SET tag = 0; PRAGMA journal_mode={mode}")
@@ -450,6 +455,7 @@ def test_a_wal_that_restarts_just_before_its_frames_are_read_hides_no_commit(ben
     bench.check()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("evidence", ["missed journal", "hot journal", "dead process"])
 def test_a_commit_that_a_crash_undoes_does_not_explain_the_next_one(bench: Bench, monkeypatch, evidence: str) -> None:
     """Both commits write the same change counter."""

@@ -99,6 +99,7 @@ def test_a_locked_database_is_copied_only_with_its_own_journal(bench: Bench, mod
         assert dump_of(paths[2]) == before
 
 
+@pytest.mark.costly
 def test_a_journal_that_names_a_file_outside_the_copy_is_not_recovered(bench: Bench) -> None:
     bench.start("DELETE")
     bench.run(f"{PLAY}; {SPILL}")

@@ -98,6 +98,7 @@ def test_a_reused_log_explains_nothing(bench: Bench, mode: str, rest: str) -> No
     bench.check(scans=True)
 
 
+@pytest.mark.costly
 def test_the_wal_of_a_crash_does_not_explain_a_restored_backup(bench: Bench) -> None:
     start(bench, "WAL")
     backup = bench.path.read_bytes()
@@ -111,6 +112,7 @@ def test_the_wal_of_a_crash_does_not_explain_a_restored_backup(bench: Bench) -> 
     bench.check(scans=True)
 
 
+@pytest.mark.costly
 @MODES
 def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, monkeypatch, mode: str) -> None:
     start(bench, mode)
@@ -160,6 +162,7 @@ def test_the_lock_of_the_last_resort_ends_while_the_agent_is_paused(bench: Bench
         reading._read_under_lock()
 
 
+@pytest.mark.costly
 def test_the_commit_count_of_a_rebuilt_index_proves_nothing(bench: Bench) -> None:
     start(bench, "WAL")
     with bench.path.open("rb") as file:  # this lock keeps the WAL and its index, like SQLITE_FCNTL_PERSIST_WAL
@@ -222,6 +225,7 @@ def test_only_frequent_scans_are_postponed() -> None:
     assert not pacing.is_snapshot_due(102, needs_scan=True)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("torn_query", [1, 2, 3])
 def test_a_query_that_overlaps_a_checkpoint_is_no_reset(bench: Bench, monkeypatch, torn_query: int) -> None:
     start(bench, "WAL")

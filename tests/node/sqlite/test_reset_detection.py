@@ -147,6 +147,7 @@ def test_a_long_blob_that_cannot_be_opened_has_the_same_hash(tmp_path: Path, tab
     assert noted.rows == ((rowid, ordinary.rows[0][1]),)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("columns", [999, 1000, 2000])
 def test_a_reset_of_a_wide_table_is_detected(tmp_path: Path, columns: int) -> None:
     others = ", ".join(f"c{number}" for number in range(1, columns))
@@ -287,6 +288,7 @@ def test_versions_that_arrive_late_are_still_compared(story: Story, tmp_path: Pa
     assert len(story.kept) == 1
 
 
+@pytest.mark.costly
 def test_constantly_rewritten_rows_keep_only_three_versions_and_warn_once(story: Story, tmp_path: Path) -> None:
     database = made(tmp_path / "state", "CREATE TABLE games(moves)", rows=3)
     rewrite = "UPDATE games SET moves = randomblob(9)"
@@ -341,6 +343,7 @@ def short_moves(path: Path, seed: int, games: range) -> Path:
     return path
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("games", [80, 350])
 def test_short_rows_that_recur_by_chance_do_not_hide_a_reset(tmp_path: Path, games: int) -> None:
     earlier = sample(short_moves(tmp_path / "old.db", 0, range(400)))

@@ -72,6 +72,7 @@ def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
             yield made
 
 
+@pytest.mark.costly
 def test_commits_cost_no_scan_and_the_wal_stays_short(bench: Bench, tmp_path: Path) -> None:
     bench.keep_one_game()
     with closing(Replicator(DatabaseSource(str(bench.path)), tmp_path)) as copy:

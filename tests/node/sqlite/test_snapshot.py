@@ -42,6 +42,7 @@ def destination(tmp_path: Path, source: Path) -> Path:
     return tmp_path / "staging" / "copy.db"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_fifty_snapshots_under_constant_writes_are_consistent_and_in_order(
     source: Path, tmp_path: Path, journal: str
@@ -261,6 +262,7 @@ def test_a_snapshot_succeeds_if_the_program_recovers_its_journal_meanwhile(sourc
     assert games_in(destination) == 2000
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["wal", "delete", "truncate", "persist"])
 def test_a_snapshot_succeeds_while_a_writer_keeps_reopening_the_database(
     source: Path, tmp_path: Path, journal: str
@@ -359,6 +361,7 @@ def test_a_destination_that_cannot_grow_is_removed_and_reported(source: Path, de
     assert list(destination.parent.iterdir()) == []
 
 
+@pytest.mark.costly
 def test_uri_characters_in_paths_are_escaped(source: Path, tmp_path: Path) -> None:
     for name in ("a?mode=memory.db", "100%20.db", "#1.db", "a&b=c.db", "späte 'Züge'.db"):
         odd = source.with_name(name)

@@ -77,6 +77,7 @@ def test_under_constant_load_a_lasting_difference_is_still_exchanged() -> None:
 # --- how differences are resolved ---
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("ours", "theirs"), [(1, 0), (0, 1), (5, 5), (0, 20), (150, 150), (400, 10), (3_000, 3_000), (12_000, 0)]
 )
@@ -113,6 +114,7 @@ def test_a_difference_too_large_for_cells_is_compared_page_by_page() -> None:
     assert same(alpha, beta)
 
 
+@pytest.mark.costly
 def test_a_nearly_empty_node_is_sent_all_rows_without_a_comparison() -> None:
     for first in (True, False):
         alpha, beta = ready(*records(1_000, 2_000)), ready(node="beta")
@@ -265,6 +267,7 @@ def test_a_sweep_follows_a_backlog_that_is_slow_to_commit() -> None:
 # --- rows that a peer rejects ---
 
 
+@pytest.mark.costly
 def test_a_row_that_a_peer_rejects_is_retried_with_backoff_and_reported_once() -> None:
     """The peer's retention has dropped the version, while our hosts file keeps it."""
     alpha, beta = ready(*records(1, 1), *records(2, 2)), ready(node="beta")

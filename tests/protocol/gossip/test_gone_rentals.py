@@ -125,6 +125,7 @@ def test_no_deletion_relies_on_a_gone_rental_that_returns_after_its_audit() -> N
     assert alpha.connect("spot", ephemeral=True).core.members.was_audited("spot")
 
 
+@pytest.mark.costly
 def test_thousands_of_former_holders_hide_no_live_one():
     model = record("model/best.pth", 1)
     former = [holding(f"a-{number:04}", 1) for number in range(5_000)]  # these names sort first

@@ -135,6 +135,7 @@ def both_endings(tmp_path: Path, seed: int, kinds: tuple[Kind, ...]) -> list[dic
     return ends
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("seed", [1, 2, 6, 8])
 def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path, seed: int) -> None:
@@ -143,6 +144,7 @@ def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path,
     assert by_tables["records"] == by_rows["records"]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize(
     "seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in sampled(range(16, 120)))]
@@ -194,6 +196,7 @@ def test_the_versions_of_a_name_are_applied_in_order_across_pages() -> None:
     assert only(out, f.TakeRows) == [f.TakeRows(m.TableRows([record_row(record("npz/b", 3))]))]
 
 
+@pytest.mark.costly
 def test_a_page_has_only_rows_since_the_given_timestamp_and_fits_a_message(tmp_path: Path) -> None:
     long = "/".join(["é" * 120] * 4)
     records = [record(f"npz/{long}/{n:04}", n, at_ms=NOW + n, meta=(("note", "x" * 2_000),)) for n in range(1_500)]
@@ -268,6 +271,7 @@ def test_only_one_peer_is_read_and_no_sketch_is_sent_meanwhile() -> None:
     assert alpha.core.anti_entropy.is_catching_up()
 
 
+@pytest.mark.costly
 def test_with_a_large_difference_only_a_node_that_was_down_uses_snapshot_sync() -> None:
     other = Counted(30_001, 100_000)
     for away_ms in (DAY_MS, 0):

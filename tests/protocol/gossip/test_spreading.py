@@ -129,6 +129,7 @@ def test_a_holding_is_replaced_only_by_a_later_one_of_its_author(said: Callable[
     assert len(commits(alpha.told("gamma", later))) == 1
 
 
+@pytest.mark.costly
 def test_a_record_from_the_far_future_is_accepted_without_moving_the_clock() -> None:
     alpha = ready()
     ahead = record(NAME, 5, at_ms=NOW + FUTURE_MS_MAX + 1)
@@ -240,6 +241,7 @@ def test_a_node_outside_the_hosts_file_is_introduced_to_the_others() -> None:
     assert sent(known, m.RowsMessage) == []
 
 
+@pytest.mark.costly
 def test_rows_are_sent_in_pages_of_bounded_size() -> None:
     alpha = ready("beta")
     for number in range(PAGE_ROWS + 1):

@@ -27,6 +27,7 @@ from tests.support.core.histories import SCOPE, STREAM, Run
 HANDOVER = {"cause": Cause.HANDED_OVER, "label": ""}
 
 
+@pytest.mark.costly
 def test_the_retirements_of_an_honest_guest_are_committed_at_once() -> None:
     run = Run()
     for step in (*range(1, 9), *range(1, 6), *range(1, 5)):
@@ -39,6 +40,7 @@ def test_the_retirements_of_an_honest_guest_are_committed_at_once() -> None:
     assert {hold.author for hold in active(run)} == {"gpu1"}
 
 
+@pytest.mark.costly
 def test_members_add_only_the_aged_and_the_first_protected_snapshots_to_what_an_honest_guest_keeps() -> None:
     run = Run()
     for step in (1, 10, 1, 20, 1, 30, 1, 40, 1, 50, 1, 60, *range(1, 12)):
@@ -89,6 +91,7 @@ def test_later_snapshots_do_not_end_the_history_by_age(forged: dict[str, int]) -
     assert {100, 200} <= {*run.steps()}
 
 
+@pytest.mark.costly
 def test_forged_steps_do_not_displace_the_first_protected_snapshot() -> None:
     run = Run()
     run.save(800, keep_last=1)
@@ -138,6 +141,7 @@ def test_an_ended_protection_in_advance_does_not_prevent_the_real_one() -> None:
     assert run.steps() == [0, 800]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("writer", ["beta", "other"])
 def test_the_snapshot_that_a_guest_continues_stays_for_seven_days(writer: str) -> None:
     run = Run()

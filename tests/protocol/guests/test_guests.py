@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -129,6 +131,7 @@ def test_a_revocation_by_an_ephemeral_node_is_ignored_even_if_a_persistent_node_
     assert [found.origin for found in alpha.catalog.versions("spore/revoked/gamma")] == ["beta"]
 
 
+@pytest.mark.costly
 def test_odd_metadata_from_a_guest_raises_nothing_and_removes_no_version_of_a_member() -> None:
     random, theirs = Random(1), record("file/run7/a", 1)
     alpha = Bench().has(theirs, holding("beta", 1)).boot().connect("beta")

@@ -52,6 +52,7 @@ def test_a_role_reads_the_kinds_that_it_wants_and_writes_only_per_node_kinds():
     assert "does not cover book/*:" in scope_notice(changed, host, PLAYER)
 
 
+@pytest.mark.costly
 def test_a_join_reads_and_sends_nothing_of_former_rentals():
     alpha = used_fleet(2_000)
     young, old = follow(used_fleet(0), "gpu5"), follow(alpha, "gpu5")
@@ -63,6 +64,7 @@ def test_a_join_reads_and_sends_nothing_of_former_rentals():
     assert not rows_for("gpu5", alpha.told("beta", record("spore/revoked/gpu0x10", 0, meta=(("since", 5),))))
 
 
+@pytest.mark.costly
 def test_a_quota_is_counted_without_reading_the_games_of_other_hosts():
     alpha = used_fleet(2_000, token="bb")
     assert len(only(visit(alpha, "gpu6", replace(PLAYER, quota_bytes=10 * MB)), f.Scan)) <= 6

@@ -83,6 +83,7 @@ def test_three_transfers_of_different_priority_share_by_their_weights() -> None:
     assert total == pytest.approx(RATE * 4.2, rel=0.01)
 
 
+@pytest.mark.costly
 def test_a_critical_transfer_has_four_fifths_of_the_link_from_its_first_second_on() -> None:
     others = [Sender(Flow("b", "", "high", number)) for number in range(8)]
     run = Run(Egress(Budgets(RATE)), [Sender(LOW), Sender(NORMAL), *others, Sender(CRITICAL, begins=3.0)]).until(5)
@@ -93,6 +94,7 @@ def test_a_critical_transfer_has_four_fifths_of_the_link_from_its_first_second_o
     assert first_piece - 3.0 < 0.01  # at most one other piece precedes it
 
 
+@pytest.mark.costly
 def test_the_lowest_priority_never_starves() -> None:
     crowd = [Sender(Flow(f"n{number}", "", "critical", number)) for number in range(40)]
     run = Run(Egress(Budgets(RATE)), [Sender(LOW), Sender(HIGH), *crowd]).until(3)
@@ -100,6 +102,7 @@ def test_the_lowest_priority_never_starves() -> None:
         assert run.bytes_of(LOW, second, second + 1) >= 0.9 * RATE / sum(WEIGHTS.values())
 
 
+@pytest.mark.costly
 def test_transfers_of_one_priority_get_the_same_each() -> None:
     flows = [Flow("b", "", "normal", number) for number in range(5)]
     run = Run(Egress(Budgets(RATE)), [Sender(flow) for flow in flows]).until(3)
@@ -119,6 +122,7 @@ def test_a_slow_receiver_of_a_critical_transfer_holds_up_nobody() -> None:
     assert sum(size for _, _, size in run.sent) >= 0.98 * RATE * 4
 
 
+@pytest.mark.costly
 def test_a_peer_at_its_own_limit_leaves_the_rest_to_the_others() -> None:
     budgets = Budgets(RATE, peers=(("slow-*", 1_000_000.0),))
     slow, fast = Flow("slow-1", "", "critical", 1), Flow("b", "", "low", 2)
@@ -167,6 +171,7 @@ SENDERS = st.builds(
 )  # fmt: skip
 
 
+@pytest.mark.costly
 @settings(max_examples=30, deadline=None)
 @given(RATES, RATES, RATES, st.lists(SENDERS, min_size=1, max_size=6))
 def test_no_five_second_window_exceeds_a_limit(
@@ -207,6 +212,7 @@ def test_a_cancelled_piece_is_not_waited_for() -> None:
     egress.withdraw(CRITICAL, gone)
 
 
+@pytest.mark.costly
 def test_the_scheduler_is_deterministic() -> None:
     def story() -> list[tuple[float, Flow, int]]:
         budgets = Budgets(RATE, (("vast", RATE / 3),), (("c*", RATE / 9),))

@@ -3,6 +3,8 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from protocol.fleet import Host
 from protocol.placement.ranking import PlacementCandidate, eligible
 from protocol.values import StoreId
@@ -22,6 +24,7 @@ def from_rows(alpha: Bench, store: StoreId, refusing: str = "") -> set[Placement
     return set(eligible([row for row in (*members.alive.values(), members.own) if row.node != refusing], store))
 
 
+@pytest.mark.costly
 def test_the_candidates_match_the_member_rows_after_any_changes() -> None:
     random = Random(7)
     alpha = Bench(of=fleet(Host(NAMES[1], f"{NAMES[1]}:7946", receive={"model": False}))).boot()

@@ -71,6 +71,7 @@ copies = st.integers(1, 4)
 # --- eligibility ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(members, st.integers(0, 7).map(store))
 def test_only_accepting_non_excluded_nodes_with_another_store_are_eligible(group: list[Member], own: bytes) -> None:
@@ -81,6 +82,7 @@ def test_only_accepting_non_excluded_nodes_with_another_store_are_eligible(group
         assert chosen == candidate_of(its)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(members, st.integers(0, 7).map(store))
 def test_every_eligible_store_has_one_candidate(group: list[Member], own: bytes) -> None:
@@ -98,6 +100,7 @@ def test_the_first_eligible_member_in_name_order_receives_for_a_shared_store() -
 # --- the pool ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(members, st.randoms(), digests, copies)
 def test_equal_facts_in_any_order_give_equal_answers(group: list[Member], chance: object, what: bytes, k: int) -> None:
@@ -108,6 +111,7 @@ def test_equal_facts_in_any_order_give_equal_answers(group: list[Member], chance
     assert targets(one.candidates, k, one.domains) == targets(other.candidates, k, other.domains)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, st.randoms(), digests, copies)
 def test_a_pool_does_not_depend_on_the_order_of_its_candidates(
@@ -118,6 +122,7 @@ def test_a_pool_does_not_depend_on_the_order_of_its_candidates(
     assert pool(what, group, k) == pool(what, candidates_of(shuffled), k)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, digests, copies)
 def test_ephemeral_stores_are_in_the_pool_only_when_persistent_ones_are_too_few(
@@ -142,6 +147,7 @@ def test_an_explicit_number_of_domains_is_kept() -> None:
     assert pool(digest(1), candidates_of([candidate(1), candidate(2)]), 2, domains=2).domains == 2
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, st.integers(0, 11).map(store))
 def test_omitting_a_store_equals_never_having_had_it(group: PlacementCandidates, left: bytes) -> None:
@@ -160,6 +166,7 @@ def test_omitting_a_store_equals_never_having_had_it(group: PlacementCandidates,
 # --- the targets ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, digests, copies)
 def test_there_are_as_many_targets_as_copies_or_as_stores(group: PlacementCandidates, what: bytes, k: int) -> None:
@@ -170,6 +177,7 @@ def test_there_are_as_many_targets_as_copies_or_as_stores(group: PlacementCandid
     assert {s.store for s in chosen} <= {s.store for s in around.candidates}
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, digests, copies)
 def test_targets_span_two_domains_when_there_are_two(group: PlacementCandidates, what: bytes, k: int) -> None:
@@ -179,6 +187,7 @@ def test_targets_span_two_domains_when_there_are_two(group: PlacementCandidates,
     assert len({s.domain for s in chosen}) == min(k, len(there))
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, digests, copies)
 def test_no_ephemeral_store_is_chosen_before_a_persistent_one(group: PlacementCandidates, what: bytes, k: int) -> None:
@@ -189,6 +198,7 @@ def test_no_ephemeral_store_is_chosen_before_a_persistent_one(group: PlacementCa
         assert not [s for s in around.candidates if s.store in left and not s.ephemeral]
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, digests, copies, st.data())
 def test_an_existing_holder_is_not_a_target_again(
@@ -206,6 +216,7 @@ def test_an_existing_holder_is_not_a_target_again(
         assert len({s.domain for s in together}) >= around.domains
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, digests, copies)
 def test_an_artifact_is_durable_once_its_targets_hold_it(group: PlacementCandidates, what: bytes, k: int) -> None:
@@ -335,6 +346,7 @@ def test_more_domains_than_copies_need_as_many_copies_as_domains() -> None:
     assert is_durable(receipts(A, C, D), [A, C, D], k=2, domains=3)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(candidates, candidates, copies)
 def test_one_more_receipt_never_makes_less_durable_among_persistent_stores(
@@ -355,6 +367,7 @@ def test_a_pool_says_itself_whether_it_is_enough() -> None:
 # --- is_target ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(digests, candidates, copies, st.sampled_from([None, Kind("npz", strategy="hybrid", roles=("a",))]))
 def test_is_target_agrees_with_the_full_ranking(

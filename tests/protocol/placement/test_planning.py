@@ -71,6 +71,7 @@ def made(what: bytes, kind: Kind, k: int, group: Sequence[NodeView]) -> Plan:
     return plan(what, kind, k, group, "n00", store(0))
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
 def test_every_node_is_a_holder_or_has_a_reason_why_not(what: bytes, kind: Kind, k: int, group: list[NodeView]) -> None:
@@ -81,6 +82,7 @@ def test_every_node_is_a_holder_or_has_a_reason_why_not(what: bytes, kind: Kind,
     assert all(other.why for other in found.others)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
 def test_no_ineligible_node_holds_and_no_store_holds_twice(
@@ -97,6 +99,7 @@ def test_no_ineligible_node_holds_and_no_store_holds_twice(
     assert store(0) not in stores
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(digests, kinds, copies, fleets, st.randoms())
 def test_equal_facts_in_any_order_give_equal_plans(
@@ -107,6 +110,7 @@ def test_equal_facts_in_any_order_give_equal_plans(
     assert made(what, kind, k, group) == made(what, kind, k, shuffled)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
 def test_the_counting_holders_are_the_cores_push_targets(
@@ -118,6 +122,7 @@ def test_the_counting_holders_are_the_cores_push_targets(
     assert {holder.store for holder in made(what, kind, k, group).holders if holder.counts} == pushed
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(digests, copies, fleets)
 def test_a_change_of_priority_changes_the_order_but_not_the_holders(what: bytes, k: int, group: list[NodeView]) -> None:
@@ -185,6 +190,7 @@ def assigned(group: Sequence[NodeView], kind: Kind) -> set[tuple[int, bytes]]:
     return {(number, holder.store) for number, found in plans for holder in found.holders}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [6, 12, 24])
 @pytest.mark.parametrize("kind", [HYBRID, MODEL], ids=["hybrid", "broadcast"])
 def test_one_node_that_comes_or_goes_moves_at_most_two_nths(count: int, kind: Kind) -> None:
@@ -210,6 +216,7 @@ def test_the_example_fleet_keeps_its_promises_for_every_kind() -> None:
         assert not any(fleet.host(holder.node).ephemeral for holder in found.holders if holder.counts)
 
 
+@pytest.mark.ci
 @pytest.mark.deadline
 def test_one_placement_among_fifty_nodes_takes_at_most_200_microseconds() -> None:
     group = [candidate(number, "xyz"[number % 3]).member for number in range(50)]

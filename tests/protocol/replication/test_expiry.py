@@ -186,6 +186,7 @@ def test_a_name_that_was_written_meanwhile_stays() -> None:
 # --- without a sweep ---
 
 
+@pytest.mark.costly
 def test_a_backlog_expires_page_by_page_and_logs_few_lines() -> None:
     numbers = range(1, NAMES_PER_TICK + 6)
     alpha = ready().has(*(record(f"one/{n}.sgf", n, at_ms=OLD) for n in numbers), places=list(map(private, numbers)))

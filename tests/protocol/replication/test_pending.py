@@ -153,6 +153,7 @@ def test_the_sweep_uses_smaller_pages_if_most_records_lack_copies() -> None:
     assert following.limit == PAGE
 
 
+@pytest.mark.costly
 def test_the_regular_sweep_waits_a_bounded_time_for_a_burst_to_end() -> None:
     alpha = ready()
     for number in range(PAGE):

@@ -71,6 +71,7 @@ def at_path(node: SimNode) -> Digest | None:
     return file.digest if file else None
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("writer", [0, 1])
 def test_when_the_newest_version_is_removed_the_next_one_has_its_path_on_every_node(writer: int) -> None:
     world = started()
@@ -88,6 +89,7 @@ def test_when_the_newest_version_is_removed_the_next_one_has_its_path_on_every_n
     assert [digests(node) for node in nodes] == [[NEXT, GOOD, OLD]] * 4
 
 
+@pytest.mark.costly
 def test_removing_an_older_version_spares_the_others() -> None:
     world = started()
     nodes = today(world)
@@ -109,6 +111,7 @@ def test_the_only_version_and_one_that_is_not_there_are_refused() -> None:
     assert [version.digest for version in alpha.catalog.versions(NAME)] == [digest(5)]
 
 
+@pytest.mark.costly
 def test_a_removed_version_does_not_return_with_a_node_that_was_down() -> None:
     world = started()
     nodes = today(world)
@@ -123,6 +126,7 @@ def test_a_removed_version_does_not_return_with_a_node_that_was_down() -> None:
     assert [lying(node, TORN) for node in nodes] == [[]] * 4
 
 
+@pytest.mark.costly
 def test_a_remaining_version_without_a_copy_is_kept_by_its_writer_until_it_has_one() -> None:
     world = started()
     nodes = today(world)
@@ -140,6 +144,7 @@ def test_a_remaining_version_without_a_copy_is_kept_by_its_writer_until_it_has_o
     assert at_path(nodes[0]) == GOOD
 
 
+@pytest.mark.costly
 def test_a_removed_version_becomes_no_conflict_copy_for_either_writer() -> None:
     world = started()
     nodes = today(world)
@@ -152,6 +157,7 @@ def test_a_removed_version_becomes_no_conflict_copy_for_either_writer() -> None:
     assert names == set()
 
 
+@pytest.mark.costly
 def test_released_agents_converge_on_the_remaining_version_and_restore_nothing() -> None:
     world = started(released=0.5)
     ours = today(world)

@@ -93,6 +93,7 @@ def test_other_numbers_separate_series_unless_the_writer_says_that_it_rotates_th
         assert (len(keys) == 1) == together
 
 
+@pytest.mark.costly
 @given(st.lists(st.sampled_from([*"-_=.0e7", "epoch", "step", "loss", "lr", "nan", ".h5", "12"])), st.booleans())
 @settings(derandomize=True, max_examples=200)
 def test_the_step_of_a_series_is_a_number_of_the_name(pieces: list[str], rotated: bool) -> None:

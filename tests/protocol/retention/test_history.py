@@ -3,6 +3,7 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ def test_the_snapshot_before_a_lower_step_stays_for_seven_days_and_is_protected_
     assert run.steps() == [500]
 
 
+@pytest.mark.costly
 def test_a_crash_loop_keeps_the_protected_snapshots_with_the_most_progress():
     run = Run(keep_last=1)
     for peak in (100, 800, 300, 700, 600, 500, 20, 20, 20):
@@ -86,6 +88,7 @@ def test_a_regression_that_only_the_writer_sees_is_recorded():
     assert run.steps() == [5, 7]
 
 
+@pytest.mark.costly
 def test_a_save_an_hour_older_and_one_a_day_older_stay_within_the_bound():
     run, minutes = Run(), 20
     for step in range(1, 3 * 72):
@@ -97,6 +100,7 @@ def test_a_save_an_hour_older_and_one_a_day_older_stay_within_the_bound():
             assert any(DAY_MS <= age <= 2 * DAY_MS for age in ages_ms)
 
 
+@pytest.mark.costly
 def test_the_state_before_a_slow_mass_deletion_stays_although_files_are_saved_again():
     run = Run(keep_last=1)
     for change, files in enumerate((*range(100, 0, -5), *range(1, 20)), 1):
@@ -279,6 +283,7 @@ def test_a_hold_survives_its_record(needs, label, until_ms, released):
     assert hold_of(record(hold.name, 0, meta=hold.meta())) == hold
 
 
+@pytest.mark.costly
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(st.dictionaries(st.sampled_from(["label", "needs", "until", "cause", "epoch"]), st.text() | st.integers()))
 def test_a_malformed_hold_still_keeps_its_snapshot(fields):

@@ -226,6 +226,7 @@ def test_the_copy_after_a_reset_has_a_path_and_a_temporary_one_has_none() -> Non
     assert (policy.wants(temporary), policy.wished_path(temporary)) == (False, None)
 
 
+@pytest.mark.costly
 def test_a_label_is_a_utc_time_and_gives_a_valid_name_whatever_a_record_states() -> None:
     random = Random(0)
     for _ in range(300):

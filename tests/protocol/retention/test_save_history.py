@@ -47,6 +47,7 @@ def test_the_last_durable_save_is_protected_with_one_that_has_no_copies():
     assert [name for name, _ in run.kept()] == ["11", "10", "9"]
 
 
+@pytest.mark.costly
 def test_a_crash_loop_keeps_the_most_progress_within_the_bound():
     run = Run()
     for attempt, saves in enumerate([1] * 6 + [5] + [1] * 6):

@@ -28,6 +28,7 @@ def attempts(run, *lengths, every_ms=0):
             run.train(run.summary.save + 1, every_ms=every_ms)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("good", "crashes"), CRASH_LOOPS)
 def test_a_crash_loop_leaves_the_save_before_it_and_the_newest_start(good, crashes):
     run = run_history.Run(keep_last=1)
@@ -36,6 +37,7 @@ def test_a_crash_loop_leaves_the_save_before_it_and_the_newest_start(good, crash
     assert len(run.steps()) == 1 + EXTRA_MAX
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("good", "crashes"), CRASH_LOOPS)
 def test_a_crash_loop_of_jobs_leaves_the_save_before_it_and_the_newest_start(good, crashes):
     run = job_history.Run()
@@ -64,6 +66,7 @@ def test_a_start_without_copies_stays_with_the_durable_save_before_it():
     assert run.steps() == [2, 3, 6]
 
 
+@pytest.mark.costly
 def test_frequent_preemptions_leave_a_save_that_is_an_hour_older():
     run = run_history.Run()
     attempts(run, *[2] * 20, every_ms=HOUR_MS // 10)

@@ -150,6 +150,7 @@ def test_a_save_that_has_lost_one_holder_is_still_the_durable_step() -> None:
     assert health(run).why.code is Code.UNDER_REPLICATED
 
 
+@pytest.mark.costly
 def test_a_run_has_stopped_saving_only_when_it_is_overdue_by_its_own_rhythm() -> None:
     attempt = Attempt(run := Run())
     attempt.saves(1)
@@ -215,6 +216,7 @@ def test_each_attempt_has_its_steps_its_end_and_the_time_after_the_save_that_was
     assert lost == [pytest.approx(124, abs=3), 0]
 
 
+@pytest.mark.costly
 def test_a_crash_loop_keeps_a_bounded_number_of_reports_and_a_deletion_hides_them() -> None:
     run = Run()
     run.save(1)

@@ -197,6 +197,7 @@ def test_a_holder_that_gets_a_notice_during_a_long_audit_stops_counting():
     assert made in [each.record for each in auditing.run().shortfalls]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("seconds", "complete"), [(20, True), (0, False)])
 def test_a_large_store_is_confirmed_in_batches_and_an_unfinished_listing_proves_nothing(seconds, complete):
     alpha, _ = holding_node(THREE)

@@ -1,5 +1,7 @@
 """A drain replicates everything that depends on a node, and succeeds only after that."""
 
+import pytest
+
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -225,6 +227,7 @@ def test_a_disk_measurement_does_not_make_a_drained_node_accept() -> None:
     assert not alpha.core.members.own.accepting
 
 
+@pytest.mark.costly
 def test_one_page_is_enqueued_at_a_time_and_the_last_pass_finds_nothing() -> None:
     alpha = ready()
     rows = [record(f"checkpoint/checkpoints/{number:04}", number) for number in range(1, 1_203)]

@@ -31,6 +31,7 @@ def sizes(seed: int, total: int, of: tuple[int, ...] = ()) -> list[int]:
     return drawn
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("budget_ms", [4_000, 25_000])
 @pytest.mark.parametrize("seed", range(4))
 def test_a_backlog_that_fits_four_fifths_of_the_time_is_saved(seed: int, budget_ms: int) -> None:
@@ -41,6 +42,7 @@ def test_a_backlog_that_fits_four_fifths_of_the_time_is_saved(seed: int, budget_
     assert w.gone_at_ms <= budget_ms
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["dead", "stalled", "slow"])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_failing_neighbour_costs_little_of_the_backlog(seed: int, fault: str) -> None:
@@ -51,6 +53,7 @@ def test_a_failing_neighbour_costs_little_of_the_backlog(seed: int, fault: str) 
     assert w.gone_at_ms <= 8_000
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(10))
 def test_responsive_neighbours_are_not_abandoned_for_a_silent_one(seed: int) -> None:
     """Uploads do not share the uplink quite evenly: the older ones of both look slow."""
@@ -60,6 +63,7 @@ def test_responsive_neighbours_are_not_abandoned_for_a_silent_one(seed: int) -> 
     assert w.lost(unreplicated) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(4))
 def test_no_upload_is_restarted_if_that_would_finish_later(seed: int) -> None:
     """The limit is three times the link's speed, so everything takes longer than expected."""
@@ -69,6 +73,7 @@ def test_no_upload_is_restarted_if_that_would_finish_later(seed: int) -> None:
     assert w.lost(unreplicated) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(2))
 def test_no_neighbour_is_abandoned_if_all_are_late(seed: int) -> None:
     """A busy machine or a slow disk makes all peers seem late. The uplink must still be used."""
@@ -94,6 +99,7 @@ def test_a_put_that_the_deadline_catches_before_its_sync_is_listed_as_unsafe() -
     assert (end.farewell.lost, [each.key for each in end.farewell.named]) == (1, [logged.entry.record.key])
 
 
+@pytest.mark.costly
 def test_with_too_little_time_the_report_names_exactly_the_lost_artifacts() -> None:
     w = world()
     unreplicated = w.with_backlog(*[300_000] * 40)
@@ -144,6 +150,7 @@ def test_a_first_copy_is_sent_though_its_receipt_would_come_too_late() -> None:
     assert w.lost(unreplicated) == []
 
 
+@pytest.mark.costly
 def test_the_uplink_is_used_to_the_end() -> None:
     w = world()
     w.with_backlog(*[300_000] * 40)
@@ -151,6 +158,7 @@ def test_the_uplink_is_used_to_the_end() -> None:
     assert w.sent_bytes >= 0.85 * RATE * 4
 
 
+@pytest.mark.costly
 def test_first_copies_of_all_come_before_second_ones() -> None:
     w = world()
     unreplicated = w.with_backlog(*[100_000] * 30)
@@ -170,6 +178,7 @@ def test_with_enough_time_every_copy_is_made_and_the_node_exits_at_once() -> Non
     assert w.sent_bytes == pytest.approx(2 * 500_000, rel=0.05)
 
 
+@pytest.mark.costly
 def test_two_copies_in_one_domain_are_followed_by_one_in_another() -> None:
     w = World({"beta": "prompt", "delta": "prompt", "gamma": "dead"})
     for name, domain in (("beta", "one"), ("delta", "one"), ("gamma", "two")):
@@ -222,6 +231,7 @@ def test_an_artifact_that_cannot_fit_is_still_tried_when_nothing_else_is_left() 
     assert w.lost(unreplicated) == []
 
 
+@pytest.mark.costly
 def test_an_uplink_slower_than_its_limit_is_detected() -> None:
     w = world(rate=RATE // 4, limit=RATE * 100)
     unreplicated = w.with_backlog(*[20_000] * 40)
@@ -267,6 +277,7 @@ def run(w: World, seconds: float) -> World:
     return w
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("limit", [None, 20 * RATE])
 @pytest.mark.parametrize("leaves", [True, False])
 def test_a_second_copy_that_already_runs_waits_for_the_first(limit: int | None, leaves: bool) -> None:
@@ -279,6 +290,7 @@ def test_a_second_copy_that_already_runs_waits_for_the_first(limit: int | None, 
     assert w.pause == f.PauseSends()
 
 
+@pytest.mark.costly
 def test_the_last_save_pauses_second_copies_downloads_and_backups() -> None:
     w = world(limit=20 * RATE).connect().noticed(15)
     (earlier,) = w.with_backlog(5 * RATE)
@@ -288,6 +300,7 @@ def test_the_last_save_pauses_second_copies_downloads_and_backups() -> None:
     assert run(w, 7.3).lost([earlier, *last]) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["stalled", "slow"])
 @pytest.mark.parametrize("leaves", [True, False])
 def test_the_holder_of_a_large_first_copy_is_replaced(fault: str, leaves: bool) -> None:
@@ -299,6 +312,7 @@ def test_the_holder_of_a_large_first_copy_is_replaced(fault: str, leaves: bool) 
     assert run(w, 20).lost(save) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("leaves", [True, False])
 def test_a_holder_that_is_only_a_little_too_slow_is_replaced(leaves: bool) -> None:
     w = world(dict(PROMPT), rate=5 * RATE, limit=None).connect()
@@ -309,6 +323,7 @@ def test_a_holder_that_is_only_a_little_too_slow_is_replaced(leaves: bool) -> No
     assert run(w, 15).lost(save) == []
 
 
+@pytest.mark.costly
 def test_one_of_two_running_saves_survives_if_only_one_fits() -> None:
     w = world(limit=20 * RATE).connect()
     saves = w.with_backlog(15 * RATE, 16 * RATE)

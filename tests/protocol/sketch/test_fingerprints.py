@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -64,6 +65,7 @@ def test_fingerprints_from_fields_equal_those_from_rows() -> None:
     assert fingerprint_of_holding(KEY, "beta", S1, D1) == holding_fingerprint(KEY, HOLDING)
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.text(st.characters(codec="utf-8"), max_size=8), st.integers(0, 1 << 62)), unique=True))
 def test_no_two_names_and_stamps_share_a_fingerprint(rows: list[tuple[str, int]]) -> None:

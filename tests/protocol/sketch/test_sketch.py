@@ -91,6 +91,7 @@ def test_the_wire_and_disk_formats_of_a_sketch_never_change() -> None:
     assert crc32(sketch.to_bytes()) == 0x53D74D0B
 
 
+@pytest.mark.costly
 def test_cell_i_holds_two_in_i_plus_two_of_all_items() -> None:
     walks = [places_of(seed_of(item, 7), 64) for item in drawn(20_000, 4)]
     for cell in (0, 1, 2, 5, 20, 63):
@@ -110,6 +111,7 @@ def test_places_ascend_from_zero_and_do_not_depend_on_how_many_cells_there_are(s
 # --- updating a sketch ---
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(SETS, st.randoms(use_true_random=False))
 def test_the_order_of_updates_does_not_matter(items: set[int], random: Random) -> None:
@@ -121,6 +123,7 @@ def test_the_order_of_updates_does_not_matter(items: set[int], random: Random) -
     assert other == sketch_of(items)
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(SETS, SETS)
 def test_adding_and_removing_an_item_leaves_no_trace(items: set[int], passing: set[int]) -> None:
@@ -152,6 +155,7 @@ def test_a_batch_is_the_same_as_one_after_the_other(count: int) -> None:
     assert at_once.fold()[0] == len(kept) + len(fresh)
 
 
+@pytest.mark.costly
 def test_a_batch_of_several_chunks_is_the_same_as_its_parts() -> None:
     items = drawn(2 * CHUNK_ITEMS + 600, 1)
     at_once, in_parts = Sketch(KEY), Sketch(KEY)
@@ -202,6 +206,7 @@ def test_an_item_of_more_than_64_bits_changes_nothing(item: int) -> None:
 # --- differences ---
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(SETS, SETS, SETS)
 def test_any_two_sets_give_exactly_their_difference(common: set[int], ours: set[int], theirs: set[int]) -> None:
@@ -210,6 +215,7 @@ def test_any_two_sets_give_exactly_their_difference(common: set[int], ours: set[
     assert decoded == Decoded(tuple(sorted(own - other)), tuple(sorted(other - own)), True)
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(SETS, SETS, st.integers(1, 80))
 def test_too_few_cells_give_a_partial_but_correct_result(own: set[int], other: set[int], cells: int) -> None:
@@ -297,6 +303,7 @@ def test_decoding_must_start_at_the_first_cell() -> None:
 # --- cost ---
 
 
+@pytest.mark.costly
 def test_a_thousand_differences_are_found_in_two_rounds_and_40_kilobytes() -> None:
     own, other = two_sets(50_000, 450, 550, seed=3)
     first = other.prefix(PREFIX_CELLS)
@@ -321,6 +328,7 @@ def test_an_estimate_from_64_cells_is_within_a_factor_of_two(ours: int, theirs: 
         assert 0.5 <= estimate(own, other.cells(0, 64)) / (ours + theirs) <= 2
 
 
+@pytest.mark.costly
 def test_an_estimate_from_a_thousand_cells_is_within_a_fifth() -> None:
     for seed in range(5):
         own, other = two_sets(1_000, 900, 1_100, seed)
@@ -333,6 +341,7 @@ def test_an_estimate_is_never_below_the_difference_in_size() -> None:
         assert estimate(own, other.cells(0, 64)) >= 200
 
 
+@pytest.mark.costly
 def test_a_difference_too_large_for_cells_is_seen_from_the_prefix() -> None:
     for seed in range(3):
         own, other = two_sets(0, 50_000, 50_000, seed, cells=64)
@@ -406,6 +415,7 @@ def test_true_cells_with_a_few_changed_are_never_complete(items: set[int], seed:
     assert not decoded.complete
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("batches_from", [1, 10_000_000], ids=["in rounds", "one by one"])
 def test_decoding_terminates_on_cells_crafted_to_cycle(monkeypatch: pytest.MonkeyPatch, batches_from: int) -> None:
     """Each item is only in its last cell. Peeling it makes it appear negated in all its other cells, and so on."""
@@ -455,6 +465,7 @@ def test_a_count_that_contradicts_the_items_is_not_complete() -> None:
 # --- serialization ---
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(SETS)
 def test_a_saved_sketch_loads_unchanged(items: set[int]) -> None:

@@ -90,6 +90,7 @@ def test_an_ephemeral_origin_deletes_a_disposable_part_once_it_is_durable_and_ke
     assert [place for unlink in only(alpha.bench.effects, f.Unlink) for place in unlink.places] == [private(1)]
 
 
+@pytest.mark.costly
 def test_pruning_drops_old_snapshots_and_their_parts_into_the_trash():
     alpha = Writing()
     for step in range(1, 30):

@@ -100,6 +100,7 @@ def test_a_node_keeps_about_two_log_n_sessions(count: int, least: int, most: int
     assert least <= sum(kept) / len(kept) <= most
 
 
+@pytest.mark.costly
 @given(st.integers(1, 60), st.integers(0, 100), st.sets(st.integers(0, 59)))
 @UNHURRIED
 def test_both_ends_want_the_same_sessions_and_one_of_them_dials(count: int, seed: int, dead: set[int]) -> None:
@@ -113,6 +114,7 @@ def test_both_ends_want_the_same_sessions_and_one_of_them_dials(count: int, seed
             assert dials_first(node, peer) != dials_first(peer, node)
 
 
+@pytest.mark.costly
 @given(st.integers(1, 60), st.integers(0, 100), st.sets(st.integers(0, 59)))
 @UNHURRIED
 def test_a_node_has_sessions_with_its_probe_targets_and_gossip_neighbours(
@@ -141,6 +143,7 @@ def test_a_node_has_two_different_neighbours_where_two_others_live(count: int, s
         assert neighbours[0] == rings.a.walk(node, 1, everybody)[0]
 
 
+@pytest.mark.costly
 @given(st.lists(st.integers(0, 4), min_size=2, max_size=60))
 @UNHURRIED
 def test_neighbours_on_ring_b_are_in_different_domains_where_possible(domains: list[int]) -> None:

@@ -32,6 +32,7 @@ from tests.support.core.swim_cluster import (
 # --- deaths ---
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("way", ["kill", "power_off"])
 def test_a_crash_is_known_to_all_within_20_seconds_and_nobody_else_is_thought_dead(way: str) -> None:
     w = world(150)
@@ -43,6 +44,7 @@ def test_a_crash_is_known_to_all_within_20_seconds_and_nobody_else_is_thought_de
     assert {node for _, _, node in w.deaths()} == {"n0003", "n0077"}
 
 
+@pytest.mark.costly
 def test_when_a_third_of_the_fleet_dies_the_rest_know_exactly_which_nodes() -> None:
     w = world(100)
     for victim in w.random.sample(names(100), 33):
@@ -102,6 +104,7 @@ def test_a_suspect_refutes_by_raising_its_own_incarnation() -> None:
     assert {life.swim.view.get("n0004").incarnation for life in w.up() if life.name != "n0004"} == {after}  # type: ignore[union-attr]
 
 
+@pytest.mark.costly
 def test_nobody_but_its_owner_ever_raises_an_incarnation() -> None:
     w = world(40)
     for victim in ("n0001", "n0002"):
@@ -118,6 +121,7 @@ def test_nobody_but_its_owner_ever_raises_an_incarnation() -> None:
 # --- lossy links ---
 
 
+@pytest.mark.costly
 def test_a_link_that_loses_one_way_is_bridged_by_others() -> None:
     w = world(40)
     prober = "n0000"
@@ -137,6 +141,7 @@ def test_a_node_that_cannot_send_is_dead_until_it_is_heard() -> None:
     assert {node for _, by, node in w.deaths() if by != "n0005"} == {"n0005"}
 
 
+@pytest.mark.costly
 def test_a_node_that_cannot_receive_loses_health_and_convinces_no_other() -> None:
     w = world(40)
     w.lost = lambda sender, receiver: receiver == "n0005"
@@ -145,6 +150,7 @@ def test_a_node_that_cannot_receive_loses_health_and_convinces_no_other() -> Non
     assert {(by, node) for _, by, node in w.deaths() if node != "n0005"} == set()
 
 
+@pytest.mark.costly
 def test_two_halves_that_were_cut_apart_for_two_minutes_find_each_other() -> None:
     w = world(50)
     w.partition({node: at % 2 for at, node in enumerate(names(50))})
@@ -160,6 +166,7 @@ def test_two_halves_that_were_cut_apart_for_two_minutes_find_each_other() -> Non
     assert [death for death in w.deaths() if death[0] > healed_ms] == [], "what the other side says is asked about"
 
 
+@pytest.mark.costly
 def test_a_single_node_that_was_cut_off_alone_comes_back() -> None:
     w = world(40)
     w.partition({"n0007": 1})
@@ -172,6 +179,7 @@ def test_a_single_node_that_was_cut_off_alone_comes_back() -> None:
 # --- goodbye ---
 
 
+@pytest.mark.costly
 def test_goodbye_is_known_to_all_at_once_and_suspected_by_nobody() -> None:
     w = world(100)
     w.leave("n0042")
@@ -237,6 +245,7 @@ def test_the_less_healthy_a_node_the_more_seldom_it_probes() -> None:
 # --- cost ---
 
 
+@pytest.mark.costly
 def test_idle_traffic_does_not_grow_with_the_fleet() -> None:
     """Two messages a second from each node: its probe, and its answer to another's."""
     per_second = []
@@ -249,6 +258,7 @@ def test_idle_traffic_does_not_grow_with_the_fleet() -> None:
     assert max(per_second) <= 2.3
 
 
+@pytest.mark.costly
 def test_machines_that_share_a_base_cost_a_few_kilobytes_each_however_large_the_fleet() -> None:
     nodes = names(2_000)
     rings = Rings.build([(node, domain_of(node)) for node in nodes])
@@ -284,11 +294,13 @@ def trace_of(seed: int) -> list[tuple[int, str, str]]:
     return [*w.trace, (w.messages, "", "")]
 
 
+@pytest.mark.costly
 def test_a_seed_gives_one_run_and_another_seed_another() -> None:
     assert trace_of(3) == trace_of(3)
     assert trace_of(3) != trace_of(4)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("hash_seed", ["0", "77"])
 def test_a_run_does_not_depend_on_the_hash_seed(hash_seed: str) -> None:
     program = "from tests.protocol.swim.test_swim import trace_of; print(trace_of(5))"

@@ -103,6 +103,7 @@ def test_a_clone_of_a_running_machine_is_rejected_by_the_originals_peers() -> No
     assert w.lives["n0004"].up
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("boot", [1, 2, 7])
 def test_a_clone_that_is_admitted_somewhere_meets_its_original_and_yields(boot: int) -> None:
     w = world(100)
@@ -122,6 +123,7 @@ def test_a_clone_that_is_admitted_somewhere_meets_its_original_and_yields(boot: 
     assert instances == {original.instance}
 
 
+@pytest.mark.costly
 def test_two_old_copies_that_meet_when_a_partition_heals_report_each_other_and_do_not_flood() -> None:
     w = world(30)
     side = {node: int(node >= "n0015") for node in names(30)}
@@ -158,6 +160,7 @@ def test_an_old_node_answers_its_rival_at_most_once_in_ten_seconds() -> None:
 # --- joining, absence ---
 
 
+@pytest.mark.costly
 def test_a_fleet_that_starts_from_its_hosts_file_alone_comes_together() -> None:
     w = World(2)
     w.rings = Rings.build([(node, domain_of(node)) for node in names(60)])
@@ -169,6 +172,7 @@ def test_a_fleet_that_starts_from_its_hosts_file_alone_comes_together() -> None:
     assert w.deaths() == []
 
 
+@pytest.mark.costly
 def test_a_node_that_can_only_dial_out_is_a_full_member() -> None:
     w = World(2)
     w.rings = Rings.build([(node, domain_of(node)) for node in names(30)])
@@ -194,6 +198,7 @@ def test_a_node_outside_the_hosts_file_joins_by_being_heard_and_is_probed_like_o
     w.run_until(lambda: w.all_see("n0900", DEAD), 20)
 
 
+@pytest.mark.costly
 def test_an_ephemeral_node_that_stays_away_for_an_hour_is_reaped_and_a_listed_one_never() -> None:
     w = world(5)
     w.ephemeral = {"n0900"}

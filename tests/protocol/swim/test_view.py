@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ def believed(view: View) -> dict[str, tuple[int, int, int]]:
     return {node: (each.incarnation, each.standing, each.instance) for node, each in beliefs.items() if each}
 
 
+@pytest.mark.costly
 @given(st.lists(claims), st.randoms())
 @UNHURRIED
 def test_the_order_in_which_claims_are_heard_does_not_matter(heard: list[Claim], random: object) -> None:
@@ -41,6 +43,7 @@ def test_the_order_in_which_claims_are_heard_does_not_matter(heard: list[Claim],
     assert one.alive == other.alive
 
 
+@pytest.mark.costly
 @given(st.lists(claims), st.lists(nodes))
 @UNHURRIED
 def test_incremental_counts_and_checksums_equal_recomputed_ones(heard: list[Claim], forgotten: list[str]) -> None:
@@ -57,6 +60,7 @@ def test_incremental_counts_and_checksums_equal_recomputed_ones(heard: list[Clai
     assert view.checksums(Claim("n0", Standing.LEFT, 1)) == afresh.folds
 
 
+@pytest.mark.costly
 @given(st.lists(claims))
 @UNHURRIED
 def test_a_view_that_starts_from_nothing_ends_like_one_that_shares_a_base(heard: list[Claim]) -> None:
@@ -128,6 +132,7 @@ def test_a_listed_host_counts_as_dead_until_it_is_heard() -> None:
     assert view.is_alive("n1")
 
 
+@pytest.mark.costly
 def test_a_view_is_bounded_and_counts_what_it_ignores() -> None:
     view = View()
     for at in range(NODES_MAX + 3):

@@ -80,6 +80,7 @@ def test_a_model_that_is_published_during_the_catch_up_starts_at_once() -> None:
     assert started(alpha) == [30, 29, 28, 27, 31]
 
 
+@pytest.mark.costly
 def test_older_models_and_other_kinds_arrive_while_new_models_come_faster_than_the_link() -> None:
     alpha = player()
     others = [model(step, kind="data" if step % 2 else "book") for step in range(11, 21)]
@@ -92,6 +93,7 @@ def test_older_models_and_other_kinds_arrive_while_new_models_come_faster_than_t
     assert max(started(alpha)) >= 216
 
 
+@pytest.mark.costly
 def test_the_first_batch_of_small_files_is_short_and_has_the_newest_of_a_long_queue() -> None:
     alpha = player()
     steps = range(10_000, 10_000 + 2 * EXAMINED_MAX)

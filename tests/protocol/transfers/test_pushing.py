@@ -355,6 +355,7 @@ def put_sized(alpha: Bench, name: str, number: int, size: int) -> Record:
     return only(out, f.Log)[0].entry.record
 
 
+@pytest.mark.costly
 def test_many_small_artifacts_travel_in_one_offer() -> None:
     alpha = ready("beta")
     for number in range(BATCH_COUNT + 10):

@@ -361,6 +361,7 @@ def test_concurrent_transfers_are_bounded() -> None:
     assert only(alpha.offer("beta", record(NAME, 5), transfer=1_001), f.Reserve)
 
 
+@pytest.mark.costly
 def test_arriving_digests_are_bounded() -> None:
     alpha = ready()
     in_each = 1_000

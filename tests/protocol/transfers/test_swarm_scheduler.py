@@ -170,6 +170,7 @@ class World:
 # --- long links ---
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("nodes", "gib"), [(1, 1), (2, 1), (2, 100), (4, 4)])
 @pytest.mark.parametrize("domains", [1, 2])
 def test_a_link_of_1_gbit_and_150_ms_is_filled_despite_small_tcp_windows(nodes: int, gib: int, domains: int) -> None:
@@ -248,6 +249,7 @@ def test_undialable_receivers_get_everything_from_the_source() -> None:
 # --- one to many ---
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("nodes", "domains"), [(8, 1), (8, 2), (16, 1)])
 def test_one_to_many_takes_little_longer_than_the_physical_bound(nodes: int, domains: int) -> None:
     world = World(nodes, domains=domains).run()
@@ -255,10 +257,12 @@ def test_one_to_many_takes_little_longer_than_the_physical_bound(nodes: int, dom
     assert world.sent_in_all <= 1.02
 
 
+@pytest.mark.costly
 def test_the_source_sends_each_piece_about_once() -> None:
     assert World(8).run().sent[SOURCE] <= 1.15 * 256 * MIB
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("domains", "source_domain"), [(2, "d0"), (2, "elsewhere"), (4, "d0")])
 def test_each_domain_is_entered_about_once(domains: int, source_domain: str) -> None:
     world = World(8, domains=domains, source_domain=source_domain).run()
@@ -268,18 +272,21 @@ def test_each_domain_is_entered_about_once(domains: int, source_domain: str) -> 
     assert world.entered[source_domain] == 0  # its first copy is there already
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("victims", [("n003",), ("n000", "n005", "n007")])
 def test_deaths_during_a_broadcast_delay_the_others_little(victims: tuple[str, ...]) -> None:
     world = World(8, deaths={name: 3_000 + 2_000 * number for number, name in enumerate(victims)}).run()
     assert world.makespan <= 1.4
 
 
+@pytest.mark.costly
 def test_unequal_uplinks_are_each_used_to_capacity() -> None:
     world = World(8, uplinks={"n001": UPLINK // 10, "n002": UPLINK // 5}).run()
     assert world.makespan <= 1.45
     assert world.sent_in_all <= 1.03
 
 
+@pytest.mark.costly
 def test_in_a_large_swarm_each_fetcher_has_few_neighbours_and_all_finish() -> None:
     world = World(24, size=128 * MIB, domains=2).run()
     assert all(len(swarm.neighbours()) < len(world.names) - 1 for swarm in world.swarms.values())

@@ -127,12 +127,14 @@ FROZEN = {
 # --- round trips ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(messages)
 def test_every_message_arrives_as_it_was_sent(message: m.Message) -> None:
     assert decode(encode(message)) == message
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(messages)
 def test_a_message_has_one_form(message: m.Message) -> None:
@@ -217,6 +219,7 @@ def test_another_version_is_refused_whatever_follows(version: object) -> None:
 # --- plain structures, for the log and the manifest ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(records, holdings, members)
 def test_rows_can_be_packed_one_by_one(record: Record, holding: Holding, member: Member) -> None:

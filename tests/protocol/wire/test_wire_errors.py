@@ -103,6 +103,7 @@ def test_random_bytes_are_refused_or_mean_a_message(frame: bytes) -> None:
         assert isinstance(message, tuple(MESSAGES[kind].__class__ for kind in MESSAGES))
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(messages, st.data())
 def test_a_message_with_a_byte_changed_is_refused_or_means_another_sound_message(
@@ -141,6 +142,7 @@ def places(fields: list[Any], at: tuple[int, ...] = ()) -> list[tuple[int, ...]]
     return found
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.sampled_from(sorted(MESSAGES)), st.data(), junk)
 def test_junk_in_any_field_is_refused_or_harmless(kind: str, choice: st.DataObject, content: object) -> None:
@@ -346,6 +348,7 @@ def test_the_fullest_messages_of_the_core_fit_the_bound() -> None:
 # --- plain structures, for the log and the manifest ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(junk)
 def test_plain_structures_come_back(value: object) -> None:

@@ -43,6 +43,7 @@ def listed(contents: dict[str, bytes], mode: int = 0o644) -> Listing:
     return Listing(tuple(sorted(entries, key=lambda entry: os.fsencode(entry.path))))
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.dictionaries(PATHS, st.binary(max_size=1500), max_size=8))
 def test_tarfile_reads_the_directorys_files(contents: dict[str, bytes]) -> None:
@@ -85,6 +86,7 @@ LINKS = ("l", "m", "a/n", "a/b/o")
 TARGETS = st.lists(st.sampled_from(["..", ".", "a", "b", "l", "m", "n", "o"]), min_size=1, max_size=5).map("/".join)
 
 
+@pytest.mark.costly
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.fixed_dictionaries(dict.fromkeys(LINKS, TARGETS)))
 @example({"l": "a/n/../..", "m": ".", "a/n": "..", "a/b/o": "."})

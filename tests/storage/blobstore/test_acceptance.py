@@ -317,6 +317,7 @@ def test_a_replica_that_a_user_modified_is_no_longer_known(tmp_path: Path) -> No
     assert bench.blobstore.knows(PATH, signature_of(path.stat()))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_call_that_fails_loses_nothing_and_the_next_acceptance_works(tmp_path: Path, code: int) -> None:
     verbs = {"open", "pread", "pwrite", "fsync", "fsync_dir", "rename", "unlink", "fstat", "lstat"}

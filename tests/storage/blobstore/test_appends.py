@@ -98,6 +98,7 @@ def test_a_failed_append_becomes_a_rename(tmp_path):
     assert [bench.read(record_of(content).digest) for content in (OLD, NEW)] == [OLD, NEW]
 
 
+@pytest.mark.costly
 def test_a_power_loss_leaves_a_whole_version_at_the_path_and_keeps_the_older_one(tmp_path):
     before = Bench(tmp_path / "disk")
     publish(before, OLD)

@@ -62,6 +62,7 @@ def test_the_same_name_comes_first_then_the_nearest_of_its_series(tmp_path: Path
     assert chosen(tmp_path, name, others) == [name, *(other for other in CHOICES[name] if other[0] != "!")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("step", [5_000, 10_000])
 def test_only_the_nearest_names_of_a_long_series_are_read(tmp_path: Path, step: int) -> None:
     found = chosen(tmp_path, f"step-{step}.pt", [f"step-{number}.pt" for number in range(10_000) if number != step])

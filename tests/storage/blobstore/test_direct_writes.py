@@ -182,6 +182,7 @@ def test_a_dropped_speculative_upload_leaves_no_descriptor(tmp_path: Path, files
     assert files.fds == set()
 
 
+@pytest.mark.costly
 def test_the_large_files_of_a_directory_are_written_directly(tmp_path: Path, files: Noting) -> None:
     origin, receiver = Bench(tmp_path / "one"), Bench(tmp_path / "two", files)
     contents = {"config.json": b"{}", "model.bin": some_bytes(ALIGNED_BYTES + 5), "z.bin": CONTENT}

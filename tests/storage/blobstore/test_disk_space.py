@@ -193,6 +193,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(STEPS)
 def test_replicas_never_exceed_a_cap_in_any_interleaving(steps: list[tuple[str, int, int]]) -> None:

@@ -49,6 +49,7 @@ def test_a_folder_arrives_whole_under_its_name(origin: Bench, receiver: Bench) -
     assert receiver.staged() == []
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_a_directory_is_served_as_a_tar_with_the_plain_hash_of_the_record(origin: Bench, tmp_path: Path) -> None:
     write_folder(origin.root / PATH)
@@ -323,6 +324,7 @@ def test_a_folder_from_the_command_line_is_kept_and_published(origin: Bench, rec
     assert read_folder(receiver.root / PATH) == CHECKPOINT
 
 
+@pytest.mark.costly
 def test_a_large_file_uses_its_disk_space_once(origin: Bench, receiver: Bench) -> None:
     """The staging file becomes the published file, with the same inode."""
     files = {"a": os.urandom(10), "large": os.urandom(ALIGNED_BYTES + 7), "more": os.urandom(ALIGNED_BYTES), "z": b"z"}

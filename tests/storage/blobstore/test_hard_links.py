@@ -181,6 +181,7 @@ def test_a_version_dropped_for_lack_of_space_is_reported_by_name() -> None:
 # --- agents ---
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
     hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "0.1 MB/s"}}  # a minute for each copy
@@ -222,6 +223,7 @@ def test_hard_links_left_by_a_crash_are_removed_after_replication() -> None:
         assert unknown.read_bytes() == NEWER  # it has no record, so it may be the last copy
 
 
+@pytest.mark.costly
 def test_a_full_disk_drops_and_reports_the_oldest_deleted_checkpoint() -> None:
     steps = range(4)
     with running(only=("a",), copy_max="1 MiB") as fleet:  # there is no peer to send it to

@@ -111,6 +111,7 @@ def test_a_file_ingested_by_reference_survives_its_deletion(tmp_path: Path) -> N
             assert (after.root / accepted.source.place.path).read_bytes() == KEPT, state.why
 
 
+@pytest.mark.costly
 def test_the_chunk_map_never_lists_a_missing_chunk(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path)
     record = record_of(TWO)
@@ -134,6 +135,7 @@ def test_the_chunk_map_never_lists_a_missing_chunk(tmp_path: Path) -> None:
         assert (after.root / PATH).read_bytes() == TWO, state.why
 
 
+@pytest.mark.costly
 def test_a_stale_map_never_describes_a_new_file(tmp_path: Path) -> None:
     record = record_of(TWO)
     bench, recorder = _recorded(tmp_path)
@@ -174,6 +176,7 @@ def _are_right(bench: Bench, record: Record, present: set[int], why: str) -> Non
         assert chunks_of(staged)[index] == chunks_of(TWO)[index], why
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("content", [NEW, TWO], ids=["small", "chunked"])
 def test_replacing_a_version_loses_neither_the_old_nor_the_new_one(tmp_path: Path, content: bytes) -> None:
     old, new = record_of(OLD, hlc=1), record_of(content, hlc=2)

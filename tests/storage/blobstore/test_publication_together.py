@@ -60,6 +60,7 @@ def test_many_files_cost_one_syncfs_and_one_sync_for_each_folder(tmp_path: Path,
     assert counting.calls == ["syncfs", *each, "folder here", "folder even", "folder odd"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("others", [0, 10_000])
 def test_a_batch_respects_existing_files_in_a_directory_of_any_size(tmp_path: Path, others: int) -> None:
     bench = Bench(tmp_path)

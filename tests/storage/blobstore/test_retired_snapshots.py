@@ -220,6 +220,7 @@ def test_the_shares_of_a_save_are_removed_together(holder: Holder) -> None:
     assert holder.restorable() == shares
 
 
+@pytest.mark.costly
 def test_1000_saves_and_50_crashing_attempts_leave_the_good_save_within_the_bound(holder: Holder) -> None:
     def save(after_ms: int) -> list[Record]:
         assert holder.space.reserve(1, b"d" * 32, 2 * SAVE) == ""

@@ -60,6 +60,7 @@ def stored(bench: Bench, folder: Path, files: dict[str, bytes]) -> int:
     return accepted.size
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("parts_max", [1, 128])
 def test_large_files_are_written_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parts_max: int) -> None:
     monkeypatch.setattr(spooling, "PARTS_MAX", parts_max)

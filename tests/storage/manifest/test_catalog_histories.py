@@ -42,6 +42,7 @@ def test_both_catalogs_agree_after_any_history(history: list[list[Batch]]) -> No
     asyncio.run(body())
 
 
+@pytest.mark.costly
 @given(st.lists(batches_strategy, max_size=5))
 @settings(max_examples=60, deadline=None)
 def test_restoring_a_snapshot_restores_the_committed_state(history: list[Batch]) -> None:

@@ -55,6 +55,7 @@ def first_sweep(tmp_path, monkeypatch):
     return lambda change, holder="alpha": asyncio.run(run(change, holder))
 
 
+@pytest.mark.costly
 def test_an_ordinary_record_is_omitted(first_sweep):
     _, read = first_sweep(Batch())
     assert GAMES[ODD].name not in read

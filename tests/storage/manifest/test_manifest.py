@@ -72,6 +72,7 @@ asyncio.run(story())
 """
 
 
+@pytest.mark.costly
 def test_applied_batches_survive_a_kill_and_others_are_atomic(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
     ended = subprocess.run([sys.executable, "-c", KILLED, str(path)], cwd=ROOT, check=False)
@@ -262,6 +263,7 @@ def test_a_damaged_manifest_is_refused_with_the_way_to_rebuild_it(tmp_path: Path
     asyncio.run(body())
 
 
+@pytest.mark.costly
 def test_a_rebuild_keeps_the_boot_number_and_stamp_and_moves_the_log_with_its_file(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
     subprocess.run([sys.executable, "-c", KILLED, str(path)], cwd=ROOT, check=False)
@@ -301,6 +303,7 @@ def test_every_rebuild_keeps_its_own_damaged_file(tmp_path: Path) -> None:
     assert rebuild(path) == tmp_path / "manifest.db.damaged-2"
 
 
+@pytest.mark.costly
 def test_stored_digests_are_found_beyond_the_row_limit_of_other_lookups(tmp_path: Path) -> None:
     digests = [number.to_bytes(32) for number in range(1, MANY_ROWS_MAX + 10)]
     places = tuple(replace(place(digest.hex()), digest=digest) for digest in digests)

@@ -77,6 +77,7 @@ def test_a_bad_row_is_not_counted(tmp_path: Path) -> None:
     with_manifest(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_the_quarantine_is_bounded_and_keeps_the_newest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(manifest: Manifest) -> None:
         bad = tuple(record(f"model/{number}", digest=b"") for number in range(1010))
@@ -99,6 +100,7 @@ def files_no_larger_than(size_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
@@ -119,6 +121,7 @@ def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: P
         assert connection.execute("SELECT value FROM facts WHERE key = 'clean'").fetchone() == ("0",)
 
 
+@pytest.mark.costly
 def test_a_cancelled_apply_leaves_no_transaction_behind(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
         for turns in range(25):
@@ -313,6 +316,7 @@ def test_a_pattern_that_could_cost_minutes_is_refused(tmp_path: Path, glob: str)
     with_manifest(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_the_sketch_matches_the_committed_rows_for_new_known_and_rejected_rows(tmp_path: Path) -> None:
     """The writer counts new rows and triggers count the others. No mixture may count a row twice."""
     chance = Random(1)

@@ -48,6 +48,7 @@ def test_layers_always_add_up_to_the_listing(seed: int, monkeypatch: pytest.Monk
     assert 2 <= max(depths) <= 4
 
 
+@pytest.mark.costly
 @settings(max_examples=150, derandomize=True, deadline=None, database=None)
 @given(st.integers(0, 15), JSON)
 def test_a_garbled_field_is_accepted_or_rejected_but_never_crashes(position: int, value: Any) -> None:

@@ -140,6 +140,7 @@ def restarts(setup: Setup) -> None:
     setup.kill_and_restart()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("tell", [first_groups, several_segments, compaction, restarts])
 def test_every_synced_entry_is_live_after_power_loss_at_any_operation(
     tell: Callable[[Setup], None], tmp_path: Path
@@ -149,6 +150,7 @@ def test_every_synced_entry_is_live_after_power_loss_at_any_operation(
     assert survive_everywhere(setup, tmp_path) > 25
 
 
+@pytest.mark.ci
 @pytest.mark.system
 @pytest.mark.parametrize("verb", ["writev", "fdatasync", "fsync", "fsync_dir"])
 def test_power_loss_after_a_failed_write_or_sync_loses_nothing_that_was_promised(verb: str, tmp_path: Path) -> None:
@@ -170,6 +172,7 @@ def test_power_loss_after_a_failed_write_or_sync_loses_nothing_that_was_promised
     raise AssertionError("the faults never came to an end")
 
 
+@pytest.mark.costly
 def test_a_second_power_loss_during_recovery_loses_nothing_either(tmp_path: Path) -> None:
     setup = Setup(RecordingFiles(tmp_path / "disk"))
     compaction(setup)
@@ -204,6 +207,7 @@ def test_the_check_catches_a_log_that_does_not_sync(careless: type[RecordingFile
         survive_everywhere(setup, tmp_path)
 
 
+@pytest.mark.costly
 def test_the_check_catches_a_log_that_unlinks_before_it_has_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

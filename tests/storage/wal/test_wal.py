@@ -91,6 +91,7 @@ def test_a_released_entry_is_gone_and_stays_gone(tmp_path: Path) -> None:
     again.close()
 
 
+@pytest.mark.costly
 def test_many_releases_at_once_fit_their_frames(tmp_path: Path) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
     ids = wal.append([b"x"] * 40_000)  # more than one release frame can name
@@ -186,6 +187,7 @@ def test_inconsistent_bounds_are_rejected(bounds: dict[str, int], tmp_path: Path
         open_small(tmp_path, **bounds)
 
 
+@pytest.mark.costly
 def test_one_undeliverable_entry_does_not_pin_the_log(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     stuck = wal.append([b"nobody can take this"])[0]
@@ -224,6 +226,7 @@ def test_compaction_has_nothing_to_do_when_everything_is_live(tmp_path: Path) ->
     wal.close()
 
 
+@pytest.mark.costly
 def test_many_restarts_do_not_pile_up_segments(tmp_path: Path) -> None:
     ids: list[int] = []
     for _ in range(120):
@@ -281,6 +284,7 @@ def test_an_entry_corrupted_while_the_log_is_open_is_reported_and_blocks_nothing
     wal.close()
 
 
+@pytest.mark.costly
 def test_readers_in_other_threads_see_each_entry_whole_while_the_writer_compacts(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     stop = threading.Event()

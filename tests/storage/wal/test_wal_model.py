@@ -5,6 +5,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -173,4 +174,4 @@ class LogAgainstDictionary(RuleBasedStateMachine):
 LogAgainstDictionary.TestCase.settings = settings(
     max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )
-TestLogAgainstDictionary = LogAgainstDictionary.TestCase
+TestLogAgainstDictionary = pytest.mark.costly(LogAgainstDictionary.TestCase)

@@ -63,6 +63,7 @@ def without(entries: dict[int, bytes], payload: bytes) -> dict[int, bytes]:
     return {entry_id: other for entry_id, other in entries.items() if other != payload}
 
 
+@pytest.mark.costly
 def test_a_tail_torn_at_any_byte_of_the_last_group_is_cut_and_the_rest_survives(tmp_path: Path) -> None:
     first = write_log(tmp_path / "whole", [b"first", b"second"])
     kept_bytes = segments(tmp_path / "whole")[0].stat().st_size
@@ -98,6 +99,7 @@ def _ends(payloads: list[bytes], at: int) -> int:
     return sum(HEADER_BYTES + len(payload) for payload in payloads[: at + 1])
 
 
+@pytest.mark.costly
 def test_any_flipped_bit_in_a_middle_frame_costs_that_entry_alone_and_is_reported(tmp_path: Path) -> None:
     victim = b"the victim's payload"
     written = write_log(tmp_path / "whole", [b"before", victim, b"after", b"last"])
@@ -116,6 +118,7 @@ def test_any_flipped_bit_in_a_middle_frame_costs_that_entry_alone_and_is_reporte
             assert wal.recovered.torn_bytes == 0
 
 
+@pytest.mark.costly
 def test_a_damaged_begin_frame_costs_no_entry(tmp_path: Path) -> None:
     written = write_log(tmp_path / "whole", [b"x" * 3000, b"y" * 3000, b"z" * 3000])
     assert len(segments(tmp_path / "whole")) == 3
@@ -351,6 +354,7 @@ CHILD = textwrap.dedent("""
 """)
 
 
+@pytest.mark.costly
 def test_a_killed_process_loses_nothing_that_it_had_accepted(tmp_path: Path) -> None:
     accepted: set[int] = set()
     for turn in range(6):

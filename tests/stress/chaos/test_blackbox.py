@@ -11,7 +11,7 @@ from tests.stress.blackbox import mistakes, sole_holder, training
 from tests.stress.blackbox.scenario import SHORT_PLAN, random_plan, run
 from tests.support.lengths import sampled
 
-pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.release("blackbox")]
+pytestmark = [pytest.mark.ci, pytest.mark.processes, pytest.mark.root, pytest.mark.release("blackbox")]
 SOAK_ROUNDS = 20
 SOAK_MISTAKES = 8  # per run
 

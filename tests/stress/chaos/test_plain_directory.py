@@ -9,6 +9,7 @@ from tests.stress.comparison.scenario import Plan, run
 pytestmark = [pytest.mark.processes, pytest.mark.release("comparison")]
 
 
+@pytest.mark.ci
 def test_the_roots_equal_a_plain_directory_after_a_short_history() -> None:
     outcome = run(0, Plan(rounds=2))
     assert not outcome.failure, str(outcome)

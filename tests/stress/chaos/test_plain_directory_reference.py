@@ -13,7 +13,7 @@ from tests.stress.comparison.layout import SITES
 from tests.stress.comparison.programs import Programs
 from tests.stress.comparison.reference import Difference, Item, Reference
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 FILE = "samples/a.dat"
 DATABASE = "studies/a.db"
 LOG = "logs/a.jsonl"

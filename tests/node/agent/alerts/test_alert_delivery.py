@@ -82,6 +82,7 @@ def test_a_refusal_names_only_its_status_and_a_redirect_is_not_followed() -> Non
     assert not webhook.received
 
 
+@pytest.mark.costly
 def test_a_python_without_authorities_verifies_a_webhook_with_the_systems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ def rendered(body: str, message: str) -> Payload:
     return payload_of(settings, Notice(new_alert(Event.RUN_FAILED, message, message)), "fleet", "a", 0.0)
 
 
+@pytest.mark.costly
 @given(TEXTS)
 def test_any_text_stays_inside_its_string(text: str) -> None:
     template = {"fields": {name: f"${name}" for name in FIELDS}, "fixed": [1, True, "$$"]}
@@ -36,6 +37,7 @@ def test_any_text_stays_inside_its_string(text: str) -> None:
     assert document == {"fixed": [1, True, "$"]}
 
 
+@pytest.mark.costly
 @given(TEXTS)
 @example("@" * 1_000)
 @example("*" * 1_000)

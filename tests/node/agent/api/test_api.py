@@ -63,6 +63,7 @@ def test_pipelined_puts_are_each_answered_with_their_own_id(tmp_path: Path) -> N
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_requests_in_flight_are_bounded(tmp_path: Path) -> None:
     count = REQUESTS_MAX + 500
 
@@ -97,6 +98,7 @@ def test_buffered_content_is_bounded(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_a_slow_handler_applies_back_pressure_to_a_large_put(tmp_path: Path) -> None:
     content = os.urandom(1 << 20) * 32
 
@@ -290,6 +292,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_each_row_is_one_line_and_the_last_line_lacks_the_more_field(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         talk = await world.talk()

@@ -91,6 +91,7 @@ def test_a_passed_file_gets_a_private_copy(tmp_path: Path, reflinks: bool) -> No
     assert (accepted.digest, bench.read(accepted.digest) == LARGE) == (hashed(LARGE)[0], True)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reflinks", [False, True])
 def test_the_large_files_of_a_directory_are_passed_except_databases(tmp_path: Path, reflinks: bool) -> None:
     bench = Bench(tmp_path, disk := Disk(reflinks))

@@ -245,6 +245,7 @@ def test_a_user_cannot_evict_or_revoke_the_tokens_of_others(tmp_path: Path) -> N
 JSON = st.recursive(st.none() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=8)
 
 
+@pytest.mark.costly
 @settings(derandomize=True, max_examples=150)
 @given(st.binary() | st.fixed_dictionaries({"port": JSON, "grants": JSON}).map(lambda each: json.dumps(each).encode()))
 def test_a_damaged_token_file_grants_no_access(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:

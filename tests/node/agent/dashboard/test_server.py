@@ -58,6 +58,7 @@ def listening(fleet: LocalFleet) -> set[tuple[str, int]]:
     }
 
 
+@pytest.mark.ci
 def test_the_dashboard_listens_only_on_request_on_loopback_and_until_closed(fleet: LocalFleet) -> None:
     fleet.ask("a", "page", close=True)
     assert listening(fleet) == set()
@@ -80,6 +81,7 @@ def test_an_agent_imports_only_the_dashboard_launcher() -> None:
     )
 
 
+@pytest.mark.ci
 def test_another_local_user_gets_no_data_and_cannot_read_the_tokens(fleet: LocalFleet, visitor: Visitor) -> None:
     stranger = Visitor(f"http://127.0.0.1:{visitor.port}/#token={'0' * 32}")
     for method, path in API:
@@ -92,6 +94,7 @@ def test_another_local_user_gets_no_data_and_cannot_read_the_tokens(fleet: Local
     assert visitor.token not in fleet.nodes["a"].log.read_text()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "headers",
     [
@@ -174,6 +177,7 @@ def test_artifact_pages_list_files_and_directories_once_in_order(fleet: LocalFle
         assert found == (names if glob in (None, "*") else names[:7])
 
 
+@pytest.mark.ci
 def test_the_verdict_matches_spore_safe_even_for_a_last_copy() -> None:
     with running() as fleet, Visitor(fleet.ask("a", "page")["url"]).stream() as stream:
         written(fleet, "b", "models/best.pth", b"weights")

@@ -107,6 +107,7 @@ def test_a_refused_join_takes_no_use_of_its_token(a: Identity, tmp_path: Path) -
     run(story)
 
 
+@pytest.mark.costly
 def test_every_rejection_by_the_issuer_has_a_message_and_leaves_no_identity(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -321,6 +322,7 @@ def good_body(token: str, request: bytes, **changed: Any) -> bytes:
     return json.dumps({**fields, **changed}).encode()
 
 
+@pytest.mark.costly
 def test_malformed_requests_are_refused_with_a_message(a: Identity) -> None:
     _, csr = create_csr("b")
 
@@ -351,6 +353,7 @@ def test_malformed_requests_are_refused_with_a_message(a: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_failed_joins_are_rate_limited_even_for_the_right_secret(a: Identity) -> None:
     _, csr = create_csr("b")
 
@@ -382,6 +385,7 @@ def test_names_in_use_are_not_revealed_without_the_secret(a: Identity) -> None:
     run(story)
 
 
+@pytest.mark.ci
 @pytest.mark.slow(cases=["half a body"])
 @pytest.mark.system
 @pytest.mark.parametrize(

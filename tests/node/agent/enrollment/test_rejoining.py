@@ -81,6 +81,7 @@ def after_125_days(world: World) -> None:
     world.env.network.partition({})
 
 
+@pytest.mark.costly
 def test_a_rejoining_node_resurrects_nothing_and_replicates_its_pending_artifacts(world: World) -> None:
     after_125_days(world)
     away_node(world).disk.forget_cluster()
@@ -99,6 +100,7 @@ def test_a_rejoining_node_resurrects_nothing_and_replicates_its_pending_artifact
     assert world.oracle.violations == []
 
 
+@pytest.mark.costly
 def test_without_rejoining_a_deleted_artifact_would_reappear(world: World) -> None:
     """This is the control for the previous test."""
     after_125_days(world)

@@ -34,6 +34,7 @@ class Home:
         return [tunnel["state"] for tunnel in tunnels.facts()]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("run_state", "down", "hours"),
     [("finished", 0, FAILED_HOURS_MAX), ("running", 0, AWAITED_HOURS_MAX), ("finished", 1, AWAITED_HOURS_MAX)],

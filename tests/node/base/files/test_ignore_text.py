@@ -45,6 +45,7 @@ def test_a_file_in_one_encoding_is_read_exactly(seed: int) -> None:
         assert read(content) == lines, content
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_appended_lines_apply_in_order_or_the_file_is_refused(seed: int) -> None:
     random = Random(seed)
@@ -67,6 +68,7 @@ def test_appended_lines_apply_in_order_or_the_file_is_refused(seed: int) -> None
         assert all(line in remaining for line in wanted), content
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_random_bytes_are_read_or_refused(seed: int) -> None:
     random = Random(seed)

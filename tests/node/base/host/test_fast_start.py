@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.paths import ROOT
 
 SCRIPT = """
@@ -23,6 +25,7 @@ assert not unwanted & set(sys.modules), unwanted & set(sys.modules)
 """
 
 
+@pytest.mark.costly
 def test_the_settings_are_restored_and_an_idle_agent_imports_nothing_slow() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.stderr, done.stdout) == ("", "")

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 AGENT = """
 import os, sys
 from node.agent.preemption.hooks import CommandHook
@@ -24,6 +26,7 @@ print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """
 
 
+@pytest.mark.costly
 def test_numpy_starts_no_thread_in_an_agent_but_may_in_a_notice_command(tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
     threads = subprocess.check_output([sys.executable, "-c", AGENT, tmp_path / "said"], env=env, text=True)

@@ -100,6 +100,7 @@ NAMES = st.lists(st.sampled_from(["0", "a", "a.b", "é", "\udcff", "n" * 120]), 
 STEPS = st.tuples(st.sampled_from(["file", "empty", "folder", "link", "remove", "mode"]), NAMES)
 
 
+@pytest.mark.costly
 @settings(max_examples=12, derandomize=True, deadline=None)
 @given(st.lists(st.lists(STEPS, max_size=6), min_size=1, max_size=3))
 def test_a_snapshot_and_its_replica_have_the_archive_of_the_directory_after_any_changes(rounds):

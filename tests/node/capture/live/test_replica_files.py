@@ -121,6 +121,7 @@ def test_a_replica_and_its_wal_become_private_with_the_original(holder, private)
     assert holder.is_current(0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("holder", "seed"), [(512, 1), (4096, 2), (4096, 3), (65536, 4)], indirect=["holder"])
 def test_readers_in_wal_mode_get_every_update_and_scans_keep_their_snapshot(holder, seed):
     random = Random(seed)
@@ -168,6 +169,7 @@ def test_the_wal_is_deleted_if_the_last_reader_leaves_during_an_update(holder, m
     assert os.listdir(holder.path.parent) == ["live.db"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("holder", [512], indirect=True)
 def test_a_long_scan_lets_the_wal_outgrow_the_first_blocks_of_its_index(holder):
     holder.reader.run(f"{WAL}; {SCAN}")
@@ -184,6 +186,7 @@ def test_a_long_scan_lets_the_wal_outgrow_the_first_blocks_of_its_index(holder):
     assert holder.files.needing_attention() == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_other_user", [False, True])
 def test_an_open_connection_sees_each_update_as_one_transaction(holder, monkeypatch, is_other_user):
     """Litestream's report 383: a read replica that was malformed for its readers."""
@@ -204,6 +207,7 @@ def test_an_open_connection_sees_each_update_as_one_transaction(holder, monkeypa
     assert os.listdir(holder.path.parent) == ["live.db"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reading", ["SELECT 1", WAL, f"{WAL}; {SCAN}"])
 def test_an_update_reads_only_the_changed_pages(holder, monkeypatch, reading):
     holder.update(fill(2_000))

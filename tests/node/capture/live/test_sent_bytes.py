@@ -12,6 +12,8 @@ from storage.blobstore.blobs import InlineBlob
 from storage.segments.assembly import Assembly
 from tests.support.components.live_files import MemoryStore, dump_of, program, tracker_of
 
+pytestmark = pytest.mark.costly
+
 GAME_BYTES = 20_000
 RECORD_BYTES = 2_000  # an allowance for each snapshot's record, offer and receipt
 MODES = ("WAL", "DELETE", "TRUNCATE", "PERSIST", "MEMORY", "OFF")

@@ -53,6 +53,7 @@ def games_put(node: Node, folder: Path, name: str = NAME) -> int:
     return games_in(copy)
 
 
+@pytest.mark.costly
 def test_a_database_is_ingested_as_a_plain_file_until_a_program_opens_it(node: Node, tmp_path: Path) -> None:
     with writing(node.root / STUDY, "wal") as writer:
         writer.tell("play")
@@ -71,6 +72,7 @@ def test_a_database_is_ingested_as_a_plain_file_until_a_program_opens_it(node: N
     assert games_put(node, tmp_path) == 3
 
 
+@pytest.mark.costly
 def test_a_large_database_opened_during_hashing_leaves_no_hard_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -244,6 +246,7 @@ def test_a_live_database_of_a_shared_root_is_left_to_the_host_that_has_it_open(t
         assert (first.puts, second.puts, second.troubles) == ({}, {}, {})
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("_opened_elsewhere")
 def test_a_closed_database_on_a_shared_root_is_copied_by_one_host_without_opening_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -305,6 +308,7 @@ def test_changes_that_a_dead_host_did_not_copy_are_reported_by_the_others(tmp_pa
     shared_root.require_copied(survivor.root / STUDY, "b", [copied])
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("_opened_elsewhere")
 def test_a_dead_snapshot_host_is_reported_without_further_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

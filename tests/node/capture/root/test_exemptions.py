@@ -93,6 +93,7 @@ def names(found: list[list[Group]]) -> list[str]:
     return [" ".join(sorted(group.example for group in groups)) for groups in found]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("state", STATES)
 def test_only_work_that_exists_nowhere_else_is_named(root: Path, state: str) -> None:
     script, *expected = STATES[state]

@@ -268,6 +268,7 @@ TIMES = st.integers(0, 9)
 STATES = st.builds(FileIdentity, st.just(1), st.just(1), TIMES, TIMES)
 
 
+@pytest.mark.costly
 @given(st.dictionaries(PATHS, STATES), st.sets(PATHS), st.booleans(), st.dictionaries(PATHS, STATES))
 def test_the_saved_state_round_trips(
     old: dict[str, FileIdentity], unread: set[str], complete: bool, asked: dict[str, FileIdentity]

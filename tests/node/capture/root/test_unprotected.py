@@ -231,6 +231,7 @@ ODD = [
 ]  # fmt: skip
 
 
+@pytest.mark.costly
 def test_the_suggested_globs_match_every_file_and_change_no_files_kind(
     root: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -106,6 +106,7 @@ def test_files_moved_and_linked_into_place_are_found(root: Path, agent: Agent, t
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 def test_every_file_of_a_fast_nested_mkdir_is_found(root: Path, agent: Agent) -> None:
     async def scenario() -> None:
         async with watching(root, agent):

@@ -46,6 +46,7 @@ def test_a_complete_folder_is_one_artifact_and_none_of_its_files_is(node: Node) 
     assert node.puts[NAME].place.path == f"{STEP}/"
 
 
+@pytest.mark.costly
 def test_checkpoints_are_recognized_in_the_kinds_of_users(tmp_path: Path) -> None:
     kinds = (Kind("out", paths=("out/**",)), Kind("flat", paths=("flat/*",)), Kind("some", paths=("some/**/*.json",)))
     node = Node(tmp_path, fleet=replace(FOLDERS, kinds=kinds))
@@ -139,6 +140,7 @@ def test_a_directory_that_stays_incomplete_is_kept_with_an_incomplete_suffix(
     assert "is incomplete (trainer_state.json is missing), and is kept as" in node.reports[-1].message
 
 
+@pytest.mark.costly
 def test_a_directory_completed_by_its_tracker_file_gets_its_normal_name(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

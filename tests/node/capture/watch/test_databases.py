@@ -140,6 +140,7 @@ def test_a_writer_that_never_pauses_is_not_blocked_and_the_delay_is_reported(ben
     bench.check()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
 def test_only_pages_near_a_change_are_hashed_again(bench: Bench, monkeypatch, mode: str) -> None:
     bench.start(mode, rows=8_000)
@@ -234,6 +235,7 @@ def test_a_database_of_another_host_is_copied_as_bytes(bench: Bench, monkeypatch
     assert bench.restored() == before
 
 
+@pytest.mark.costly
 @needs_root
 @pytest.mark.parametrize("how", ["owner", "symlink"])
 def test_the_wal_of_another_user_is_not_read(tmp_path: Path, writer: Program, how: str) -> None:

@@ -52,6 +52,7 @@ def test_the_limit_of_a_multi_host_save_is_far_above_a_terabyte(hosts: int) -> N
     assert hosts * sum(smallest_unpacked) > 78 << 40
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [PACKED_BYTES, PACKED_BYTES + 1, 20 * PACKED_BYTES])
 def test_ten_times_as_many_files_as_parts_are_stored(watched: Watched, tmp_path: Path, size: int) -> None:
     for number in range(10 * LIMIT):

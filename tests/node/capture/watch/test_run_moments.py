@@ -419,6 +419,7 @@ def test_a_continuous_file_costs_its_change_also_after_a_restore(run):
     assert run.files() == {"frames.dcd": path.read_bytes()}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(4))
 def test_random_writes_to_a_sparse_file_are_restored_from_a_bounded_number_of_parts(run, monkeypatch, seed):
     monkeypatch.setattr(continuous, "PAGE_BYTES", 8192)

@@ -103,6 +103,7 @@ def test_exclusions_and_their_changes(watched: Watched) -> None:
     assert watched.paths() == {*rules, "a.tmp", ".env.example", "big/x"}
 
 
+@pytest.mark.costly
 def test_random_changes_cost_little_and_leave_bounded_waste(watched: Watched, tmp_path: Path) -> None:
     chance, top, written, added = Random(1), watched.top, 0, 0
     for number in range(600):
@@ -125,6 +126,7 @@ def test_random_changes_cost_little_and_leave_bounded_waste(watched: Watched, tm
     assert same_after_restore(watched, tmp_path / "back")
 
 
+@pytest.mark.costly
 def test_an_open_log_costs_its_new_rows_and_a_rewritten_one_is_noticed(watched: Watched, tmp_path: Path) -> None:
     row, added = b'{"loss": 1}' + b" " * 5_000 + b"\n", 0
     with open(watched.top / "metrics.jsonl", "wb", buffering=0) as log:
@@ -179,6 +181,7 @@ def test_a_write_that_restores_size_and_time_is_noticed(watched: Watched, tmp_pa
     assert same_after_restore(watched, tmp_path / "back")
 
 
+@pytest.mark.costly
 def test_databases_are_consistent_while_in_use_and_after_a_crash(watched: Watched, tmp_path: Path) -> None:
     crash = "import sqlite3,os,sys; c=sqlite3.connect(sys.argv[1]); c.executescript(sys.argv[2]); os._exit(0)"
     start = "CREATE TABLE t(x); INSERT INTO t VALUES (1);"
@@ -396,6 +399,7 @@ def test_a_watch_that_a_bug_has_ended_says_so_to_every_safety_check(
     run(story)
 
 
+@pytest.mark.ci
 @pytest.mark.root
 def test_a_user_gets_only_the_files_that_they_can_read(tmp_path: Path) -> None:
     user = 54_321

@@ -35,6 +35,7 @@ def lose_page(watched: Watched, layer: int) -> None:
     watched.parts[index.parts[index.layers[layer][0]].digest] = b"damaged"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_damage_costs_only_the_files_that_it_touches(watched: Watched, tmp_path: Path, is_refused: bool) -> None:
     write(watched.top / "samples/large", large := os.urandom(PACKED_BYTES_MAX + 1))
@@ -71,6 +72,7 @@ def test_local_data_stays_unless_an_intact_file_replaces_it(watched: Watched, tm
     assert "checkpoint-5/second.txt" in result.missing
 
 
+@pytest.mark.costly
 def test_a_lost_page_costs_the_files_that_it_lists(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

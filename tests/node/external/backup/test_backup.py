@@ -35,7 +35,7 @@ from protocol.placement.backup import (
 from protocol.values import NO_DIGEST, Record, State
 from tests.support.servers.sshd import Sshd, sshd_in
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 NODES = [f"n{number}" for number in range(6)]
 DUE = 1_760_000_400

@@ -22,7 +22,7 @@ from storage.errors import BlobChangedError
 from tests.support.servers.buckets import STORES, Store
 from tests.support.servers.gates import Asked, Reply
 
-pytestmark = [pytest.mark.system, pytest.mark.slow(cases=["az", "az-*", "gs"])]
+pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.slow(cases=["az", "az-*", "gs"])]
 
 PATH = "model/a b+ü.pt"
 

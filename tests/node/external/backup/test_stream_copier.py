@@ -15,6 +15,7 @@ from tests.support.core.cores import NOW, Bench
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.ci
 def test_a_snapshot_that_is_retired_during_its_upload_is_stored_without_that_retirement(monkeypatch):
     """A new cluster records a document's retirements first, and would then restore nothing."""
     alpha = Bench("alpha").boot().has(*records_of(3, 2))

@@ -16,7 +16,7 @@ from protocol.placement.backup import Step
 from tests.support.components.stream_backups import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
 from tests.support.known_faults import known_fault
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 REMOVAL = replace(NEW.index, name=retirement_name(STREAM, EPOCH), hlc=200, meta=())
 

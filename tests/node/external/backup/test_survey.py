@@ -31,7 +31,7 @@ from tests.support.core.cores import NOW, Bench, fleet, holding
 from tests.support.known_faults import known_fault
 from tests.support.servers.buckets import STORES, Store
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 DAY = 24 * 3600
 GAMES = Kind("game", paths=("games/**",), namespace="node", strategy="broadcast")

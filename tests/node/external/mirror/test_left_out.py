@@ -49,6 +49,7 @@ def warnings(*words):
     return [each for row in json.loads(done.stdout)["destinations"] for each in row["warnings"]]
 
 
+@pytest.mark.costly
 def test_latest_only_thins_only_the_files_within_runs(project, tmp_path):
     kept = ["nets/mobilenet_v2/w", "nets/mobilenet_v3/w", "nets/a_v1.pt", "nets/a_v2.pt", "sweeps/outputs/s/config"]
     kept += [f"{RUN}/files/{name}" for name in ("net_v2/w", "net_v3/w", "a_v2.pt")]
@@ -60,6 +61,7 @@ def test_latest_only_thins_only_the_files_within_runs(project, tmp_path):
     assert "nets/mobilenet_v2: it is not sent" in spore("send", "nets", "--newest-only", "--ssh", LOCAL_SSH).stdout
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_the_artifacts_of_a_real_offline_run_are_named_with_their_paths(project, tmp_path):
     env = os.environ | {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_DATA_DIR": str(tmp_path)}
@@ -90,6 +92,7 @@ def test_an_artifact_is_found_anywhere_in_a_log_and_damage_is_harmless(tmp_path)
             assert len(artifact_warnings("/source", str(tmp_path), [path])) == count
 
 
+@pytest.mark.costly
 def test_fetch_skips_the_excluded_paths(project, tmp_path):
     kept = {"a/best.pt": b"1", "a/data/x": b"2"}
     unreadable = {"data/identity": None, "data/distributed_hosts.yaml": b""}

@@ -53,6 +53,7 @@ def change_something(root: Path, random: Random) -> None:
             write(root, {str(path.relative_to(root)): content})
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("seed", range(2))
 def test_any_changes_at_the_source_arrive_without_a_conflict(here: Path, there: Path, seed: int, whole: bool) -> None:
@@ -64,6 +65,7 @@ def test_any_changes_at_the_source_arrive_without_a_conflict(here: Path, there: 
         assert read(there) == read(here)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(4))
 def test_no_edit_at_the_destination_is_lost_under_random_changes(here: Path, there: Path, seed: int) -> None:
     random, ours = Random(seed), {None, "nowhere", *read(here).values()}
@@ -156,6 +158,7 @@ def test_commit_order_is_fsync_new_files_changed_files_deletions(
     assert steps == ["sync", "sync", "z", "a", "b", "sync", "sync"]
 
 
+@pytest.mark.costly
 def test_only_the_delta_of_a_changed_or_moved_file_is_sent(here: Path, there: Path) -> None:
     assert mirrored(write(here, {"lib/large": LARGE}), there).facts()["bytes"] < 1.01 * len(LARGE)
     write(here, {"lib/large": LARGE[:MIB] + b"other" + LARGE[MIB + 5 :] + b"more"})
@@ -165,6 +168,7 @@ def test_only_the_delta_of_a_changed_or_moved_file_is_sent(here: Path, there: Pa
     assert read(there) == read(here)
 
 
+@pytest.mark.costly
 def test_the_holes_of_a_sparse_file_are_neither_sent_nor_written(here: Path, there: Path) -> None:
     (here / "data.mdb").touch()
     for at in (5 * MIB + 7, 0):  # a new file, then a change to it
@@ -246,6 +250,7 @@ def test_a_receiver_that_crashed_after_its_renames_recognizes_its_files(here: Pa
     assert read(there) == read(here)
 
 
+@pytest.mark.costly
 def test_a_lost_index_resends_nothing_and_a_long_one_is_compacted(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

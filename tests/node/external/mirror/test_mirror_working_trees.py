@@ -90,6 +90,7 @@ def test_a_mode_changed_only_at_the_destination_stays(places: Places, monkeypatc
     assert (there / "a").stat().st_mode & 0o777 == 0o751
 
 
+@pytest.mark.costly
 def test_git_status_in_a_submodule_causes_no_conflict(places: Places) -> None:
     here, there = places
     for root in (write(here.parent / "lib", {"l.py": b"1"}), here):
@@ -161,6 +162,7 @@ def test_a_mirror_continues_under_a_new_host_name(
     assert {path: (there / saved).read_bytes() for path, saved in kept.items()} == {"a": b"one", "old": b"gone"}
 
 
+@pytest.mark.costly
 def test_a_sparse_file_needs_space_only_for_its_data(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = places
     free = os.statvfs_result((4096, 4096, 10**6, *[(64 + 4) * MIB // 4096] * 2, 0, 0, 0, 0, 255))
@@ -236,6 +238,7 @@ def test_a_fetch_expands_wildcards_as_a_shell_does(places: Places, pattern: str,
     assert (missing.exit_code, "nothing matches" in missing.stderr, (there / "new").exists()) == (2, True, False)
 
 
+@pytest.mark.costly
 def test_a_released_endpoint_and_its_ledger_keep_working(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = places
     code = write(here.parent / "released", sources(RELEASE, "node/mirror/endpoint", "storage/portable"))

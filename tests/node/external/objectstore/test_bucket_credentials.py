@@ -183,6 +183,7 @@ def home(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("more", "token"),
     [
@@ -274,6 +275,7 @@ def test_the_endpoint_follows_from_region_bucket_name_and_profile(home: Path) ->
     assert place("https://other.blob.core.windows.net/plain/x") == "https://other.blob.core.windows.net/plain/a%20b"
 
 
+@pytest.mark.ci
 def test_credentials_that_expire_during_use_are_renewed(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "REST_SECONDS", 0)
     with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
@@ -302,6 +304,7 @@ def test_a_wrong_region_is_corrected_by_the_store(issuer: Issuer) -> None:
     assert "/eu-north-1/" in issuer.gate.seen[-1].headers["authorization"]
 
 
+@pytest.mark.ci
 def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     key, path, url = rsa.generate_private_key(65537, 2048), tmp_path / "key.json", f"{issuer.gate.url}/token"
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -332,6 +335,7 @@ def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     assert google.credential(env).token == google.credential(issuer.env | CLOSED).token == "printed"
 
 
+@pytest.mark.ci
 def test_azures_credentials_are_found(issuer: Issuer, home: Path, pauses: list[float]) -> None:
     def found(account: str = "", **more: str) -> Credential:
         more |= {"AZURE_STORAGE_ACCOUNT": "firm"}

@@ -30,7 +30,7 @@ from node.external.objectstore.values import BucketDeniedError, BucketError, Inf
 from tests.support.clusters.transfers import MIB, fill
 from tests.support.servers.gates import Asked, Gate, Reply
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.ci, pytest.mark.system]
 
 TEAM = ["a", "b", "c", "d"]
 

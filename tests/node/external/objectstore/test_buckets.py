@@ -72,6 +72,7 @@ def unanswered(asked: Asked, store: Callable[[], Reply]) -> Reply:
     return replace(store(), cut_at=-1)
 
 
+@pytest.mark.ci
 def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket) -> None:
     for name in NAMES:
         bucket.put(f"p/{name}", name.encode(), metadata={"name": f" {name}\n"})
@@ -87,6 +88,7 @@ def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket
     assert (bucket.stat("p2"), bucket.get("p2")) == (None, None)
 
 
+@pytest.mark.ci
 def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucket: Bucket) -> None:
     first = bucket.put("a", b"first")
     with pytest.raises(ObjectConflictError):
@@ -101,6 +103,7 @@ def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucke
     assert store.contents(url) == {"a": b"third"}
 
 
+@pytest.mark.ci
 def test_an_interrupted_download_resumes(store: Store, url: str, bucket: Bucket) -> None:
     store.write(f"{url}/a", LARGE[:300_000])
     info, got = described(bucket, "a"), bytearray()
@@ -119,6 +122,7 @@ def test_a_full_disk_is_not_mistaken_for_a_network_error(bucket: Bucket) -> None
     assert bucket.control.retries == 0
 
 
+@pytest.mark.ci
 def test_an_upload_resumes_from_the_parts_in_the_store(store: Store, url: str, bucket: Bucket) -> None:
     store.gate.fail(1, error(400, "Broken"), lambda asked: is_part(asked) and asked.size < PART_BYTES)
     with pytest.raises(BucketError, match="cannot be written: 400 Broken"):
@@ -193,6 +197,7 @@ def test_writes_whose_responses_are_lost_succeed_once(store: Store, url: str, bu
     assert store.contents(url) == {"small": b"small", "large": LARGE}
 
 
+@pytest.mark.ci
 def test_a_part_corrupted_in_transit_is_resent(store: Store, url: str, bucket: Bucket) -> None:
     def damaged(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         asked.body = b"!" + asked.body[1:]

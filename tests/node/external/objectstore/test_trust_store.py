@@ -9,6 +9,7 @@ from node.base.host import trust_store
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("system_files", [trust_store.SYSTEM_FILES, ()])
 def test_there_are_authorities_without_default_paths(monkeypatch: pytest.MonkeyPatch, system_files: tuple[str]) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", "/dev/null/none")

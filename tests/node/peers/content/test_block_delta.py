@@ -47,6 +47,7 @@ def changed(content: bytes, blocks: list[int]) -> bytes:
     return bytes(new)
 
 
+@pytest.mark.costly
 def test_only_the_tail_of_an_appended_file_is_sent(pair: tuple[Node, Node]) -> None:
     old = content_of(8 * MIB + 100 * BLOCK_BYTES)
     holds_older(pair[0], old)
@@ -56,6 +57,7 @@ def test_only_the_tail_of_an_appended_file_is_sent(pair: tuple[Node, Node]) -> N
     assert payload == 50 * BLOCK_BYTES
 
 
+@pytest.mark.costly
 def test_only_the_changed_pages_of_a_database_are_sent(pair: tuple[Node, Node]) -> None:
     old = content_of(16 * MIB)
     holds_older(pair[0], old)
@@ -111,6 +113,7 @@ def test_comparing_stops_if_the_base_has_little_in_common(pair: tuple[Node, Node
     assert max(asked.values()) <= 64  # one run per stream; a slow response adds streams
 
 
+@pytest.mark.costly
 def test_a_completely_changed_chunk_does_not_stop_the_comparison(pair: tuple[Node, Node]) -> None:
     """Pieces are small, so an appended tail or one rewritten chunk says nothing about the others."""
     old = content_of(5 * MIB)

@@ -50,6 +50,7 @@ def test_two_thousand_small_artifacts_use_one_stream_and_are_stored_in_batches(w
     assert wire.sent_bytes <= 1.05 * 2_000 * (10 << 10)
 
 
+@pytest.mark.costly
 def test_a_large_artifact_arrives_byte_for_byte(a: Node, b: Node) -> None:
     content = content_of(64 * MIB + 12_345)
     record = a.blobs.hold(content)
@@ -67,6 +68,7 @@ def test_sizes_around_the_chunk_arrive_whole(a: Node, b: Node, size: int) -> Non
     assert b.blobs.arrived_bytes(record) == content_of(size)
 
 
+@pytest.mark.costly
 def test_only_the_missing_chunks_are_resent_after_a_disconnect(world: World, a: Node, b: Node) -> None:
     content = content_of(32 * MIB)
     record = a.blobs.hold(content)
@@ -109,6 +111,7 @@ def test_content_with_two_names_is_sent_once(world: World, a: Node, b: Node) -> 
     assert wire.sent_bytes < 4 * MIB
 
 
+@pytest.mark.costly
 def test_an_unexpected_upload_is_rejected_before_its_body_and_the_connection_is_kept(
     world: World, a: Node, b: Node
 ) -> None:
@@ -241,6 +244,7 @@ def test_an_idle_connection_that_the_peer_closed_is_replaced_silently(
 # --- fetches ---
 
 
+@pytest.mark.costly
 def test_a_fetch_downloads_large_and_small_artifacts(world: World, a: Node, b: Node) -> None:
     for transfer, size in enumerate((0, 500, CHUNK_BYTES, 20 * MIB + 5), start=1):
         record = a.blobs.hold(content_of(size))
@@ -283,6 +287,7 @@ def test_a_batch_of_downloads_ends_at_wrong_bytes(a: Node, b: Node) -> None:
     assert len(b.heard.wrong) == 1
 
 
+@pytest.mark.costly
 def test_a_source_with_wrong_bytes_is_reported_and_the_other_source_is_used(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +333,7 @@ def test_a_source_with_an_unexpected_identity_is_not_used(world: World, a: Node,
     assert "the node expected at this address is 'c'" in fails(b.heard.arrival())[record.digest]
 
 
+@pytest.mark.costly
 def test_an_interrupted_fetch_resumes_from_the_next_source(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -359,6 +365,7 @@ def test_an_interrupted_fetch_resumes_from_the_next_source(
     assert b.blobs.arrived_bytes(record) == content
 
 
+@pytest.mark.costly
 def test_a_file_that_changes_while_it_is_served_truncates_the_response(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     content = content_of(8 * MIB)
@@ -388,6 +395,7 @@ def test_a_full_disk_fails_a_fetch_without_blaming_the_source(world: World) -> N
 # --- cancellation and shutdown ---
 
 
+@pytest.mark.costly
 def test_a_cancelled_transfer_ends_at_once_and_reports_once(a: Node, b: Node) -> None:
     a.throttle.set_rate(4 * MIB)
     record = a.blobs.hold(content_of(64 * MIB))
@@ -404,6 +412,7 @@ def test_a_cancelled_transfer_ends_at_once_and_reports_once(a: Node, b: Node) ->
     assert own.failed == ((record, "nobody wants it any more"),)
 
 
+@pytest.mark.costly
 def test_stopping_reports_every_running_and_queued_transfer(a: Node, b: Node) -> None:
     a.throttle.set_rate(RATE_BYTES_PER_SECOND_MIN)
     record = a.blobs.hold(content_of(64 * MIB))
@@ -429,6 +438,7 @@ def test_a_stopping_server_aborts_its_connections_and_reports_every_upload(a: No
         pusher.close()
 
 
+@pytest.mark.costly
 def test_progress_shows_the_bytes_done_and_the_bottleneck(a: Node, b: Node) -> None:
     a.throttle.set_rate(4 * MIB)
     record = a.blobs.hold(content_of(64 * MIB))

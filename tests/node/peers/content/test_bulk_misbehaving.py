@@ -71,6 +71,7 @@ def test_a_wrong_chunk_list_is_refused(a: Node, b: Node) -> None:
     pusher.close()
 
 
+@pytest.mark.costly
 def test_a_peer_that_keeps_sending_wrong_bytes_is_cut_off(a: Node, b: Node) -> None:
     content = content_of(32 * MIB)
     record, waiting = record_of(content), record_of(b"never comes")
@@ -207,6 +208,7 @@ def test_a_very_slow_peer_is_disconnected(world: World) -> None:
     pusher.close()
 
 
+@pytest.mark.costly
 def test_a_receiver_that_stops_reading_ends_the_upload(world: World) -> None:
     a, b = world.node("a", HURRIED), world.node("b")
     record = a.blobs.hold(content_of(64 * MIB))
@@ -224,6 +226,7 @@ def test_a_receiver_that_stops_reading_ends_the_upload(world: World) -> None:
     assert record.digest in fails(b.heard.arrival())
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(body=st.binary(max_size=300), chunked=st.booleans())
 def test_random_bytes_end_only_their_stream(a: Node, b: Node, body: bytes, chunked: bool) -> None:

@@ -90,6 +90,7 @@ def test_a_body_reads_back_in_pieces_of_any_size(contents: list[bytes], step: in
     assert (came, pipe.wire.read(), pipe.credited_bytes) == (whole, b"next", body.saved_bytes)
 
 
+@pytest.mark.costly
 @given(st.sampled_from([BF16, FP32, TEXT]), st.integers(0, 60), st.binary(max_size=6), st.integers(0, 6))
 @settings(max_examples=200, deadline=None, derandomize=True)
 def test_a_damaged_body_ends_the_stream_or_has_its_length(content: bytes, at: int, junk: bytes, cut: int) -> None:

@@ -65,6 +65,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> Reads:
     return made
 
 
+@pytest.mark.costly
 def test_a_distant_upload_has_chunks_in_flight_on_several_connections_and_sends_each_once(
     a: Node, b: Node, record: Record, reads: Reads
 ) -> None:
@@ -77,6 +78,7 @@ def test_a_distant_upload_has_chunks_in_flight_on_several_connections_and_sends_
     assert len(b.heard.arrived) == 1
 
 
+@pytest.mark.costly
 def test_a_broken_side_connection_fails_the_upload_and_the_next_one_resumes(
     a: Node, b: Node, record: Record, reads: Reads
 ) -> None:
@@ -94,6 +96,7 @@ def test_a_broken_side_connection_fails_the_upload_and_the_next_one_resumes(
     assert b.blobs.arrived_bytes(record) == CONTENT
 
 
+@pytest.mark.costly
 def test_wrong_bytes_on_a_side_connection_are_named_in_the_result(
     a: Node, b: Node, record: Record, reads: Reads
 ) -> None:
@@ -107,6 +110,7 @@ def test_wrong_bytes_on_a_side_connection_are_named_in_the_result(
     assert "wrong bytes" in fails(b.heard.arrival())[record.digest]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("why", ["older release", "busy receiver", "rate limit"])
 def test_one_connection_carries_the_upload_if_more_are_refused_or_useless(
     a: Node, b: Node, record: Record, reads: Reads, monkeypatch: pytest.MonkeyPatch, why: str
@@ -125,6 +129,7 @@ def test_one_connection_carries_the_upload_if_more_are_refused_or_useless(
     assert not any(breaker["failures"] for breaker in a.breakers.facts())
 
 
+@pytest.mark.costly
 def test_side_connections_need_a_running_upload_of_their_own_node_and_end_with_it(
     world: World, a: Node, b: Node, record: Record
 ) -> None:

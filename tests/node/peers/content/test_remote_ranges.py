@@ -53,6 +53,7 @@ def test_any_range_matches_the_holders_content(world: World, size: int, offset: 
     assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]  # over the reused connection
 
 
+@pytest.mark.costly
 def test_empty_corrupt_and_unreachable_sources_are_skipped(world: World) -> None:
     a, b, c, d = (world.node(name) for name in "abcd")
     record = a.blobs.hold(CONTENT)
@@ -83,6 +84,7 @@ def test_a_span_counts_only_if_a_holder_with_another_store_confirms_it(world: Wo
     assert confirmed(a=b"1") is confirmed(a=b"1", c=b"1") is confirmed(a=b"1", nobody=b"2") is None
 
 
+@pytest.mark.costly
 def test_parallel_reads_use_all_holders_and_leave_one_that_went_silent(world: World) -> None:
     a, b, c = (world.node(name) for name in "abc")
     record, reads = a.blobs.hold(CONTENT), b.transfers.holder_reads(ChunkLists())

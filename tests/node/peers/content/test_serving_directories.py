@@ -20,6 +20,8 @@ from tests.support.components.bulk_world import MIB, World, world_in
 from tests.support.components.xor_deltas import NEW, OLD, SMALL, pull
 from tests.support.disks.folders import bring, folder_name, read_folder, record_of, write_folder
 
+pytestmark = pytest.mark.costly
+
 FILES = {"config.json": b"{}" * 9_000, "model.safetensors": NEW, "z.txt": b"after the weights"}
 PATHS = ("checkpoints/checkpoint-500/", "checkpoints/checkpoint-1000/")
 PATIENCE_SECONDS = 30

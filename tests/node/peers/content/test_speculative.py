@@ -412,6 +412,7 @@ def test_another_file_under_the_same_name_is_not_read(tmp_path: Path) -> None:
     assert not file.read(0, memoryview(bytearray(CHUNK_BYTES)))
 
 
+@pytest.mark.costly
 def test_links_logs_and_databases_are_not_sent_speculatively(tmp_path: Path) -> None:
     folder = tmp_path / "step-1"
     folder.mkdir()
@@ -541,6 +542,7 @@ class Relay:
             self.lanes[-1].want((file,))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reachable", [True, False])
 def test_the_origin_sends_once_unless_its_receivers_cannot_reach_each_other(
     world: World, a: Node, tmp_path: Path, reachable: bool, monkeypatch: pytest.MonkeyPatch

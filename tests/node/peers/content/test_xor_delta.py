@@ -71,6 +71,7 @@ def test_the_two_versions_may_differ_in_size(pair: Pair, size: int) -> None:
     assert payload < SMALL + max(0, size - 8 * MIB)
 
 
+@pytest.mark.costly
 def test_unrelated_weights_are_sent_whole_with_little_overhead(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     both_hold(pair, OLD[: 8 * MIB])
     xor, xored = xor_delta._xor, []
@@ -82,6 +83,7 @@ def test_unrelated_weights_are_sent_whole_with_little_overhead(pair: Pair, monke
     assert sum(xored) == len(new) // 64  # the samples
 
 
+@pytest.mark.costly
 def test_each_chunk_is_encoded_separately_so_optimizer_state_does_not_affect_the_model(pair: Pair) -> None:
     both_hold(pair, content_of(10 * MIB, seed=1) + OLD)
     new = content_of(10 * MIB, seed=2) + NEW
@@ -90,6 +92,7 @@ def test_each_chunk_is_encoded_separately_so_optimizer_state_does_not_affect_the
     assert payload < 10 * MIB + SMALL
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("megabytes", "share", "packs"), [(25, 0.3, True), (400, 0.3, False), (400, 0.01, True)])
 def test_a_faster_link_requires_larger_savings(pair: Pair, megabytes: int, share: float, packs: bool) -> None:
     both_hold(pair)
@@ -136,6 +139,7 @@ def test_a_corrupt_base_causes_a_refetch_and_blames_nobody(pair: Pair, side: int
     assert pair[0].heard.wrong == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
 def test_a_base_truncated_during_the_transfer_falls_back_to_whole_chunks(
     pair: Pair, side: int, monkeypatch: pytest.MonkeyPatch
@@ -160,6 +164,7 @@ def test_a_holder_with_a_corrupt_new_version_is_still_detected(pair: Pair) -> No
     assert [told[0] for told in pair[0].heard.wrong] == ["b"]
 
 
+@pytest.mark.costly
 def test_a_downloader_serves_deltas_while_it_fetches(world: World, pair: Pair) -> None:
     middle, last = pair[0], world.node("c")
     both_hold(pair)
@@ -174,6 +179,7 @@ def test_a_downloader_serves_deltas_while_it_fetches(world: World, pair: Pair) -
     assert last.heard.wrong == []
 
 
+@pytest.mark.costly
 def test_a_downloader_that_publishes_during_a_request_still_serves_deltas(
     world: World, pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,6 +199,7 @@ def test_a_downloader_that_publishes_during_a_request_still_serves_deltas(
     assert 0 < middle.throttle.sent_bytes < SMALL
 
 
+@pytest.mark.costly
 def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: World, pair: Pair) -> None:
     """The files that a trainer writes before the weights differ in size each time."""
     origin, last = pair[1].blobs.bench, world.node("c")
@@ -247,6 +254,7 @@ def read(body: Body, older: bytes, length: int) -> bytes:
     return bytes(view)
 
 
+@pytest.mark.costly
 @given(st.integers(1, 40_000), st.integers(0, 40_000), st.lists(st.integers(0, 40_000), max_size=50))
 @settings(max_examples=60, deadline=None, derandomize=True)
 def test_encoded_chunks_decode_to_the_original(length: int, older_length: int, changed: list[int]) -> None:
@@ -260,6 +268,7 @@ def test_encoded_chunks_decode_to_the_original(length: int, older_length: int, c
     assert all(0 <= span.start < span.stop <= length for span in sample_spans(length))
 
 
+@pytest.mark.costly
 @given(st.integers(0, 200), st.binary(max_size=20))
 @settings(max_examples=200, deadline=None, derandomize=True)
 def test_a_damaged_frame_makes_a_chunk_of_its_length_or_ends_the_stream(at: int, junk: bytes) -> None:

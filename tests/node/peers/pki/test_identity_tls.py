@@ -270,6 +270,7 @@ def test_asyncio_on_both_ends_exchanges_bytes(a: Node, b: Node) -> None:
     assert asyncio.run(asyncio.wait_for(exchange(), GENEROUS_SECONDS)) == b"echo"
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_curl_with_a_nodes_certificate_verifies_the_listeners_name(a: Node, b: Node) -> None:
     curl = shutil.which("curl")
@@ -298,6 +299,7 @@ def test_curl_with_a_nodes_certificate_verifies_the_listeners_name(a: Node, b: N
     assert (result.stdout, result.stderr) == (b"ok", b"")
 
 
+@pytest.mark.costly
 def test_renewal_while_other_threads_connect_disturbs_none_of_them(a: Node, b: Node) -> None:
     listening, dialling = a.contexts.server(ALPN), b.contexts.client(ALPN)
     with ThreadPoolExecutor(2) as pool:

@@ -111,6 +111,7 @@ def test_arbitrary_text_raises_only_token_errors(text: str) -> None:
             parse_token(word)
 
 
+@pytest.mark.costly
 @seed(83)
 @given(st.from_regex(r"([a-z][a-z0-9_-]{0,31})?", fullmatch=True), st.sampled_from([(), ("a1", "b1")]))
 def test_a_token_keeps_its_role_beside_the_cluster_and_issuers(role: str, issuers: tuple[str, ...]) -> None:

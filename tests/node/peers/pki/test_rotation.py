@@ -60,6 +60,7 @@ def fleet(tmp_path: Path) -> Fleet:
     return Fleet(tmp_path)
 
 
+@pytest.mark.costly
 def test_all_nodes_connect_throughout_and_finally_trust_only_the_new_ca(fleet: Fleet) -> None:
     old = fleet.identity("a").ca_pin
     for step in ("begin", "switch", "end"):
@@ -75,6 +76,7 @@ def test_all_nodes_connect_throughout_and_finally_trust_only_the_new_ca(fleet: F
     assert describe(fleet.identity("b").certificate_pem).joined_at == NOW
 
 
+@pytest.mark.costly
 def test_a_node_that_missed_the_switch_is_refused_after_the_end(fleet: Fleet) -> None:
     fleet.step("begin")
     fleet.renew("b", "c")
@@ -135,6 +137,7 @@ def test_a_non_issuer_cannot_begin_a_rotation(fleet: Fleet) -> None:
         rotation.begin(fleet.identity("b").folder.parent, now=NOW)
 
 
+@pytest.mark.costly
 def test_a_node_that_joins_during_a_rotation_gets_both_cas(fleet: Fleet, tmp_path: Path) -> None:
     fleet.step("begin")
     fleet.renew("b", "c")

@@ -66,6 +66,7 @@ def test_a_blob_is_served_whole_or_by_one_range(
     run(story)
 
 
+@pytest.mark.costly
 def test_invalid_blob_requests_get_an_error_message(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
@@ -208,6 +209,7 @@ def tool(name: str) -> str:
     return found
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_curl_fetches_a_blob_by_range_with_a_nodes_certificate_and_nothing_without(
     a: Identity, b: Identity, tmp_path: Path

@@ -233,6 +233,7 @@ def big_rows(number: int) -> RowsMessage:
     return RowsMessage(Rows(records=(record,) * 500))
 
 
+@pytest.mark.costly
 def test_a_peer_that_does_not_read_loses_its_session_and_the_node_its_queue(a: Identity, b: Identity) -> None:
     limits = SessionLimits(queue_messages_max=50, close_seconds=0.2)
 
@@ -263,6 +264,7 @@ def test_the_queue_is_bounded_in_bytes_too(a: Identity, b: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_a_stream_of_rows_waits_for_a_slow_peer_instead_of_overflowing(a: Identity, b: Identity) -> None:
     limits = SessionLimits(queue_bytes_max=8 << 20, waiting_bytes=1 << 20)
 
@@ -289,6 +291,7 @@ def test_a_stream_of_rows_waits_for_a_slow_peer_instead_of_overflowing(a: Identi
     run(story)
 
 
+@pytest.mark.costly
 def test_a_node_with_a_backlog_pauses_reading_until_it_has_caught_up(a: Identity, b: Identity) -> None:
     async def story() -> None:
         limits = SessionLimits(queue_bytes_max=8 << 20, waiting_bytes=1 << 20)
@@ -389,6 +392,7 @@ def test_a_peer_that_drops_its_connection_is_down_at_once(a: Identity, b: Identi
     run(story)
 
 
+@pytest.mark.ci
 @pytest.mark.system
 def test_a_peer_killed_after_its_hello_is_not_logged_as_an_internal_error(
     a: Identity, b: Identity, caplog: pytest.LogCaptureFixture

@@ -1,0 +1,64 @@
+"""CI runs only a selection of the system tests. It has a test for each guarantee, each mutant and each feature."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from tests import tiers
+from tests.support.guarantees import PAGE, TEST
+from tests.support.paths import ROOT
+
+sys.path.insert(0, str(ROOT / "tests/mutants"))
+
+from run import all_mutants
+
+pytestmark = [pytest.mark.system, pytest.mark.ci]  # collecting imports the system tests' libraries
+
+COMMANDS = sorted({mutant.pytest_arguments for mutant in all_mutants()} - {""})
+
+
+def paths_in(command: str) -> tuple[str, ...]:
+    return tuple(word for word in shlex.split(command) if word.startswith("tests/"))
+
+
+def matches_keywords(test: str, command: str) -> bool:
+    """Evaluate the forms of `-k` that mutants use: `A or B`, and `not A`."""
+    words = shlex.split(command)
+    if "-k" not in words:
+        return True
+    expression = words[words.index("-k") + 1].lower()
+    if expression.startswith("not "):
+        return expression.removeprefix("not ") not in test.lower()
+    return any(keyword in test.lower() for keyword in expression.split(" or "))
+
+
+def is_named(test: str, command: str) -> bool:
+    return test.startswith(paths_in(command)) and matches_keywords(test, command)
+
+
+def test_ci_runs_a_test_of_every_guarantee_and_of_every_mutant() -> None:
+    files = {f"tests/{file}" for file, _ in TEST.findall(PAGE)}
+    files.update(path.partition("::")[0] for command in COMMANDS for path in paths_in(command))
+    collect = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "--in-ci", *sorted(files)]
+    listing = subprocess.run(collect, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+    tests = [line for line in listing.splitlines() if "::" in line]
+    functions = {test.partition("[")[0] for test in tests}
+
+    untested_guarantees = []
+    for row in PAGE.splitlines():
+        named = {f"tests/{file}::{function}" for file, function in TEST.findall(row)}
+        if named and named.isdisjoint(functions):
+            untested_guarantees.append(row)
+    assert untested_guarantees == []
+    assert [command for command in COMMANDS if not any(is_named(test, command) for test in tests)] == []
+
+
+def test_ci_runs_a_test_of_each_file_with_real_agents() -> None:
+    """Each of these files tests one feature. Only a file that has long tests may have none for CI."""
+    files = list((ROOT / "tests/e2e").rglob("test_*.py"))
+    assert files
+    assert [file for file in files if tiers.markers_in(file).isdisjoint({"ci", *tiers.LONG_MARKERS})] == []
