@@ -16,7 +16,7 @@ INSTALL := PYTHONWARNINGS=ignore $(BIN)/pip install --quiet --disable-pip-versio
 	--constraint requirements-dev.txt --editable
 # Each run lists its slowest tests. SLOWEST=0 lists all.
 SLOWEST ?= 20
-PYTEST := $(BIN)/pytest -q --dist worksteal --durations $(SLOWEST)
+PYTEST := $(BIN)/pytest -q --dist worksteal --durations $(SLOWEST) $(PYTEST_OPTIONS)
 # One worker more than there are cores, because some tests wait for syncs. Each worker must first import all tests.
 QUICK_WORKERS ?= $(shell cores=$$(getconf _NPROCESSORS_ONLN); echo $$((cores < 8 ? cores + 1 : 8)))
 # More workers than a small machine has cores, because the system tests mostly wait for agents.

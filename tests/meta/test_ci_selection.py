@@ -19,6 +19,8 @@ from run import all_mutants
 pytestmark = [pytest.mark.system, pytest.mark.ci]  # collecting imports the system tests' libraries
 
 COMMANDS = sorted({mutant.pytest_arguments for mutant in all_mutants()} - {""})
+# These files mark each test as long, instead of the whole file.
+ONLY_LONG_TESTS = {"test_failover.py", "test_new_user.py", "test_quick_start.py", "test_run_bucket_history.py"}
 
 
 def paths_in(command: str) -> tuple[str, ...]:
@@ -58,7 +60,7 @@ def test_ci_runs_a_test_of_every_guarantee_and_of_every_mutant() -> None:
 
 
 def test_ci_runs_a_test_of_each_file_with_real_agents() -> None:
-    """Each of these files tests one feature. Only a file that has long tests may have none for CI."""
-    files = list((ROOT / "tests/e2e").rglob("test_*.py"))
-    assert files
-    assert [file for file in files if tiers.markers_in(file).isdisjoint({"ci", *tiers.LONG_MARKERS})] == []
+    """Each of these files tests one feature. Only a file in which every test is long may have none for CI."""
+    without_ci = [file for file in (ROOT / "tests/e2e").rglob("test_*.py") if "ci" not in tiers.markers_in(file)]
+    not_long = {file.name for file in without_ci if tiers.LONG_MARKERS.isdisjoint(tiers.markers_of_file(file))}
+    assert not_long == ONLY_LONG_TESTS

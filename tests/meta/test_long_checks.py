@@ -101,14 +101,15 @@ def test_a_failed_step_continues_with_the_tests_that_have_not_passed(tmp_path):
     command = [sys.executable, "-m", "pytest", "-v", "-p", "tests.tools.passed_tests", "--passed=results/passed"]
     env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
-    def run():
-        done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    def run(*options):
+        done = subprocess.run([*command, *options], cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
         return done.returncode, set(re.findall(r"::test_(\w+)", done.stdout))
 
     assert run() == (1, {"good", "bad", "teardown"})
     (tmp_path / "fixed").touch()
     assert run() == (0, {"bad", "teardown"})
-    assert run() == (0, {"good", "bad", "teardown"})
+    assert run("--keep-passed") == (0, {"good", "bad", "teardown"})
+    assert run("--keep-passed") == (0, set())
 
 
 def test_the_oldest_check_starts_first_and_none_after_the_budget(tmp_path):

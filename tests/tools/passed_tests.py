@@ -8,9 +8,13 @@ import pytest
 
 
 class PassedTests:
-    """Lists the passed tests in a file, and deletes it once all have passed. Workers only read the file."""
+    """Lists the passed tests in a file, and deletes it once all have passed. Workers only read the file.
 
-    def __init__(self, path: Path, is_worker: bool) -> None:
+    If several runs of pytest share the file, the command that starts them deletes it.
+    """
+
+    def __init__(self, path: Path, is_worker: bool, is_shared: bool) -> None:
+        self._is_shared = is_shared
         self._path = path
         self._is_worker = is_worker
         self._earlier = set(path.read_text().splitlines()) if path.exists() else set()
@@ -34,14 +38,20 @@ class PassedTests:
         if self._earlier:
             terminalreporter.write_line(f"{len(self._earlier)} tests had passed in an earlier run, and were left out")
 
-    def pytest_sessionfinish(self, exitstatus: int) -> None:
-        if not self._is_worker and exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self._is_worker:
+            return
+        if self._earlier and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            session.exitstatus = pytest.ExitCode.OK
+        if session.exitstatus == pytest.ExitCode.OK and not self._is_shared:
             self._path.unlink(missing_ok=True)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--passed", type=Path, help="the file that lists the tests that have passed")
+    parser.addoption("--keep-passed", action="store_true", help="keep that file, because further runs share it")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(PassedTests(config.option.passed, hasattr(config, "workerinput")))
+    is_worker = hasattr(config, "workerinput")
+    config.pluginmanager.register(PassedTests(config.option.passed, is_worker, config.option.keep_passed))

@@ -41,8 +41,17 @@ def _continuable(name: str, command: str) -> Check:
     return Check(name, f"{command} {option}", passed_list=passed_list)
 
 
+def _all_tests() -> Check:
+    """Return the step for `make test-all`, whose runs of pytest share one list. With `CI` set, a skipped test fails."""
+    passed_list = _results_folder() / "test-all.passed"
+    options = shlex.join(["-p", "tests.tools.passed_tests", f"--passed={passed_list}", "--keep-passed"])
+    make = shlex.join(["make", "--no-print-directory", "test-all", f"PYTEST_OPTIONS={options}"])
+    command = f"CI=true {make} && rm {shlex.quote(str(passed_list))}"
+    return Check("test-all", command, runs_alone=True, passed_list=passed_list)
+
+
 def all_steps(workers: int) -> list[Check]:
-    steps = [Check("test-all", "make --no-print-directory test-all", runs_alone=True)]
+    steps = [_all_tests()]
     # Beside other steps, the seeds use the idle time. Slowing those would waste CPU, because their writers never pause.
     steps.append(_continuable("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py"))
     for name in tiers.RELEASE_STEPS:

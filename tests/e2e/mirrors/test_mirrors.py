@@ -180,6 +180,7 @@ def test_a_member_of_the_agents_group_has_only_guest_access(fleet: LocalFleet) -
         os.seteuid(0)
 
 
+@pytest.mark.ci
 def test_a_background_mirror_survives_restarts_reboots_and_pauses_and_follows_the_hosts_file(source: Path) -> None:
     shared = source.parent / "shared"
     hosts = {**HOSTS, "gpu-2": {"ephemeral": True}}
@@ -220,6 +221,7 @@ def test_a_background_mirror_survives_restarts_reboots_and_pauses_and_follows_th
             until(fleet, lambda: states(fleet, "desk")["gpu-1"] == "away")
 
 
+@pytest.mark.ci
 def test_a_laptop_joins_with_one_command_and_stores_no_replicas(fleet: LocalFleet, source: Path) -> None:
     token, folder = fleet.ask("gpu-1", "token", ttl_seconds=600, ephemeral=True)["token"], source.parent / "l"
     try:

@@ -56,7 +56,7 @@ def test_a_crash_loop_keeps_the_most_progress_within_the_bound():
     assert [save.terms.job for save in run.saves() if save.trained == 5] == ["job 6"]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_an_hour_and_a_day_older_checkpoint_stay_with_all_their_directories():
     run = Run(keep_last=3)
     for step in range(1, 90):
