@@ -246,7 +246,8 @@ def test_a_receiver_that_crashed_after_its_renames_recognizes_its_files(here: Pa
     mirrored(write(here, {"a": b"second"}), there)
     book = state_of(there) / index.NAME
     book.write_bytes(book.read_bytes()[:-20])
-    mirrored(write(here, {"a": b"the third"}), there)
+    outcome = mirrored(write(here, {"a": b"the third"}), there).outcome
+    assert outcome.changes == {"a": ("changed", len(b"the third"))}, "the receiver's own file is no conflict"
     assert read(there) == read(here)
 
 
