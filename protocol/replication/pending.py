@@ -72,6 +72,7 @@ class PendingReplication:
     kept: bool = False  # the data is in the WAL or a private copy, so changes to the user's file do not matter
     stated: tuple[NodeId, ...] = ()  # nodes that hold the digest but have not acknowledged this record
     knowing: tuple[StoreId, ...] | None = None  # stores that acknowledged it; None: every holding counts
+    early_answers: tuple[StoreId, ...] = ()  # stores that acknowledged it while `knowing` was None
     receipts: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
     asked: tuple[NodeId, ...] = ()  # nodes it is queued for or offered to; a tuple saves memory in a burst
     refused: dict[NodeId, tuple[int, Reason]] = field(default_factory=dict)  # until when, and why
@@ -179,7 +180,7 @@ class ReplicationBacklog:
             return pending
         pending.copies, pending.kept, pending.receipts = copies, kept, {}
         if just_accepted:  # repair may have opened it from the manifest before its commit was reported
-            pending.knowing = (self.ctx.store,)
+            pending.knowing = (self.ctx.store, *pending.early_answers)
             pending.part_holders = self._part_holders(record)
         self.count_copies(pending)
         return None if self.settle_if_durable(pending) else pending
@@ -260,10 +261,14 @@ class ReplicationBacklog:
         """Count a peer's existing copy now that it acknowledged the record. Returns the replications to replan."""
         self.on_answer(node, record)
         member, pending = self.members.row(node), self.open.get(record.key)
-        if member is None or pending is None or pending.knowing is None:
+        if member is None or pending is None:
+            return []
+        store = self.members.peers[node].store if node in self.members.sessions else member.store
+        if pending.knowing is None:  # `add` may yet require this answer, and the peer sends it only once
+            if store not in pending.early_answers:
+                pending.early_answers += (store,)
             return []
         pending.stated = tuple(other for other in pending.stated if other != node)
-        store = self.members.peers[node].store if node in self.members.sessions else member.store
         if store in pending.knowing:  # a node on the same root has answered already
             return []
         pending.knowing += (store,)

@@ -134,7 +134,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "counts a peer that stores the content only under another name",
         "protocol/replication/pending.py",
-        "            pending.knowing = (self.ctx.store,)",
+        "            pending.knowing = (self.ctx.store, *pending.early_answers)",
         "            pending.knowing = None",
         "seeds deletes",
     ),

@@ -120,10 +120,14 @@ class Bench:
         """Complete all commits, including those that they trigger, and return the effects."""
         out: list[f.Effect] = []
         while self._under_way:
-            group, self._under_way = self._under_way, []
-            self.catalog.apply([effect.batch for effect in group if isinstance(effect, f.Commit)])
-            out += self.handle(e.Durable(group[-1].seq))
+            out += self.handle(self.write_unreported())
         return out
+
+    def write_unreported(self) -> e.Durable:
+        """Write the commits in flight, so that the core can read their rows. Return the event that reports it."""
+        group, self._under_way = self._under_way, []
+        self.catalog.apply([effect.batch for effect in group if isinstance(effect, f.Commit)])
+        return e.Durable(group[-1].seq)
 
     def fail(self, error: str = "no space left on device") -> list[f.Effect]:
         """Fail all commits in flight."""
