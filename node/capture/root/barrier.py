@@ -54,6 +54,7 @@ async def ingest_barrier(
 
 async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:
     asked_seconds, watcher, splits = ingestor.databases.ask(path), None, 0
+    asked = time.monotonic()
     try:
         async with asyncio.timeout_at(until_seconds):
             # A config reload replaces the watcher, and a scan skips the files of a directory that is split up later.
@@ -61,18 +62,18 @@ async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unf
                 splits = ingestor.folders.split_count
                 watcher = await _read(ingestor, path)
                 await _copy_open(ingestor, path, unfinished)
-                waiting = {found for found in ingesting(ingestor, unfinished) if path in ("", found)}
+                waiting = {found for found in ingesting(ingestor, unfinished, asked) if path in ("", found)}
                 while waiting or ingestor.databases.unanswered(asked_seconds, path):
                     await asyncio.sleep(min(POLL_SECONDS + len(waiting) * POLL_SECONDS_PER_FILE, POLL_SECONDS_MAX))
-                    waiting &= {*ingesting(ingestor, unfinished)}
+                    waiting &= {*ingesting(ingestor, unfinished, asked)}
     except TimeoutError:
         behind = filter(ingestor.databases.has_changed, ingestor.databases.unanswered(asked_seconds, path))
-        found = [*ingesting(ingestor), *behind]
+        found = [*ingesting(ingestor, asked=asked), *behind]
         late = {each: Reason(Code.TIMEOUT, "there was no time to ingest it") for each in found if path in ("", each)}
         if watcher is None:
             late[path or str(ingestor.root)] = Reason(Code.TIMEOUT, "the deadline passed before this path was scanned")
         late |= being_written(ingestor) if unfinished else {}
-        return late | _incomplete(ingestor, path)
+        return _incomplete(ingestor, path) | late  # a directory that is late has an outdated reason
     return _incomplete(ingestor, path)
 
 
@@ -103,12 +104,15 @@ async def _read(ingestor: Ingestor, path: str) -> Watcher:
                 raise
 
 
-def ingesting(ingestor: Ingestor, unfinished: bool = False) -> Iterator[str]:
-    """Yield the files that are being ingested and, with `unfinished`, those that wait to be closed."""
+def ingesting(ingestor: Ingestor, unfinished: bool = False, asked: float | None = None) -> Iterator[str]:
+    """Yield the files that are being ingested and, with `unfinished`, those that wait to be closed.
+
+    `asked` is the monotonic time of the caller's request, if it has made one.
+    """
     yield from ingestor.queue
     yield from ingestor.running
     yield from ingestor.changing
-    yield from ingestor.folders.ingesting()
+    yield from ingestor.folders.ingesting(asked)
     if ingestor.watcher is not None:
         yield from (path for path in ingestor.watcher.deciding() if path not in ingestor.databases)  # see `ask`
         yield from _to_be_closed(ingestor.watcher) if unfinished else ()

@@ -70,9 +70,14 @@ class PendingFolder:
     copied: float = 0.0  # when it was last copied while still being written
     taken: tuple[int, float] = (0, 0.0)  # the non-log files' change token at the last copy, and when logs are due
     had_writer: bool = False  # at the last inspection
-    asked: bool = False  # a caller is waiting for the next inspection
+    began: float = 0.0  # when its last inspection began, which may still be running
+    why_since: float = 0.0  # when the inspection that gave `why` began
     claimed: bool = False  # by another node on the shared root
     orphaned: bool = False  # that node did not ingest it in time
+
+    def is_incomplete_after(self, asked: float) -> bool:
+        """Whether an inspection that began after a request has found the directory incomplete."""
+        return bool(self.why) and self.why_since > asked
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,10 +105,10 @@ class CheckpointIngestor:
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
         self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
         self._waiting: dict[str, PendingFolder] = {}
-        self._busy: set[str] = set()
+        self._busy: dict[str, PendingFolder] = {}
         self.remainders: dict[str, Digest] = {}  # partly deleted directories, and their version's digest
         self.shared: dict[str, int] = {}  # by real path: the marks of directories that are a host's share of a save
-        self._settled: dict[str, float] = {}  # known directories, and when they were last inspected
+        self._settled: dict[str, float] = {}  # known directories, and when their last inspection began
         self._asked = 0.0  # the time of the latest safety check
         self._apart: set[str] = set()  # directory artifacts that too few members support
         self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
@@ -169,8 +174,8 @@ class CheckpointIngestor:
 
     def found(self, found: FolderFound) -> None:
         """Queue a directory that an event or a scan reported."""
-        settled = self._settled.get(found.path)
-        if not found.live and settled is not None and time.monotonic() - settled < UNCHANGED_SECONDS:
+        settled = self._settled.get(found.path, 0.0)
+        if not found.live and settled > max(self._asked, time.monotonic() - UNCHANGED_SECONDS):
             return
         self._settled.pop(found.path, None)
         waiting = self._waiting.setdefault(found.path, PendingFolder(found))
@@ -190,14 +195,21 @@ class CheckpointIngestor:
         self._asked = time.monotonic()
         for waiting in self._waiting.values():
             if waiting.why:  # it may have been completed, or removed
-                waiting.due, waiting.asked = 0.0, True
+                waiting.due = 0.0
         self._wake.set()
 
-    def ingesting(self) -> Iterator[str]:
-        """Yield the directories that may be ingested soon, which excludes those known to be incomplete."""
-        yield from self._busy
-        waiting = (each for each in self._waiting.values() if each.asked or not (each.why or each.claimed))
-        yield from (each.found.path for each in waiting if each.copied <= self._asked)
+    def ingesting(self, asked: float | None = None) -> Iterator[str]:
+        """Yield the directories that may be ingested soon, for the request at the time `asked` or the latest one.
+
+        Only an inspection that began after the request shows that a directory is incomplete. Later requests cause
+        further inspections, for which this one does not wait.
+        """
+        asked = self._asked if asked is None else asked
+        yield from (path for path, each in self._busy.items() if not each.is_incomplete_after(asked))
+        for path, each in self._waiting.items():
+            is_left_to_claimer = each.claimed and not each.why
+            if not (each.is_incomplete_after(asked) or is_left_to_claimer or each.copied > asked):
+                yield path
 
     def being_written(self) -> Iterator[tuple[str, str]]:
         """Yield the path and kind of each directory awaiting ingestion, except running jobs' periodically copied
@@ -209,8 +221,8 @@ class CheckpointIngestor:
                 yield path, kinds[path]
 
     def incomplete(self) -> dict[str, Reason]:
-        """Return the incomplete directories, with the reason for each."""
-        return {path: waiting.why for path, waiting in self._waiting.items() if waiting.why}
+        """Return the incomplete directories, with the reason for each. They stay listed during an inspection."""
+        return {each.found.path: each.why for each in (*self._busy.values(), *self._waiting.values()) if each.why}
 
     async def run(self) -> None:
         while True:
@@ -219,8 +231,8 @@ class CheckpointIngestor:
             now = time.monotonic()
             due = [path for path, waiting in self._waiting.items() if waiting.due <= now and path not in self._busy]
             for path in due:
-                self._busy.add(path)
-                self._ingestor.spawn(self._process(path, self._waiting.pop(path)))
+                self._busy[path] = self._waiting.pop(path)
+                self._ingestor.spawn(self._process(path, self._busy[path]))
             self._wake.clear()
             pending = [waiting.due for path, waiting in self._waiting.items() if path not in self._busy]
             with suppress(TimeoutError):
@@ -229,7 +241,7 @@ class CheckpointIngestor:
 
     async def _process(self, path: str, waiting: PendingFolder) -> None:
         try:
-            began, waiting.asked = time.monotonic(), False
+            began = waiting.began = time.monotonic()
             half = self._is_kept_as_half(waiting.found)
             versions = self._ingestor.manifest.versions(self._name(waiting.found))
             inspection = await self._in_thread(self._inspect, path, half, versions)
@@ -255,7 +267,7 @@ class CheckpointIngestor:
         except ClaimedElsewhereError as claim:
             self._leave_to(path, waiting, claim)
         except FileChangingError:
-            self._again(path, replace(waiting, due=time.monotonic() + INSPECT_SECONDS_MIN, mark=0))
+            self._again(path, replace(waiting, due=time.monotonic() + INSPECT_SECONDS_MIN, mark=0, why=NO_REASON))
         except (FileGoneError, FileNotFoundError):
             self._gone(path)
         except Exception as error:  # one directory's failure must not stop the others
@@ -266,7 +278,7 @@ class CheckpointIngestor:
                 path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=_incomplete(why, failure.code))
             )
         finally:
-            self._busy.discard(path)
+            del self._busy[path]
             self._wake.set()
 
     def _leave_to(self, path: str, waiting: PendingFolder, claim: ClaimedElsewhereError) -> None:
@@ -281,18 +293,24 @@ class CheckpointIngestor:
         self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
 
     def _again(self, path: str, waiting: PendingFolder) -> None:
-        """Queue a directory again, keeping an earlier due time from an event that arrived meanwhile."""
-        newer = self._waiting.get(path)
-        self._waiting[path] = replace(waiting, due=min(waiting.due, newer.due)) if newer is not None else waiting
+        """Queue a directory again after an inspection, and keep the requests and events that arrived meanwhile."""
+        waiting.why_since = waiting.began
+        if waiting.why and waiting.began <= self._asked:
+            waiting.due = 0.0
+        if (newer := self._waiting.get(path)) is not None:
+            waiting.due = min(waiting.due, newer.due)
+            waiting.found = replace(waiting.found, live=waiting.found.live or newer.found.live)
+        self._waiting[path] = waiting
 
     def _gone(self, path: str) -> None:
         self._ingestor.gone(Path(path))
-        if self._ingestor.watcher is not None:
+        may_be_back = path in self._waiting  # it was reported again during the inspection
+        if self._ingestor.watcher is not None and not may_be_back:
             self._ingestor.watcher.matcher.forget(path)
             self._ingestor.watcher.provenance.known(f"{path}/")
 
     def _known(self, path: str) -> None:
-        self._settled[path] = time.monotonic()
+        self._settled[path] = self._busy[path].began
         if self._ingestor.watcher is not None:
             self._ingestor.watcher.provenance.known(f"{path}/")
             self._ingestor.watcher.unprotected.known(path)
