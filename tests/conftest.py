@@ -19,7 +19,7 @@ from node.cli.demo.local_fleet import LocalFleet
 from node.external.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
 from tests import costs, tiers
 from tests.support import known_faults
-from tests.support.clusters import agents, forkserver, released
+from tests.support.clusters import agents, forkserver, late_threads, released
 from tests.support.clusters.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
 from tests.support.disks import temp_disk
 from tests.support.disks.home import imitate_home
@@ -78,6 +78,9 @@ def pytest_addoption(parser):
     parser.addoption("--deadlines", action="store_true", help="run the tier's tests with a deadline instead")
     parser.addoption("--step", choices=[*tiers.RELEASE_STEPS, tiers.NO_STEP], help="run one step of the long tier")
     parser.addoption("--costs", type=Path, metavar="FILE", help="write each test's CPU time and duration as JSON")
+    parser.addoption(
+        "--late-threads", metavar="SEED", help="delay some results of the agents' threads; a number or `new`"
+    )
 
 
 class EarlyFailures:
@@ -96,6 +99,10 @@ def pytest_configure(config):
     config.pluginmanager.register(costs.CostMeter())
     if hasattr(config, "workerinput"):
         return
+    if config.option.late_threads:  # the workers inherit the environment
+        seed = late_threads.new_seed() if config.option.late_threads == "new" else int(config.option.late_threads)
+        os.environ.update(late_threads.environment(seed))
+        print(f"The agents' threads are late: --late-threads={seed}", flush=True)
     is_quick = config.option.tier == "quick"
     config.pluginmanager.register(costs.CostReport(names_costly_tests=is_quick, path=config.option.costs))
     if config.option.tier is not None:
