@@ -72,6 +72,7 @@ LogEvent = Literal[
     "save_refused",  # Full holders or a quota refuse the newest save, and no history may give way.
     "place_unrecorded",  # `spore safe` may miss a directory once the data directory is lost.
     "watch_deleted",  # `spore rm` deleted the snapshots of a directory that is still watched here.
+    "wait_stalled",  # A wait for copies has made no progress for 30 seconds. The message says what it waits for.
     "watch_stalled",  # A watched directory gets no snapshots, or must be read completely again.
     "left_out",  # Some entries of a directory were skipped.
     "incomplete",  # A checkpoint directory was never completed.

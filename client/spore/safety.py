@@ -7,8 +7,9 @@ from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatchcase
 
 from spore.connection import Connection, Deadline, Location, ask, call
-from spore.errors import NotFound, OldAgent, SporeError
+from spore.errors import NotFound, OldAgent, SporeError, TimedOut
 from spore.names import by_name
+from spore.queries import plan, where
 from spore.responses import why_code
 from spore.values import Artifact, JsonObject, OnProgress, Progress, Risk, Safety, Saved, Unprotected, parse
 
@@ -45,11 +46,38 @@ def wait(
     return call(directory, by_name(name, work, vouches=True), limit)
 
 
+def wait_or_give_up(
+    saved: Saved, copies: int, *, timeout: float | None, progress: OnProgress, directory: Location | None
+) -> int:
+    """Like `wait`, but raise SporeError once the agent finds that the nodes that are up can make no more copies."""
+    limit = Deadline(timeout)
+
+    def follow_plan(state: Progress) -> None:
+        """An agent before 0.8.0 cannot give up, but its plan lists the nodes that will get a copy."""
+        progress(state)
+        origin = where(saved, directory=directory).origin
+        planned = plan(saved, directory=directory)
+        others = [each for each in planned if each.node != origin]
+        if len(others) < copies and all(each.holds for each in others):
+            raise TimedOut(
+                f"{saved.name} has {len(others)} of {copies} receipts, and no other store can accept it now; "
+                "it stays accepted here"
+            )
+
+    def work(agent: Connection, name: str) -> int:
+        try:
+            return wait_for_copies(agent, name, copies, 0, limit, progress, give_up=True)
+        except OldAgent:
+            return wait_for_copies(agent, name, copies, 0, limit, follow_plan)
+
+    return call(directory, by_name(saved, work, vouches=True), limit)
+
+
 def wait_for_copies(
-    agent: Connection, name: str, copies: int, domains: int, limit: Deadline, progress: OnProgress | None
+    agent: Connection, name: str, copies: int, domains: int, limit: Deadline, progress: OnProgress | None, **more: bool
 ) -> int:
     with reporting(agent, name, progress):
-        facts = agent.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=limit.left())
+        facts = agent.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=limit.left(), **more)
     if "warning" in facts:
         import logging
 

@@ -35,6 +35,26 @@ def lacking(view: StreamView, records: Iterable[Record], demand: Demand = CONFIG
     return missing
 
 
+def copies_at_most(view: StreamView, records: Iterable[Record], demand: Demand) -> int | None:
+    """Return the copies of the rarest record, if too few stores are up for a demand and those have their copies.
+
+    Return None if the demand is met, or if another copy can come. Only the stores that are up count.
+    """
+    backlog = view.backlog
+    working = backlog.members.live.working_stores()
+    counts = []
+    for record in records:
+        held = {store: receipt for store, receipt in backlog.receipts(record).items() if store in working}
+        if backlog.suffice(record, held, demand.copies, demand.domains):
+            continue
+        possible = {candidate.store: candidate for candidate in backlog.candidates_of(record)} | held
+        needed = demand.copies or view.ctx.min_copies(record)
+        if len(held) < min(needed, len(possible)) or backlog.suffice(record, possible, demand.copies, demand.domains):
+            return None
+        counts.append(len(held))
+    return min(counts, default=None)
+
+
 def is_durable(view: StreamView, index: Record, demand: Demand = CONFIGURED) -> bool:
     """Whether a snapshot is kept whole, and its index and all its parts meet a demand at this moment."""
     if not (demand.copies or demand.domains or demand.backed_up):

@@ -250,17 +250,26 @@ def test_a_run_waits_once_and_also_for_copies_beyond_min_copies(
     fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The whole timeout must go to one wait: a wait first checks the checkpoint, which may take over half of it."""
-    timeouts, wait = [], api.wait
+    timeouts, wait = [], runs.wait_or_give_up
 
-    def slow(saved: spore.Saved, copies: int, timeout: float, progress: Any = None, **more: Any) -> int:
+    def noted(saved: spore.Saved, copies: int, timeout: float, **more: Any) -> int:
         timeouts.append(timeout)
-        count = wait(saved, copies, timeout=GENEROUS_SECONDS, **more)
-        progress(spore.Progress("waiting", saved.name, 0, 0, ""))  # as if the last receipt were still in flight
-        return count
+        return wait(saved, copies, timeout=GENEROUS_SECONDS, **more)
 
-    monkeypatch.setattr(api, "wait", slow)
+    monkeypatch.setattr(runs, "wait_or_give_up", noted)
     Run("once", wait=2, kind="everywhere").after_save(write_folder(Path("step-1"), {"w": b"once"}))
     assert (timeouts, "is not safe" in caplog.text) == ([600.0], False)
+
+
+def test_a_wait_without_progress_logs_its_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(runs, "STALL_SECONDS", 0)
+    with running(only=("a",)) as fleet:
+        run = Run("run", wait=1, timeout=2, required=True, directory=fleet.nodes["a"].folder)
+        with pytest.raises(spore.TimedOut):
+            run.after_save(write_folder(tmp_path / "step-1", {"w": b"1"}))
+    assert "still waiting for checkpoint/checkpoints/run/step-1: only 0 eligible stores" in caplog.text
 
 
 def test_an_isolated_node_does_not_report_that_a_run_has_no_checkpoint(

@@ -20,12 +20,14 @@ from spore import api
 from spore.connection import Location, ask, pause
 from spore.hooks import shares
 from spore.hooks.ranks import Ranks
+from spore.safety import wait_or_give_up
 from spore.values import JsonObject
 
 CAUGHT_UP_SECONDS = 60.0  # an agent with a longer uptime has caught up with its peers
 SETTLE_SECONDS = 2.0  # a newer agent has caught up once its catalog is unchanged for this long
 CONTACT_SECONDS = 60.0  # timeout for the first peer, and for each step of catching up
 FETCHES_MAX = 30  # attempts, SETTLE_SECONDS apart; the cluster declares a node dead well within that time
+STALL_SECONDS = 30.0  # a wait without progress is logged after this long, and then as often
 NOT_CAUGHT_UP = "the agent has not caught up with the other nodes"
 
 LOGGER = logging.getLogger("spore")
@@ -152,24 +154,9 @@ class Run:
 
     def _waited_for(self, saved: api.Saved) -> api.Saved:
         """Wait for replicas. Unless `required`, stop early if too few nodes are up, so that the GPUs do not idle."""
-        callback = None if self.required else lambda _: self._give_up_if_too_few(saved)
-        api.wait(saved, self.wait, timeout=self.timeout, progress=callback, directory=self.directory)
+        wait = api.wait if self.required else wait_or_give_up
+        wait(saved, self.wait, timeout=self.timeout, progress=_StallLog(), directory=self.directory)
         return replace(saved, copies=api.where(saved, directory=self.directory).copies)
-
-    def _give_up_if_too_few(self, saved: api.Saved) -> None:
-        """Raise TimedOut if every store that can accept the checkpoint has it, and they are fewer than `wait`."""
-        if (save := shares.save_of(saved, self.directory)) is not None:
-            stores = api.status(directory=self.directory).nodes_alive - len({*save["nodes"]})
-            receipts, are_all = save["copies"], save["copies"] >= stores and (stores > 0 or save["durable"])
-        else:
-            origin = api.where(saved, directory=self.directory).origin
-            others = [each for each in api.plan(saved, directory=self.directory) if each.node != origin]
-            receipts, are_all = len(others), all(each.holds for each in others)
-        if receipts < self.wait and are_all:
-            raise api.TimedOut(
-                f"{saved.name} has {receipts} of {self.wait} receipts, and no other store can accept it now; "
-                "it stays accepted here"
-            )
 
     def _space(self, saved: api.Saved) -> int | None:
         status = api.status(directory=self.directory)
@@ -250,6 +237,23 @@ class Run:
             for older in set(folder.glob("[0-9a-f]" * 16)) - {version}:
                 shutil.rmtree(older, ignore_errors=True)
         return str(path)
+
+
+class _StallLog:
+    """A progress callback that logs why a wait makes no progress."""
+
+    def __init__(self) -> None:
+        self._bytes_done = 0
+        self._since = time.monotonic()
+
+    def __call__(self, progress: api.Progress) -> None:
+        now = time.monotonic()
+        if progress.bytes_done != self._bytes_done:
+            self._bytes_done = progress.bytes_done
+            self._since = now
+        elif now - self._since >= STALL_SECONDS:
+            LOGGER.warning("spore: still waiting for %s: %s", progress.name, progress.why or "see `spore status`")
+            self._since = now
 
 
 @contextmanager

@@ -62,7 +62,7 @@ class Service(AgentApi):
         directories = DirectoryHandler(agent, self._put)
         conflict = ConflictHandler(agent, directories)
         transport, risk, progress = TransportHandler(agent), RiskHandler(agent), ProgressHandler(agent)
-        listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected)
+        listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected, progress)
         status = StatusHandler(agent, policy, conflict, unprotected, transport, notices)
         retired = RetiredHandler(agent, self._put)
         self.runs = runs.runs

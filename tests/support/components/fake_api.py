@@ -327,7 +327,7 @@ class FakeApi:
         files = sum(group["files"] for group in self.unprotected_groups)
         return {"files": files, "bytes": size, "complete": self.looked_at_all, "groups": self.unprotected_groups}
 
-    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float) -> JsonObject:
+    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float, give_up: bool) -> JsonObject:
         self._enter("wait", WaitRequest(name, copies, domains, timeout_seconds))
         content = self._named(name)
         await self._wait_at_gate(name)

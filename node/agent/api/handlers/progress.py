@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from heapq import nlargest
 from typing import TYPE_CHECKING
 
@@ -12,10 +13,13 @@ from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.lookup import newest_of
 from node.agent.api.snapshots import records_of
+from node.capture.watch.shares.registry import incompleteness
 from node.peers.content.progress import Progress
 from protocol.composites import count_artifacts
 from protocol.errors import NO_REASON, Code, Reason
+from protocol.names import called
 from protocol.replication.pending import PendingReplication
+from protocol.streams.durability import Demand, lacking
 from protocol.values import Digest, NodeId, Record
 
 if TYPE_CHECKING:
@@ -31,6 +35,19 @@ class ProgressHandler:
     """Handles the `progress` request, which reports how many bytes have been replicated."""
 
     agent: Agent
+    _steps: dict[str, list[Reason]] = field(default_factory=dict)  # of the running `wait` requests, by name
+
+    @contextmanager
+    def during(self, name: str, step: Reason) -> Iterator[None]:
+        """Report what a `wait` request is doing, in case its artifact lacks no copy."""
+        steps = self._steps.setdefault(called(name), [])
+        steps.append(step)
+        try:
+            yield
+        finally:
+            steps.remove(step)
+            if not steps:
+                del self._steps[called(name)]
 
     async def progress(self, name: str = "", copies: int = 0) -> r.Progress:
         """Report on one artifact, or without `name` on the backlog. Each remote copy counts once in `bytes_total`.
@@ -62,7 +79,7 @@ class ProgressHandler:
             "artifacts": count_artifacts(pending.record for pending in waiting),
             "copies": have,
             "needed": needed,
-            "why": self._why((moving or waiting)[0]) if waiting else NO_REASON,
+            "why": self._why((moving or waiting)[0]) if waiting else self._why_waiting(name, records, copies),
             "bytes_done": bytes_done,
             "bytes_total": bytes_total,
             "transfers": [transfer_row(each) for each in uploads if each.peer in asked],
@@ -98,6 +115,21 @@ class ProgressHandler:
             return Reason(why.code, "; ".join([*caps[:CAPS_NAMED_MAX], why]))
         limit = next(filter(None, map(self.agent.limits.delaying, pending.asked)), "")
         return Reason(Code.RATE_LIMITED, f"{limit}; {why}") if limit and why.code is Code.IN_PROGRESS else why
+
+    def _why_waiting(self, name: str, records: Sequence[Record], copies: int) -> Reason:
+        """Explain a running `wait` request for an artifact of which this node has nothing to send."""
+        view = self.agent.core.streams
+        if not (steps := self._steps.get(called(name))):
+            return NO_REASON
+        if (save := view.save_of(records[-1])) is not None and save.lacks:
+            return incompleteness(save)
+        if missing := lacking(view, records, Demand(copies)):
+            holders = sorted(receipt.node for receipt in view.backlog.receipts(missing[0]).values())
+            why = (
+                f"the data from {missing[0].origin} needs more copies; it is on {', '.join(holders) or 'no other node'}"
+            )
+            return Reason(Code.IN_PROGRESS, why)
+        return steps[0]
 
     def _disk_caps(self) -> list[str]:
         caps = []

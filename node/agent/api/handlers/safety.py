@@ -16,9 +16,11 @@ from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.handlers.backup import back_up_all, require_bucket
 from node.agent.api.handlers.policy import PolicyHandler
+from node.agent.api.handlers.progress import ProgressHandler
 from node.agent.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
 from node.agent.api.lookup import deadline_ms, newest_of, refresh
 from node.agent.api.responses import totals
+from node.agent.api.wait_monitor import WaitMonitor
 from node.agent.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_holders
 from node.agent.safety.files import FileCheck
 from node.agent.safety.group import ask_members
@@ -34,6 +36,7 @@ from protocol.errors import Code, Reason, code_in, reason_of
 from protocol.fleet import matches_any
 from protocol.names import called, folder_name
 from protocol.replication.withholding import WITHHELD_MARK, own_copies
+from protocol.streams.durability import Demand
 from protocol.values import Record
 from protocol.verdict import EVERYTHING, Obstacle
 from storage.errors import StoreError
@@ -49,6 +52,8 @@ INGEST_SECONDS_MAX = 600.0  # for ingestion, if the request has no timeout
 SURVEY_SECONDS_MIN = 0.5  # for a last step, when earlier ones have used up the time
 CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up its time
 PATTERNS_MAX = 1_000  # each is matched against every node or group of files
+INGESTING = Reason(Code.QUEUED, "the agent is checking its file for later writes")
+CONFIRMING = Reason(Code.IN_PROGRESS, "its holders have not confirmed their copies")
 
 
 @dataclass(frozen=True)
@@ -58,9 +63,11 @@ class SafetyHandler:
     agent: Agent
     policy: PolicyHandler
     unprotected: UnprotectedHandler
+    progress: ProgressHandler
 
-    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float) -> r.Wait:
-        record, late = await self._just_written(name, timeout_seconds)
+    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float, give_up: bool = False) -> r.Wait:
+        monitor = WaitMonitor(self.agent, self.progress, name, Demand(copies, domains))
+        record, late = await monitor.run(INGESTING, self._just_written(name, timeout_seconds))
         asked = max(copies, domains)
         if asked > self.agent.core.ctx.min_copies(record) and asked > (expected := self.policy.expected_copies(record)):
             put = shell.command("spore", "put", "--wait", asked)
@@ -70,6 +77,13 @@ class SafetyHandler:
                 code=Code.UNDER_REPLICATED,
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)
+        answer = await monitor.run(CONFIRMING, self._wait_for_copies(record, copies, domains, until_ms), give_up)
+        _require_ingested(record, late)
+        await self.agent.acknowledged.add(called(record.name))
+        return answer
+
+    async def _wait_for_copies(self, record: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
+        """Wait for a version, and for this node's own state of the same file if that is another one."""
         answer = await wait_for_holders(self.agent, record, copies, domains, until_ms)
         own = self.agent.live.written_here(record)
         if own != record:
@@ -77,8 +91,6 @@ class SafetyHandler:
             answer = await wait_for_holders(self.agent, own, copies, domains, until_ms)
             if warning:
                 answer["warning"] = f"{warning}; {answer['warning']}" if "warning" in answer else warning
-        _require_ingested(record, late)
-        await self.agent.acknowledged.add(called(record.name))
         return answer
 
     async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:

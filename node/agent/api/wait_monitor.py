@@ -1,0 +1,81 @@
+"""Observes a `wait` request: it logs a wait that makes no progress, and ends one that no store can satisfy."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from node.agent.agent import Agent
+from node.agent.api.handlers.progress import ProgressHandler
+from node.agent.api.snapshots import newest_record
+from node.base.ipc.errors import ApiError
+from node.capture.watch.shares.registry import pause_after
+from protocol.effects import Report
+from protocol.errors import Code, Reason
+from protocol.names import called, is_composite
+from protocol.streams.durability import Demand, copies_at_most
+
+STALL_SECONDS = 30.0  # without a received byte; also the time between two reports
+CHECK_SECONDS_MIN = 0.25  # between checks whether more copies can come
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True)
+class WaitMonitor:
+    """Runs the steps of one request."""
+
+    agent: Agent
+    progress: ProgressHandler
+    name: str
+    demand: Demand
+
+    async def run(self, step: Reason, work: Coroutine[Any, Any, Result], give_up: bool = False) -> Result:
+        """Return the result of a step. With `give_up`, raise ApiError once no more copies can come."""
+        observers = [self._report_stalls(step), *([self._give_up()] if give_up else [])]
+        tasks = [asyncio.create_task(each) for each in observers]
+        working = asyncio.create_task(work)
+        try:
+            with self.progress.during(self.name, step):
+                done, _ = await asyncio.wait([working, *tasks], return_when=asyncio.FIRST_COMPLETED)
+            if working not in done:
+                done.pop().result()  # an observer ends only with an exception
+            return working.result()
+        finally:
+            for task in (working, *tasks):
+                task.cancel()
+
+    async def _report_stalls(self, step: Reason) -> None:
+        began = time.monotonic()
+        bytes_before = 0
+        while True:
+            await asyncio.sleep(STALL_SECONDS)
+            try:
+                progress = await self.progress.progress(self.name, self.demand.copies)
+                bytes_done, why = progress["bytes_done"], progress["why"]
+            except ApiError:  # it has no version yet
+                bytes_done, why = 0, step
+            if bytes_done == bytes_before:
+                seconds = time.monotonic() - began
+                message = f"the wait for {called(self.name)} makes no progress after {seconds:.0f} s: {why}"
+                self.agent.report(Report("warning", "wait_stalled", message))
+            bytes_before = bytes_done
+
+    async def _give_up(self) -> None:
+        began = time.monotonic()
+        view = self.agent.core.streams
+        while True:
+            await asyncio.sleep(max(CHECK_SECONDS_MIN, pause_after(began)))
+            if (newest := newest_record(self.agent, self.name)) is None:
+                continue
+            records = view.whole(newest) if is_composite(newest.name) else [newest]
+            if records is not None and (copies := copies_at_most(view, records, self.demand)) is not None:
+                needed = self.demand.copies or view.ctx.min_copies(newest)
+                raise ApiError(
+                    f"{called(self.name)} has {copies} of {needed} receipts, and no other store can accept it now; "
+                    "it stays accepted here",
+                    code=Code.NOT_ENOUGH_NODES,
+                )

@@ -1,0 +1,87 @@
+"""A job on two hosts waits for each save as long as copies can come, also on busy machines."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from node.cli.demo.local_fleet import LocalFleet
+from spore.hooks import Run
+from tests.support.clusters import late_threads, released
+from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running, started
+from tests.support.clusters.saving_jobs import train
+from tests.support.disks.folders import write_folder
+from tests.support.lengths import scaled
+
+pytestmark = pytest.mark.processes
+GAVE_UP = "has 1 of 2 receipts, and no other store can accept it now"
+SHIPPED_INTERVALS = dict.fromkeys(("auto_sync_interval_seconds", "gossip_interval_seconds", "settle_seconds"))
+
+
+def train_with_late_threads(jobs: int, saves_per_job: int) -> None:
+    """Half of the jobs use `required`. Three quarters save into the root, where the agent inspects their shares."""
+    seed = late_threads.new_seed()
+    print(f"The agents' threads are late: seed {seed}")
+    with running(env=late_threads.environment(seed), **SHIPPED_INTERVALS) as fleet, ThreadPoolExecutor(jobs) as threads:
+
+        def job(number: int) -> list[dict]:
+            return train(fleet, f"run-{number}", saves_per_job, required=number % 2 == 0, in_root=number % 8 < 6)
+
+        saves = [save for reports in threads.map(job, range(jobs)) for save in reports]
+        print(f"{len(saves)} saves, the slowest in {max(save['seconds'] for save in saves):.1f} s")
+        assert len(saves) == jobs * saves_per_job
+        assert [save for save in saves if save["errors"]] == []
+
+
+def test_a_few_saves_with_late_threads_get_their_copies() -> None:
+    train_with_late_threads(jobs=2, saves_per_job=3)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("part", range(scaled(10)))
+def test_2000_saves_with_late_threads_get_their_copies(part: int) -> None:
+    train_with_late_threads(jobs=8, saves_per_job=25)
+
+
+def test_a_wait_continues_while_a_host_receives_the_second_copy() -> None:
+    """The node outside the job has both shares long before the slow host has the other host's."""
+    with running({**HOSTS, "b": {"bandwidth_limit_mbps": 2}}) as fleet:
+        (save,) = train(fleet, "run", 1, required=False, shard_bytes=700_000)
+        assert save["errors"] == []
+
+
+def test_a_wait_ends_early_if_too_few_nodes_are_up() -> None:
+    with running() as fleet:
+        fleet.kill("c")
+        (save,) = train(fleet, "run", 1, required=False)
+        (error,) = save["errors"]
+        assert GAVE_UP in error
+
+
+@pytest.fixture
+def older_fleet(tmp_path: Path) -> Iterator[LocalFleet]:
+    """Three agents that cannot give up a wait."""
+    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_AGES)
+    with LocalFleet(tmp_path / "fleet", HOSTS, ROUTING) as fleet:
+        released.keep_released(fleet, code, *HOSTS)
+        started(fleet)
+        yield fleet
+
+
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
+def test_a_wait_on_an_older_agent_ends_early_only_if_too_few_nodes_are_up(
+    older_fleet: LocalFleet, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert [save["errors"] for save in train(older_fleet, "all", 2, required=False, in_root=False)] == [[], []]
+    older_fleet.terminate("c")
+    (save,) = train(older_fleet, "few", 1, required=False, in_root=False)
+    assert GAVE_UP in save["errors"][0]
+    run = Run("alone", wait=2, timeout=GENEROUS_SECONDS, directory=older_fleet.nodes["a"].folder)
+    with caplog.at_level(logging.ERROR):
+        run.after_save(write_folder(tmp_path / "step-1", {"weights": b"1"}))
+    assert GAVE_UP in caplog.text
