@@ -4,6 +4,9 @@ A *state* is a whole version or a snapshot. If a writer's newest state does not 
 `lineage`), a *predecessor* wrote that one. Its last state that has reached a holder is recorded again as
 `NAME~<its session>`. The copy has the original's timestamps and origin, so all nodes create identical records, and the
 copy does not depend on the successor's survival. A later state that turns up gets the same name, and so the same file.
+
+Hosts with one store id have equal sessions if their agents started in the same second, so only the origin tells their
+states apart. Their copies share a stream, in which the same rule keeps the outranked one again, with the label twice.
 """
 
 from __future__ import annotations
@@ -25,11 +28,12 @@ from protocol.retention.shrinking import data_bytes
 from protocol.streams import pruning
 from protocol.streams.marks import is_paged
 from protocol.streams.view import StreamView
-from protocol.values import Batch, Record, Rows, State
+from protocol.values import Batch, NodeId, Record, Rows, State
 
 RETRY_MS_MIN, RETRY_MS_MAX = 500, 60_000  # between checks of a state that lacks content, which may never arrive
 CHECKS_PER_TICK = 100  # each reads all states of a name
 NAMES_MAX = 100_000  # remembered sessions; a forgotten one costs one more check
+NO_AGENT = ("", "")
 
 
 def former_states(view: StreamView, states: Sequence[Record]) -> list[Record]:
@@ -74,6 +78,12 @@ def _has_holder(view: StreamView, record: Record) -> bool:
     return any(view.members.counts(held.node, held.store) for held in others)
 
 
+def _agent_of(state: Record) -> tuple[NodeId, str]:
+    """Identify the run of an agent that wrote a state. All states without a session count as one run."""
+    session = session_of(state)
+    return (state.origin, session) if session else NO_AGENT
+
+
 def _kept_name(index: Record) -> str:
     return name_apart(called(index.name), kept_label(index))
 
@@ -96,8 +106,10 @@ def is_kept(view: StreamView, state: Record) -> bool:
         return True
     if not session_of(state) and _was_kept_by_older_release(view, state):
         return True
-    later = (version for version in ctx.versions(name) if version.order > state.order)
-    return any(_deletes(each, state) if each.state is State.DELETED else _is_stored(view, each) for each in later)
+    later = [version for version in ctx.versions(name) if version.order > state.order]
+    if any(each.state is State.DELETED and _deletes(each, state) for each in later):
+        return True
+    return any(each.state is State.LIVE and each.origin == state.origin and _is_stored(view, each) for each in later)
 
 
 def _deletes(tombstone: Record, state: Record) -> bool:
@@ -183,14 +195,14 @@ class Predecessors:
         self._view = view
         self._ctx = view.ctx
         self._tell = tell
-        self._sessions: dict[str, str] = {}  # by name, the session of its newest state at the last check
+        self._agents: dict[str, tuple[NodeId, str]] = {}  # by name, the writer of its newest state at the last check
         self._checks: dict[str, _Check] = {}  # by name
         self._swept: Record | None = None  # the sweep's previous record
 
     def before_commit(self, record: Record) -> None:
         """Record the copies that this node's new state calls for, so that its peers hear of them first."""
         name = artifact_name(record.name)
-        if session_of(record) in ("", self._sessions.get(name)):
+        if _agent_of(record) in (NO_AGENT, self._agents.get(name)):
             return
         if earlier := states_of(self._ctx, name):
             self._check(name, sorted([record, *earlier], key=lambda state: state.order, reverse=True))
@@ -198,23 +210,23 @@ class Predecessors:
     def on_record(self, record: Record) -> None:
         """Check a name after a state from another session has been committed."""
         name = artifact_name(record.name)
-        if name in self._sessions:
-            is_due = session_of(record) != self._sessions[name] and (name == record.name or is_paged(record))
+        if name in self._agents:
+            is_due = _agent_of(record) != self._agents[name] and (name == record.name or is_paged(record))
         elif is_composite(record.name):
             is_due = is_paged(record)
         else:  # most files are written once, and a new node receives a million
             is_due = bool(session_of(record)) and len(self._ctx.versions(name)) > 1
         if is_due:
             # An outranked state may be that of a successor whose clock is behind, and whose member row is on its way.
-            is_behind = name in self._sessions and is_outranked_by_predecessor(self._ctx, record)
+            is_behind = name in self._agents and is_outranked_by_predecessor(self._ctx, record)
             self._checks[name] = _Check(self._ctx.now_ms + conflicts.WRITER_MS if is_behind else 0)
 
     def on_swept(self, record: Record) -> None:
         """Check each stream, and each name with two sessions, once after a start: a copy may have been due."""
         before = self._swept
         self._swept = record
-        is_mixed = before is not None and before.name == record.name and session_of(before) != session_of(record)
-        if (is_mixed or (is_index(record.name) and is_paged(record))) and called(record.name) not in self._sessions:
+        is_mixed = before is not None and before.name == record.name and _agent_of(before) != _agent_of(record)
+        if (is_mixed or (is_index(record.name) and is_paged(record))) and called(record.name) not in self._agents:
             self._checks.setdefault(called(record.name), _Check())
 
     def tick(self, is_catching_up: bool) -> None:
@@ -228,9 +240,9 @@ class Predecessors:
         """Record a name's missing copies. The check is repeated until none is missing, because a commit can fail."""
         view = self._view
         check = self._checks.pop(name, _Check())
-        if len(self._sessions) >= NAMES_MAX:
-            self._sessions.clear()
-        self._sessions[name] = session_of(states[0]) if states else ""
+        if len(self._agents) >= NAMES_MAX:
+            self._agents.clear()
+        self._agents[name] = _agent_of(states[0]) if states else NO_AGENT
         if self._ctx.scope is not None:
             return  # the members keep a guest's states
         last = last_states(view, former_states(view, states))

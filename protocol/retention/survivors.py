@@ -43,7 +43,8 @@ def judge(view: StreamView, name: str, hlc: Hlc, *, is_wanted: bool) -> Standing
     states = states_since(view, name, hlc)
     if not states:
         return Standing.REPLACEABLE
-    kept = states_since(view, name_apart(name, kept_label(states[0])), hlc)
+    labelled = states_since(view, name_apart(name, kept_label(states[0])), hlc)
+    kept = [state for state in labelled if state.origin == states[0].origin]  # two hosts can have one label
     continuing = [state for state in states if _continues(state, states[0])]
     contents = list(filter(None, (_records_of(view, state) for state in continuing + kept)))
     if any(all(view.ctx.holds(record.digest) for record in records) for records in contents):

@@ -30,7 +30,7 @@ from simulations.engine.manifest import SharedSketch
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
-KEPT_LABEL = re.compile(r"~[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8}(?=/)")
+KEPT_LABEL = re.compile(r"(?:~[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8})+(?=/)")  # repeated if two hosts have the same label
 POLL_MS = 1_000
 NODES_PER_CHECK = 2  # round-robin
 NODES_AT_END = 50  # each check rebuilds a sketch, and a large cluster's nodes were already compared

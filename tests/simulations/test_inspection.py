@@ -66,6 +66,21 @@ def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> Non
     assert found(world) == ["node-00 has an incarnation of node-01 that node-01 never announced"]
 
 
+def test_only_the_kept_copies_of_a_snapshot_may_have_its_stamp(world: World) -> None:
+    label = "~20260301T143000Z-5e90cc38"
+    world.nodes["node-00"].core.ctx.clock.restate(STAMP)
+
+    def commit(stream: str) -> None:
+        record = replace(RECORD, name=f"spore-index/file/{stream}/{1:016x}/00000001")
+        world.inspection.committed("node-00", Batch(Rows((record,))))
+
+    for labels in range(3):
+        commit(f"x.db{label * labels}")
+    assert found(world) == []
+    commit(f"y.db{label * 2}")
+    assert found(world) == [f"node-00 used its stamp {STAMP} for two different rows"]
+
+
 @pytest.mark.parametrize(("name", "undone", "blocks"), [("npz/a", 1, True), (DELETION, 0, True), (DELETION, 1, False)])
 def test_a_reused_stamp_is_reported(world: World, name: str, undone: int, blocks: bool) -> None:
     record = replace(RECORD, name=name, meta=Deletion(undone=undone).meta())

@@ -26,7 +26,7 @@ from protocol.replication.lineage import (
 )
 from protocol.retention import rewrites
 from protocol.retention.live_retention import HOUR_MS, STEADY_MARK, LivePolicy
-from protocol.retention.predecessors import retire_history, thin_departed
+from protocol.retention.predecessors import is_kept, retire_history, thin_departed
 from protocol.retention.survivors import Standing, is_covered, judge, version_for
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter
@@ -145,6 +145,60 @@ def test_identical_content_continues_that_version_and_no_later_one(played_on: bo
     beta.told("alpha", *old, *later)
     beta.done(beta.put(NAME, 2, watched=False))
     assert keeps(trainer(*old, *later, write(beta, "snapshot", 4)), *later)
+
+
+SHARED = "file/x.db"
+
+
+def twins() -> tuple[Record, Record]:
+    """Return the first snapshots of two hosts whose agents started in the same second, with the same store id."""
+    states = []
+    for number, node in enumerate(("beta", "zeta"), 1):
+        bench = Bench(node, FLEET, store_of("image")).boot()
+        bench.now_ms += 1_000 * number
+        name = index_name(SHARED, Position(f"{number:016x}", number))
+        states.append(bench.accepted(name, number, watched=False, meta=(("pages", "sqlite"), (NEEDS, ""))))
+    first, second = states
+    assert kept_label(first) == kept_label(second)
+    return first, second
+
+
+def holder_of(*states: Record) -> Bench:
+    alpha = Bench(of=FLEET).boot().connect("gamma").connect("beta", "zeta", store=store_of("image"))
+    for state in states:
+        alpha.has(*copies(state)).told("gamma", state)
+        for _ in range(3):
+            alpha.tick(10_000)
+    return alpha
+
+
+def newest_digests(bench: Bench) -> list[bytes]:
+    """Return the content of each file that a reader of `SHARED` and its copies finds."""
+    names = {called(name) for name in bench.catalog.tables.names if called(name).startswith(SHARED)}
+    return sorted(states_of(bench.core.ctx, name)[0].digest for name in names)
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_hosts_with_the_same_session_both_keep_their_last_state(is_reversed: bool) -> None:
+    states = twins()
+    alpha = holder_of(*(reversed(states) if is_reversed else states))
+    assert newest_digests(alpha) == [state.digest for state in states]
+
+
+def test_hosts_with_the_same_session_both_keep_their_last_state_beside_a_successors() -> None:
+    successor = machine("image", 5)
+    name = index_name(SHARED, Position(f"{3:016x}", 3))
+    states = (*twins(), successor.accepted(name, 3, watched=False, meta=(("pages", "sqlite"), (NEEDS, ""))))
+    assert newest_digests(holder_of(*states)) == [state.digest for state in states]
+
+
+def test_the_copy_of_another_host_with_the_same_session_does_not_stand_in_for_a_state() -> None:
+    first, second = twins()
+    others = set_apart(replace(second, name=SHARED), kept_label(second))
+    alpha = holder_of().has(first, others, *copies(others))
+    view = alpha.core.streams
+    assert not is_kept(view, first)
+    assert judge(view, SHARED, first.hlc, is_wanted=True) is Standing.ONLY_COPY
 
 
 def test_an_upgrade_and_restarts_keep_no_copy() -> None:
