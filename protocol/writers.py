@@ -17,6 +17,7 @@ class Writers:
     def __init__(self) -> None:
         self._store_by_node: dict[NodeId, StoreId] = {}
         self._nodes_by_store: dict[StoreId, dict[NodeId, None]] = {}  # each value is an ordered set
+        self._has_our_root: dict[NodeId, bool] = {}  # the outcome of the last search for each node's marker file
 
     def record_store(self, node: NodeId, store: StoreId) -> None:
         """Record the store that a node uses now. It changes when the node's mount fails or comes back."""
@@ -25,7 +26,16 @@ class Writers:
             self._store_by_node[node] = store
             self._nodes_by_store.setdefault(store, {})[node] = None
 
+    def record_root(self, node: NodeId, is_ours: bool) -> None:
+        """Record whether a node with our store id has our root directory, or a copy of it."""
+        self._has_our_root[node] = is_ours
+
+    def shares_root(self, node: NodeId, fleet: Fleet) -> bool:
+        """Whether a node with our store id writes to our directory. Until that is observed, the hosts file decides."""
+        return self._has_our_root.get(node, bool(fleet.host(node).nfs_group))
+
     def forget(self, node: NodeId) -> None:
+        self._has_our_root.pop(node, None)
         store = self._store_by_node.pop(node, None)
         if store is not None:
             del self._nodes_by_store[store][node]

@@ -104,6 +104,7 @@ class SharedRootPeers:
             self._found(event.peer, root_peer)
         elif not root_peer.missed and self.ctx.now_ms - root_peer.since_ms >= CACHED_MS_MAX:
             root_peer.missed = True
+            self.ctx.writers.record_root(event.peer, is_ours=False)
             self._contradict(
                 event.peer,
                 f"the root of {event.peer} is a different directory with our UUID, so one is a copy: stop one agent, "
@@ -112,6 +113,7 @@ class SharedRootPeers:
 
     def _found(self, node: NodeId, root_peer: RootPeer) -> None:
         root_peer.seen, root_peer.missed = True, False
+        self.ctx.writers.record_root(node, is_ours=True)
         self._contradictions.pop(node, None)
         self.ctx.emit(ClaimFiles())
         if node not in self.ctx.fleet.nfs_members(self.ctx.node):

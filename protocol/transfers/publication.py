@@ -146,12 +146,22 @@ class Publications:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
         is_original = self._is_root_peers_original(record) and not self.policy.replaces_file(record)
         holders = {each.node for each in self.ctx.catalog.holdings(record.digest) if each.store == self.ctx.store}
-        has_earlier_holder = any(node < self.ctx.node and node in self.policy.members.alive for node in holders)
-        is_peers_task = has_earlier_holder and not self.policy.receives_for_store()
-        if is_original or is_peers_task:
+        earlier_holders = [node for node in holders if node < self.ctx.node and node in self.policy.members.alive]
+        is_left_to_holder = any(self._is_left_to(node, record) for node in earlier_holders)
+        is_peers_task = is_left_to_holder and not self.policy.receives_for_store()
+        if (is_original and self._is_left_to(record.origin, record)) or is_peers_task:
             self.ctx.emit(Index(record, self.policy.plain_path(record)))
         else:
             self.publish([record])
+
+    def _is_left_to(self, node: NodeId, record: Record) -> bool:
+        """Whether we rely on a node with our store id for a version's file.
+
+        A machine that was made from an image of our disk has that id too, but never replaces our older replica.
+        """
+        if node == self.ctx.node or self.ctx.writers.shares_root(node, self.ctx.fleet):
+            return True
+        return not self._older_at_path(record)
 
     def _is_root_peers_original(self, record: Record) -> bool:
         is_root_peers = record.origin != self.ctx.node and self.policy.backlog.origin_store(record) == self.ctx.store
@@ -289,7 +299,7 @@ class Publications:
             return paths
         if self.policy.backlog.origin_store(record) != self.ctx.store or names_removed(record):
             return paths
-        if self._replaces_replica(record):
+        if self._replaces_replica(record) or not self._is_left_to(record.origin, record):
             return paths
         if IN_ROOT_MARK in record.meta and PUT_FROM_ROOT_MARK not in record.meta:
             return []  # programs that search the root would find the deleted file below `peers/`
@@ -300,12 +310,16 @@ class Publications:
 
         The file of a hook's put counts as a replica on its origin too.
         """
+        older = self._older_at_path(record)
+        return any(version.origin != record.origin or ROTATED_MARK in version.meta for version in older)
+
+    def _older_at_path(self, record: Record) -> list[Record]:
+        """Return the older versions that have the content of the replica at a version's path."""
         path = self.policy.wished_path(record)
         there = self.ctx.place(path) if path is not None else None
         if there is None or not there.published:
-            return False
-        older = (v for v in self.ctx.versions(record.name) if v.order < record.order and v.digest == there.digest)
-        return any(version.origin != record.origin or ROTATED_MARK in version.meta for version in older)
+            return []
+        return [v for v in self.ctx.versions(record.name) if v.order < record.order and v.digest == there.digest]
 
     def lacks_name(self, record: Record, places: tuple[Place, ...]) -> bool:
         """Whether content that is stored in the files `places` still needs a file at one of this record's paths.

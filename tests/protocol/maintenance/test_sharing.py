@@ -2,15 +2,17 @@
 
 from dataclasses import replace
 
+import pytest
+
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
 from protocol.maintenance.shared_root import CACHED_MS_MAX, CHECK_MS
-from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.replication.user_files import IN_ROOT_MARK, PUT_FROM_ROOT_MARK
 from protocol.transfers.holders import holders
 from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, SNAPSHOT_MARK, State
-from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, record, sent, store_of
+from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, private, record, sent, store_of
 
 KINDS = (Kind("npz"), Kind("game", namespace="node"), Kind("net", strategy="broadcast"))
 OURS = store_of("alpha")
@@ -171,6 +173,49 @@ def test_a_peers_original_is_not_published_although_we_still_list_the_replica_th
     places = [replace(place("x", 5), published=True), place("equal", 6)]
     alpha = ready(*GROUP).has(record("net/x", 5, "gamma"), holding("alpha", 6), places=places)
     assert only(alpha.told("beta", record("net/x", 6, at_ms=NOW + 1, meta=(IN_ROOT_MARK,))), f.Publish) == []
+
+
+def published_paths(effects: list[f.Effect]) -> list[str | None]:
+    return [item.path for publish in only(effects, f.Publish) for item in publish.items]
+
+
+@pytest.mark.parametrize("mark", [IN_ROOT_MARK, PUT_FROM_ROOT_MARK])
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize(
+    ("is_declared", "is_found", "is_shared"),
+    [(False, None, False), (False, False, False), (True, False, False), (False, True, True), (True, None, True)],
+)
+def test_a_version_from_a_copy_of_our_root_replaces_our_older_replica(
+    mark: tuple[str, int], is_stored: bool, is_declared: bool, is_found: bool | None, is_shared: bool
+) -> None:
+    alpha = ready(*GROUP * is_declared)
+    if is_found is not None:
+        alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
+        alpha.tick(CACHED_MS_MAX)
+        alpha.done(e.MarkSeen("beta", NONCE, is_found))
+    alpha.has(record("net/x", 5, meta=(mark,)), holding("alpha", 5), places=[replace(place("x", 5), published=True)])
+    newer = record("net/x", 6, at_ms=NOW + 1, meta=(mark,))
+    if is_stored:
+        alpha.has(holding("alpha", 6), places=[private(6)])
+        out = alpha.told("beta", newer) + alpha.tick(60_000)
+    else:
+        out = alpha.arrives("gamma", newer)
+    assert ("x" in published_paths(out)) is not is_shared
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_replacing_a_replica_is_not_left_to_a_copy_of_our_root(is_shared: bool) -> None:
+    ours = store_of("beta")
+    beta = Bench("beta", of=fleet(*GROUP * is_shared, kinds=KINDS)).boot().connect("alpha", store=ours).connect("gamma")
+    places = [replace(place("x", 5), published=True), private(6)]
+    beta.has(record("net/x", 5, "gamma"), holding("alpha", 6, store=ours), holding("beta", 6), places=places)
+    out = beta.told("gamma", record("net/x", 6, "gamma", NOW + 1)) + beta.tick(60_000)
+    assert ("x" in published_paths(out)) is not is_shared
+
+
+def test_an_unconfirmed_root_peers_original_does_not_return_to_an_empty_path() -> None:
+    alpha = ready().has(holding("alpha", 6), places=[private(6)])
+    assert published_paths(alpha.told("beta", record("net/x", 6, meta=(IN_ROOT_MARK,))) + alpha.tick(60_000)) == []
 
 
 def test_a_version_that_two_nodes_have_published_loses_its_second_path() -> None:
