@@ -22,8 +22,8 @@ RIVALS_MAX = 8  # instances remembered; more clones than this means that the who
 YOUNG_MS = 60_000  # a clone meets its original within seconds of the first session, plus 30 s for dials
 CONTEST_MS = 10_000  # two old twins that meet after a partition outbid each other at most this often
 CLONE_ADVICE = (
-    "To keep both, run `spore token` on an issuer; then run `spore stop`, `spore join TOKEN --anew --node NEW_NAME` "
-    "and `spore start` on the copy"
+    "To keep both, run `spore token` on an issuer; then, on the copy, run `spore stop`, remove .spore/store from its "
+    "root unless other hosts mount that root, and run `spore join TOKEN --anew --node NEW_NAME` and `spore start`"
 )
 
 

@@ -200,8 +200,13 @@ def test_a_clone_an_unlisted_node_and_a_host_that_never_started(monkeypatch: pyt
             patch.setenv("SPORE_LISTEN", f"127.0.0.1:{port}")
             patch.setattr(fleet, "env", {"SPORE_LISTEN": f"127.0.0.1:{port}"})
             fleet._launch(fleet.nodes["copy"])
-            follow(fleet, "copy", logged(fleet, "copy", "another machine runs as b", "`").replace("NEW_NAME", "copy"))
+            advice = logged(fleet, "copy", "another machine runs as b", "`").replace("NEW_NAME", "copy")
+            stopping, removed, joining = re.split(r"remove (\S+) from its root", advice)
+            follow(fleet, "copy", stopping)
+            (fleet.nodes["copy"].root / removed).unlink()
+            follow(fleet, "copy", joining)
         fleet.until(fleet.meshed, "the copy is a third member", GENEROUS_SECONDS)
+        assert len({fleet.ask(node, "status")["store"]["uuid"] for node in ("b", "copy")}) == 2
 
         entry = load_fleet(a).host("b")
         fleet.terminate("b")
