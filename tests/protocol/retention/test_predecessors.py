@@ -192,7 +192,7 @@ def test_hosts_with_the_same_session_both_keep_their_last_state_beside_a_success
     assert newest_digests(holder_of(*states)) == [state.digest for state in states]
 
 
-def test_the_copy_of_another_host_with_the_same_session_does_not_stand_in_for_a_state() -> None:
+def test_the_copy_of_another_host_with_the_same_session_does_not_keep_a_state() -> None:
     first, second = twins()
     others = set_apart(replace(second, name=SHARED), kept_label(second))
     alpha = holder_of().has(first, others, *copies(others))
