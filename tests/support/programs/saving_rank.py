@@ -12,6 +12,7 @@ import pickle
 import shutil
 import sys
 import time
+import zipfile
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -34,15 +35,6 @@ class Options:
     required: bool
     timeout: float
     shard_bytes: int = SHARD_BYTES
-
-
-@dataclass
-class _StorageInfo:
-    """Mimics the class of torch/distributed/checkpoint/filesystem.py."""
-
-    relative_path: str
-    offset: int
-    length: int
 
 
 class Distributed:
@@ -88,19 +80,15 @@ class Errors(logging.Handler):
 
 
 def save(folder: Path, options: Options, ranks: Distributed) -> None:
-    """Write in the order of `torch.distributed.checkpoint.save`: all shards, and then the metadata on rank 0."""
+    """Write this rank's shard under the name that verl uses, and in the ZIP format of `torch.save`.
+
+    Each host's directory is incomplete by that name alone. A `.metadata` would cost the agent a subprocess each time.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     ranks.barrier()
-    with (folder / f"__{options.rank}_0.distcp").open("wb") as shard:
-        shard.write(os.urandom(options.shard_bytes))
-        shard.flush()
-        os.fsync(shard.fileno())
-    ranks.barrier()
-    if options.rank == 0:
-        shards = [_StorageInfo(f"__{rank}_0.distcp", 0, options.shard_bytes) for rank in range(2)]
-        (folder / ".metadata.tmp").write_bytes(pickle.dumps(shards))
-        (folder / ".metadata.tmp").rename(folder / ".metadata")
-    ranks.barrier()
+    with zipfile.ZipFile(folder / f"model_world_size_2_rank_{options.rank}.pt", "w") as shard:
+        shard.writestr("archive/data.pkl", pickle.dumps(None, protocol=2))
+        shard.writestr("archive/data/0", os.urandom(options.shard_bytes))
 
 
 def train(options: Options) -> None:
