@@ -61,11 +61,7 @@ async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unf
             while watcher is None or watcher is not ingestor.watcher or splits != ingestor.folders.split_count:
                 splits = ingestor.folders.split_count
                 watcher = await _read(ingestor, path)
-                await _copy_open(ingestor, path, unfinished)
-                waiting = {found for found in ingesting(ingestor, unfinished, asked) if path in ("", found)}
-                while waiting or ingestor.databases.unanswered(asked_seconds, path):
-                    await asyncio.sleep(min(POLL_SECONDS + len(waiting) * POLL_SECONDS_PER_FILE, POLL_SECONDS_MAX))
-                    waiting &= {*ingesting(ingestor, unfinished, asked)}
+                await _await_scanned(ingestor, path, unfinished, asked, asked_seconds)
     except TimeoutError:
         behind = filter(ingestor.databases.has_changed, ingestor.databases.unanswered(asked_seconds, path))
         found = [*ingesting(ingestor, asked=asked), *behind]
@@ -75,6 +71,21 @@ async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unf
         late |= being_written(ingestor) if unfinished else {}
         return _incomplete(ingestor, path) | late  # a directory that is late has an outdated reason
     return _incomplete(ingestor, path)
+
+
+async def _await_scanned(ingestor: Ingestor, path: str, unfinished: bool, asked: float, asked_seconds: float) -> None:
+    """Wait for the files that a scan has queued. Copy each open log, as soon as the watcher has found it open."""
+    queued = (*ingesting(ingestor, unfinished, asked), *_open_logs(ingestor))
+    waiting = {found for found in queued if path in ("", found)}
+    copied: set[str] = set()
+    while True:
+        while logs := waiting.intersection(_open_logs(ingestor)) - copied:
+            copied |= logs
+            await _copy_open(ingestor, sorted(logs), unfinished)
+        waiting.intersection_update(ingesting(ingestor, unfinished, asked))
+        if not (waiting or ingestor.databases.unanswered(asked_seconds, path)):
+            return
+        await asyncio.sleep(min(POLL_SECONDS + len(waiting) * POLL_SECONDS_PER_FILE, POLL_SECONDS_MAX))
 
 
 def being_written(ingestor: Ingestor) -> dict[str, Reason]:
@@ -123,11 +134,14 @@ def _to_be_closed(watcher: Watcher) -> Iterator[str]:
     return (path for path in watcher.being_written if path not in watcher.logs and path not in watcher.empty)
 
 
-async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> None:
+def _open_logs(ingestor: Ingestor) -> list[str]:
+    watcher = ingestor.watcher
+    assert watcher is not None, "the ingestor has started"
+    return [path for path in watcher.being_written if path in watcher.logs]
+
+
+async def _copy_open(ingestor: Ingestor, paths: list[str], whatever_size: bool) -> None:
     """Queue a copy of each changed open log. Logs over `SOON_BYTES` are skipped unless `whatever_size` is set."""
-    assert ingestor.watcher is not None, "the ingestor has started"
-    logs = ingestor.watcher.logs
-    paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and path in logs]
     for path, status in (await _statuses(ingestor, paths)).items():
         kind = ingestor.fleet().kind_of_path(path)
         if (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -151,6 +151,18 @@ class Node:
                     await ingestor.stop()
 
         run(story)
+
+    def play(self, story: Callable[[Ingestor], Awaitable[None]]) -> None:
+        """Run until a story that uses the ingestor has ended, and raise its error."""
+        tasks: list[asyncio.Future[None]] = []
+
+        def is_done() -> bool:
+            if not tasks:
+                tasks.append(asyncio.ensure_future(story(self.ingestor)))
+            return tasks[0].done()
+
+        self.live(known=False, until_then=is_done)
+        tasks[0].result()
 
     def _post(self, event: Event) -> None:
         if isinstance(event, RootKnown):

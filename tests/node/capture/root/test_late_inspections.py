@@ -83,18 +83,6 @@ def inspections(monkeypatch: pytest.MonkeyPatch) -> Inspections:
     return Inspections(monkeypatch)
 
 
-def play(node: Node, story: Callable[[Ingestor], Awaitable[None]]) -> None:
-    tasks: list[asyncio.Future[None]] = []
-
-    def is_done() -> bool:
-        if not tasks:
-            tasks.append(asyncio.ensure_future(story(node.ingestor)))
-        return tasks[0].done()
-
-    node.live(known=False, until_then=is_done)
-    tasks[0].result()
-
-
 async def ask(ingestor: Ingestor, path: str = STEP, seconds: float = SECONDS) -> dict[str, Reason]:
     return await ingest_barrier(ingestor, asyncio.get_running_loop().time() + seconds, path)
 
@@ -130,7 +118,7 @@ def test_a_barrier_ingests_what_was_saved_during_an_inspection(
         assert await ask(ingestor) == {}
         assert NAME in node.puts
 
-    play(node, story)
+    node.play(story)
 
 
 def test_a_barrier_that_runs_out_of_time_does_not_report_an_outdated_reason(
@@ -145,7 +133,7 @@ def test_a_barrier_that_runs_out_of_time_does_not_report_an_outdated_reason(
         assert (await ask(ingestor, seconds=0.2))[STEP].code is Code.TIMEOUT
         await inspections.release()
 
-    play(node, story)
+    node.play(story)
 
 
 @pytest.mark.parametrize("path", [STEP, ""])
@@ -163,7 +151,7 @@ def test_later_requests_neither_delay_a_barrier_nor_hide_an_incomplete_directory
         monkeypatch.setattr(CheckpointIngestor, "_in_thread", with_a_request)
         assert (await ask(ingestor, path))[STEP].code is Code.CHECKPOINT_INCOMPLETE
 
-    play(node, story)
+    node.play(story)
 
 
 def test_a_directory_that_is_saved_again_while_its_deletion_is_noticed_stays_a_checkpoint(
@@ -179,4 +167,4 @@ def test_a_directory_that_is_saved_again_while_its_deletion_is_noticed_stays_a_c
         assert await ask(ingestor) == {}
         assert ingestor.watcher.watches(f"{STEP}/", "checkpoint")
 
-    play(node, story)
+    node.play(story)
