@@ -146,7 +146,7 @@ class Publications:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
         is_original = self._is_root_peers_original(record) and not self.policy.replaces_file(record)
         holders = {each.node for each in self.ctx.catalog.holdings(record.digest) if each.store == self.ctx.store}
-        earlier_holders = [node for node in holders if node < self.ctx.node and node in self.policy.members.alive]
+        earlier_holders = {node for node in holders if node < self.ctx.node and node in self.policy.members.alive}
         is_left_to_holder = any(self._is_left_to(node, record) for node in earlier_holders)
         is_peers_task = is_left_to_holder and not self.policy.receives_for_store()
         if (is_original and self._is_left_to(record.origin, record)) or is_peers_task:
