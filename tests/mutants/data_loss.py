@@ -355,4 +355,12 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "        if not files:",
         "seeds checkpoints",
     ),
+    Mutant(
+        LOSING,
+        "calls a node safe without the unfinished last line of an open log",
+        "node/capture/root/barrier.py",
+        "        while logs := waiting.intersection(_open_logs(ingestor)) - copied:",
+        "        while logs := waiting.intersection(_open_logs(ingestor)) & copied:",
+        "-x tests/node/capture/root/test_late_logs.py",
+    ),
 )

@@ -270,7 +270,9 @@ class Ingestor:
         if found.snapshot and self.databases.needs_snapshots(found):
             self.databases.found(found)
         else:
-            self.queue[found.path] = found
+            queued = self.queue.get(found.path)
+            is_awaited = found.is_open and queued is not None and queued.final  # by a safety check
+            self.queue[found.path] = replace(found, final=True) if is_awaited else found
         self.wake.set()
 
     def _interval_seconds(self) -> float:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from node.capture.root import barrier
+from node.capture.root.found import found_at
 from node.capture.root.ingestor import Ingestor
 from node.capture.root.watcher import Watcher
 from tests.support.components.ingestors import FLEET, Node
@@ -54,4 +55,25 @@ def test_a_log_that_is_examined_only_after_the_scan(node: Node, monkeypatch: pyt
 
     monkeypatch.setattr(Watcher, "_examine_all", examine_late)
     monkeypatch.setattr(barrier, "_read", read_and_tell)
+    node.play(story)
+
+
+def test_a_log_that_is_reported_again_while_the_checks_copy_is_queued(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy_open = barrier._copy_open
+
+    async def copy_and_report(ingestor: Ingestor, *arguments: Any) -> None:
+        await copy_open(ingestor, *arguments)
+        ingestor.found(found_at(PATH, "run", (node.root / PATH).stat(), is_open=True))
+
+    async def story(ingestor: Ingestor) -> None:
+        monkeypatch.setattr(type(ingestor.pace), "is_due", lambda *_: True)
+        with (node.root / PATH).open("wb", buffering=0) as log:
+            log.write(CONTENT)
+            await until(lambda: PATH in ingestor.watcher.being_written, "the writer to be noticed")
+            await check(ingestor)
+            assert node.puts[f"run/{PATH}"].size == len(CONTENT)
+
+    monkeypatch.setattr(barrier, "_copy_open", copy_and_report)
     node.play(story)
