@@ -74,16 +74,20 @@ async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unf
 
 
 async def _await_scanned(ingestor: Ingestor, path: str, unfinished: bool, asked: float, asked_seconds: float) -> None:
-    """Wait for the files that a scan has queued. Copy each open log, as soon as the watcher has found it open."""
-    queued = (*ingesting(ingestor, unfinished, asked), *_open_logs(ingestor))
+    """Wait for the files that a scan has queued. Copy each open log, as soon as the watcher has found it open.
+
+    An incomplete directory delays nothing. If it is completed during the wait for other files, it is awaited too.
+    """
+    queued = (*ingesting(ingestor, unfinished, asked), *_open_logs(ingestor), *ingestor.folders.incomplete())
     waiting = {found for found in queued if path in ("", found)}
     copied: set[str] = set()
     while True:
         while logs := waiting.intersection(_open_logs(ingestor)) - copied:
             copied |= logs
             await _copy_open(ingestor, sorted(logs), unfinished)
-        waiting.intersection_update(ingesting(ingestor, unfinished, asked))
-        if not (waiting or ingestor.databases.unanswered(asked_seconds, path)):
+        under_way = waiting.intersection(ingesting(ingestor, unfinished, asked))
+        waiting = under_way | waiting.intersection(ingestor.folders.incomplete())
+        if not (under_way or ingestor.databases.unanswered(asked_seconds, path)):
             return
         await asyncio.sleep(min(POLL_SECONDS + len(waiting) * POLL_SECONDS_PER_FILE, POLL_SECONDS_MAX))
 

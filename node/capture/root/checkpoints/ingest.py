@@ -207,8 +207,9 @@ class CheckpointIngestor:
         asked = self._asked if asked is None else asked
         yield from (path for path, each in self._busy.items() if not each.is_incomplete_after(asked))
         for path, each in self._waiting.items():
+            inspected = self._busy.get(path, each)  # an event during an inspection queues an entry without a result
             is_left_to_claimer = each.claimed and not each.why
-            if not (each.is_incomplete_after(asked) or is_left_to_claimer or each.copied > asked):
+            if not (inspected.is_incomplete_after(asked) or is_left_to_claimer or each.copied > asked):
                 yield path
 
     def being_written(self) -> Iterator[tuple[str, str]]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import shutil
 import threading
+import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from node.capture.root import barrier
 from node.capture.root.barrier import ingest_barrier
 from node.capture.root.checkpoints.ingest import CheckpointIngestor
 from node.capture.root.found import FolderFound
@@ -22,7 +25,7 @@ from protocol.names import folder_name
 from tests.support.components.ingestors import Node
 from tests.support.components.net import until
 from tests.support.disks.folders import write_folder
-from tests.support.programs.checkpoints import COMPLETE
+from tests.support.programs.checkpoints import COMPLETE, saved
 
 STEP = "checkpoints/checkpoint-500"
 NAME = folder_name(f"checkpoint/{STEP}")
@@ -166,5 +169,45 @@ def test_a_directory_that_is_saved_again_while_its_deletion_is_noticed_stays_a_c
         around_scans(monkeypatch, False, inspections.release)
         assert await ask(ingestor) == {}
         assert ingestor.watcher.watches(f"{STEP}/", "checkpoint")
+
+    node.play(story)
+
+
+def test_events_during_each_inspection_do_not_delay_a_barrier(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_folder(node.root / STEP, HALF)
+    process = CheckpointIngestor._process
+
+    def with_an_event(folders: CheckpointIngestor, *arguments: Any) -> Any:
+        folders.found(FolderFound(STEP, "checkpoint", live=True))
+        return process(folders, *arguments)
+
+    async def story(ingestor: Ingestor) -> None:
+        monkeypatch.setattr(CheckpointIngestor, "_process", with_an_event)
+        ingestor.folders.recheck_all()
+        asked = time.monotonic()
+        await until(
+            lambda: any(each.is_incomplete_after(asked) for each in ingestor.folders._busy.values()), "a result"
+        )
+        assert STEP not in ingestor.folders.ingesting(asked)
+
+    node.play(story)
+
+
+def test_a_directory_that_is_completed_while_a_barrier_waits_for_a_file_is_ingested(node: Node) -> None:
+    node.fleet = replace(node.fleet, routing=replace(node.fleet.routing, settle_seconds=0.5))
+    folder = write_folder(node.root / STEP, {"model_world_size_2_rank_0.pt": saved(0)})
+
+    async def story(ingestor: Ingestor) -> None:
+        await ask(ingestor)
+        ingestor.running.add("checkpoints/large.pt")
+        asked = time.monotonic()
+        asking = asyncio.create_task(ask(ingestor, ""))
+        await until(lambda: ingestor.folders._asked > asked and STEP not in ingestor.folders.ingesting(), "a result")
+        await asyncio.sleep(4 * barrier.POLL_SECONDS)
+        write_folder(folder, {"model_world_size_2_rank_1.pt": saved(1)})
+        await until(lambda: not node.lacks(STEP), "the directory to be complete")
+        ingestor.running.clear()
+        assert await asking == {}
+        assert NAME in node.puts
 
     node.play(story)
