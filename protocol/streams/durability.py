@@ -6,11 +6,11 @@ pruning uses. A writer keeps each snapshot that was reported on its node until a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from protocol.streams.view import StreamView
-from protocol.values import Record, RecordKey
+from protocol.values import Record, RecordKey, StoreId
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +35,13 @@ def lacking(view: StreamView, records: Iterable[Record], demand: Demand = CONFIG
     return missing
 
 
-def copies_at_most(view: StreamView, records: Iterable[Record], demand: Demand) -> int | None:
+def copies_at_most(
+    view: StreamView, records: Iterable[Record], demand: Demand, planned: Callable[[Record], Collection[StoreId]]
+) -> int | None:
     """Return the copies of the rarest record, if too few stores are up for a demand and those have their copies.
 
-    Return None if the demand is met, or if another copy can come. Only the stores that are up count.
+    Return None if the demand is met, or if another copy can come. Only the stores that are up count. Copies beyond
+    the usual number come only from the `planned` stores, such as a broadcast's, because no other replaces one of those.
     """
     backlog = view.backlog
     working = backlog.members.live.working_stores()
@@ -47,8 +50,12 @@ def copies_at_most(view: StreamView, records: Iterable[Record], demand: Demand) 
         held = {store: receipt for store, receipt in backlog.receipts(record).items() if store in working}
         if backlog.suffice(record, held, demand.copies, demand.domains):
             continue
-        possible = {candidate.store: candidate for candidate in backlog.candidates_of(record)} | held
-        needed = demand.copies or view.ctx.min_copies(record)
+        usual = view.ctx.min_copies(record)
+        needed = demand.copies or usual
+        eligible = {candidate.store: candidate for candidate in backlog.candidates_of(record)}
+        if needed > usual:
+            eligible = {store: eligible[store] for store in planned(record) if store in eligible}
+        possible = eligible | held
         if len(held) < min(needed, len(possible)) or backlog.suffice(record, possible, demand.copies, demand.domains):
             return None
         counts.append(len(held))

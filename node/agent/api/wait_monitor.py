@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import time
 from collections.abc import Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from node.agent.agent import Agent
+from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.handlers.progress import ProgressHandler
 from node.agent.api.snapshots import newest_record
 from node.base.ipc.errors import ApiError
@@ -17,6 +20,7 @@ from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.names import called, is_composite
 from protocol.streams.durability import Demand, copies_at_most
+from protocol.values import Record, StoreId
 
 STALL_SECONDS = 30.0  # without a received byte; also the time between two reports
 CHECK_SECONDS_MIN = 0.25  # between checks whether more copies can come
@@ -29,6 +33,7 @@ class WaitMonitor:
     """Runs the steps of one request."""
 
     agent: Agent
+    policy: PolicyHandler
     progress: ProgressHandler
     name: str
     demand: Demand
@@ -56,7 +61,7 @@ class WaitMonitor:
             try:
                 progress = await self.progress.progress(self.name, self.demand.copies)
                 bytes_done, why = progress["bytes_done"], progress["why"]
-            except ApiError:  # it has no version yet
+            except (ApiError, sqlite3.Error):  # it has no version yet, or that cannot be read now
                 bytes_done, why = 0, step
             if bytes_done == bytes_before:
                 seconds = time.monotonic() - began
@@ -66,16 +71,24 @@ class WaitMonitor:
 
     async def _give_up(self) -> None:
         began = time.monotonic()
-        view = self.agent.core.streams
         while True:
             await asyncio.sleep(max(CHECK_SECONDS_MIN, pause_after(began)))
-            if (newest := newest_record(self.agent, self.name)) is None:
-                continue
-            records = view.whole(newest) if is_composite(newest.name) else [newest]
-            if records is not None and (copies := copies_at_most(view, records, self.demand)) is not None:
-                needed = self.demand.copies or view.ctx.min_copies(newest)
-                raise ApiError(
-                    f"{called(self.name)} has {copies} of {needed} receipts, and no other store can accept it now; "
-                    "it stays accepted here",
-                    code=Code.NOT_ENOUGH_NODES,
-                )
+            with suppress(sqlite3.Error):  # the next check reads again
+                self._require_stores()
+
+    def _require_stores(self) -> None:
+        """Raise ApiError if the newest version lacks copies that cannot come."""
+        view = self.agent.core.streams
+        if (newest := newest_record(self.agent, self.name)) is None:
+            return
+        records = view.whole(newest) if is_composite(newest.name) else [newest]
+        if records is None or (copies := copies_at_most(view, records, self.demand, self._planned)) is None:
+            return
+        needed = self.demand.copies or view.ctx.min_copies(newest)
+        has = f"{copies} of {needed} receipts" if copies < needed else "copies only on nodes that may fail together"
+        message = f"{called(self.name)} has {has}, and no other store can accept it now; it stays accepted here"
+        raise ApiError(message, code=Code.NOT_ENOUGH_NODES)
+
+    def _planned(self, record: Record) -> list[StoreId]:
+        kind = self.agent.fleet.kind_of(record.name)
+        return [holder.store for holder in self.policy.plan_of(record, kind).holders] if kind is not None else []

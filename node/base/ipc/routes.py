@@ -376,7 +376,7 @@ ROUTES: Mapping[str, Route] = {
             "copies": Argument(int, ..., COPIES_MAX),  # remote copies to wait for
             "domains": _COPIES,  # failure domains to wait for; 0: as many as possible
             "timeout_seconds": _SECONDS,  # the longest wait; 0: no limit
-            "give_up": _FLAG,  # fail with `not_enough_nodes` once the nodes that are up can make no more copies
+            "give_up": _FLAG,  # fail with `not_enough_nodes` if too few nodes are up and accept replicas
         },
         reads="name",
     ),

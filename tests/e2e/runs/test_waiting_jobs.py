@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
 from spore.hooks import Run
 from tests.support.clusters import late_threads, released
@@ -16,6 +17,7 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, runn
 from tests.support.clusters.saving_jobs import train
 from tests.support.disks.folders import write_folder
 from tests.support.lengths import scaled
+from tests.support.programs.checkpoints import COMPLETE
 
 pytestmark = pytest.mark.processes
 GAVE_UP = "has 1 of 2 receipts, and no other store can accept it now"
@@ -60,6 +62,11 @@ def test_a_wait_ends_early_if_too_few_nodes_are_up() -> None:
         (save,) = train(fleet, "run", 1, required=False)
         (error,) = save["errors"]
         assert GAVE_UP in error
+
+        write_folder(fleet.nodes["a"].root / "checkpoints/checkpoint-500", COMPLETE["Hugging Face Trainer"][1])
+        name = "checkpoint/checkpoints/checkpoint-500"  # the wait itself ingests it
+        with pytest.raises(CommandError, match=GAVE_UP):
+            fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS, give_up=True)
 
 
 @pytest.fixture

@@ -3,10 +3,15 @@
 import pytest
 
 from protocol.streams.durability import Demand, copies_at_most
-from tests.support.core.cores import Bench, holding, record
+from tests.support.core.cores import Bench, holding, record, store_of
 from tests.support.core.shares import JOB, second, share_of
 
 TWO = Demand(copies=2)
+
+
+def no_plan(_: object) -> set[bytes]:
+    """The usual number of copies needs none: any eligible store replaces one that is down."""
+    return set()
 
 
 def save_on(bench: Bench, of_alpha: list[str], of_beta: list[str]) -> int | None:
@@ -15,7 +20,7 @@ def save_on(bench: Bench, of_alpha: list[str], of_beta: list[str]) -> int | None
     bench.has(*records)
     bench.has(*(holding(node, number) for node in of_alpha for number in (1, 2)))
     bench.has(*(holding(node, number) for node in of_beta for number in (3, 4)))
-    return copies_at_most(bench.core.streams, records, TWO)
+    return copies_at_most(bench.core.streams, records, TWO, no_plan)
 
 
 @pytest.mark.parametrize(
@@ -39,15 +44,24 @@ def test_the_copy_of_a_node_that_is_down_does_not_count() -> None:
     bench = Bench().boot().connect("beta", "gamma")
     version = record("model/best.pth", 1, "alpha")
     bench.has(version, holding("beta", 1), holding("gamma", 1))
-    assert copies_at_most(bench.core.streams, [version], TWO) is None
+    assert copies_at_most(bench.core.streams, [version], TWO, no_plan) is None
     bench.loses("gamma")
-    assert copies_at_most(bench.core.streams, [version], TWO) == 1
+    assert copies_at_most(bench.core.streams, [version], TWO, no_plan) == 1
 
 
 def test_a_full_node_counts_only_if_it_has_its_copy() -> None:
     bench = Bench().boot().connect("beta").connect("gamma", accepting=False)
     version = record("model/best.pth", 1, "alpha")
     bench.has(version, holding("beta", 1))
-    assert copies_at_most(bench.core.streams, [version], TWO) == 1
+    assert copies_at_most(bench.core.streams, [version], TWO, no_plan) == 1
     bench.told("gamma", holding("gamma", 1))
-    assert copies_at_most(bench.core.streams, [version], TWO) is None
+    assert copies_at_most(bench.core.streams, [version], TWO, no_plan) is None
+
+
+def test_copies_beyond_the_usual_number_come_only_from_the_stores_of_the_plan() -> None:
+    bench = Bench().boot().connect("beta", "gamma", "delta")
+    version = record("model/best.pth", 1, "alpha")
+    bench.has(version, holding("beta", 1), holding("gamma", 1))
+    view, three = bench.core.streams, Demand(copies=3)
+    assert copies_at_most(view, [version], three, lambda _: {store_of("delta")}) is None
+    assert copies_at_most(view, [version], three, lambda _: {store_of("beta"), store_of("gamma")}) == 2

@@ -35,7 +35,7 @@ class ProgressHandler:
     """Handles the `progress` request, which reports how many bytes have been replicated."""
 
     agent: Agent
-    _steps: dict[str, list[Reason]] = field(default_factory=dict)  # of the running `wait` requests, by name
+    _steps: dict[str, list[Reason]] = field(default_factory=dict)  # by name: what each running wait is doing
 
     @contextmanager
     def during(self, name: str, step: Reason) -> Iterator[None]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from node.agent.agent import Agent
@@ -66,7 +66,7 @@ class SafetyHandler:
     progress: ProgressHandler
 
     async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float, give_up: bool = False) -> r.Wait:
-        monitor = WaitMonitor(self.agent, self.progress, name, Demand(copies, domains))
+        monitor = WaitMonitor(self.agent, self.policy, self.progress, name, Demand(copies, domains))
         record, late = await monitor.run(INGESTING, self._just_written(name, timeout_seconds))
         asked = max(copies, domains)
         if asked > self.agent.core.ctx.min_copies(record) and asked > (expected := self.policy.expected_copies(record)):
@@ -77,6 +77,7 @@ class SafetyHandler:
                 code=Code.UNDER_REPLICATED,
             )
         until_ms = deadline_ms(self.agent, timeout_seconds)
+        monitor = replace(monitor, name=record_name(self.agent.manifest, called(name)))  # it may be a new directory
         answer = await monitor.run(CONFIRMING, self._wait_for_copies(record, copies, domains, until_ms), give_up)
         _require_ingested(record, late)
         await self.agent.acknowledged.add(called(record.name))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from unittest.mock import MagicMock
 
 import pytest
@@ -47,7 +48,7 @@ def test_the_agent_logs_what_a_stalled_wait_lacks(
 
     async def story() -> None:
         work = until(lambda: agent.report.called, "a report")
-        await WaitMonitor(agent, progress, STEP, Demand(copies=2)).run(step, work)
+        await WaitMonitor(agent, MagicMock(), progress, STEP, Demand(copies=2)).run(step, work)
         await asyncio.sleep(0)
         assert len(asyncio.all_tasks()) == 1
 
@@ -55,3 +56,16 @@ def test_the_agent_logs_what_a_stalled_wait_lacks(
     (report,) = agent.report.call_args.args
     assert report.event == "wait_stalled"
     assert expected in report.message
+
+
+def test_a_manifest_error_in_the_monitor_does_not_end_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wait_monitor, "STALL_SECONDS", 0.01)
+    agent = MagicMock(core=Bench().boot().core)
+    agent.manifest.versions.side_effect = sqlite3.OperationalError("disk I/O error")
+    monitor = WaitMonitor(agent, MagicMock(), ProgressHandler(agent), STEP, Demand(copies=2))
+
+    async def story() -> None:
+        await monitor.run(CONFIRMING, asyncio.sleep(2 * wait_monitor.CHECK_SECONDS_MIN), give_up=True)
+
+    run(story)
+    assert CONFIRMING in agent.report.call_args.args[0].message
