@@ -56,12 +56,14 @@ $(PACKAGES): tests/setup/system.sh $(DEV)
 	@PYTHON=$(PYTHON) sh $<
 	@touch $@
 
-$(SYSTEM): tests/setup/stores.sh $(PACKAGES)
+$(SYSTEM): tests/setup/stores.sh tests/setup/kernels.sh $(PACKAGES)
 	@echo "installing Ansible, moto, Azurite, JAX, Orbax and wandb into $(VENV)"
 	@$(INSTALL) '.[dev,system-test]'
 	@sh tests/setup/azurite.sh $(VENV)
 	@echo "installing Ceph, Garage, SeaweedFS and rclone into $(VENV)"
 	@sh tests/setup/stores.sh $(VENV)/stores
+	@echo "unpacking User-Mode Linux, an NFS server and the XFS tools into $(VENV)"
+	@sh tests/setup/kernels.sh $(VENV)/kernels
 	@touch $@
 
 $(TRAINERS): tests/setup/trainers.sh | $(PACKAGES)
