@@ -23,6 +23,7 @@ PAGE_ROWS = 10_000  # about 500 KiB compressed, and 10 MB while it is parsed
 PAGE_BYTES_MAX = 256 << 20  # uncompressed; 10,000 of the longest paths with every byte escaped take 180 MB
 MERGE_RATIO = 4
 REWRITTEN_MAX = 1_000  # enough to tell whether more than a few logs have changed
+TOUCHED_MAX = 1_000  # enough to tell whether to sync single files or their file system
 GZIP = 31  # zlib's `wbits` for the gzip container
 
 
@@ -43,6 +44,7 @@ class Listing:
         self.live_bytes: dict[int, int] = defaultdict(int)  # by part: how much of it the entries still use
         self.changed = False  # by more than stamps and the times of directories; the caller resets it
         self.rewritten: set[str] = set()  # files that were added or removed or have other content; likewise
+        self.touched: set[str] = set()  # paths that were put or removed, even with equal content; likewise
         self.remounted = False  # a directory has become a mount point, or has ceased to be one; likewise
         self.lost_pages = 0  # that `load` could not read
         self.unconfirmed: list[Entry] = []  # files that `load` left out, because a lost page may replace or remove them
@@ -144,6 +146,8 @@ class Listing:
             self.rewritten.add(path)
 
     def _note(self, path: str) -> None:
+        if len(self.touched) < TOUCHED_MAX:
+            self.touched.add(path)
         if self._recent is not None:
             self._recent.add(path)
             if len(self._recent) > max(INDEX_ROWS_MAX, self._lowest_rows // MERGE_RATIO):
@@ -211,6 +215,7 @@ class Listing:
             upper += [paths] if depth else []
         listing._recent = set(listing._apply(index.rows))
         listing._upper, listing._lowest_rows, listing.changed = upper, lowest_rows, False
+        listing.touched.clear()
         for number, live in listing.live_bytes.items():
             if live and number not in index.parts:
                 raise InvalidSnapshotError(f"its listing refers to part {number}, which its index lacks")

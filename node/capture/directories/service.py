@@ -231,6 +231,8 @@ class Directories:
                 if listing.changed:
                     listing.seal(parts.page)
                 require_unchanged(access, found)
+            context.ingestor.sources.sync(access.root, listing.touched)
+            listing.touched.clear()
         finally:
             parts.drop_pack()
             parts.confirm()

@@ -484,8 +484,15 @@ class Follower:
         is_long = tracker.needs_scan and tracker.source.size > SMALL_BYTES_MAX
         threads = self._shared.slow if is_long else self._shared.quick
         self.pacing.snapshot_due_at = began + self._batch_seconds()
+
+        def take() -> Snapshot | None:
+            snapshot = tracker.take(is_requested, is_last_chance)
+            # Also without a snapshot, because a checkpoint moves confirmed commits out of the synced WAL.
+            self._context.ingestor.sources.sync_resolved(self._context.store.root, [self.path])
+            return snapshot
+
         try:
-            return await self._in_thread(threads, tracker.take, is_requested, is_last_chance)
+            return await self._in_thread(threads, take)
         finally:
             if tracker.scan_seconds is not None:
                 now = self._now()

@@ -14,6 +14,7 @@ from node.capture.root.found import Found
 from node.capture.root.live import LiveStreams
 from node.capture.root.overwrites import Overwrites
 from node.capture.root.preexisting import PreexistingFiles
+from node.capture.root.source_sync import SourceSync
 from node.capture.root.watcher import Watcher
 from node.sqlite.reset_detection import ResetCheck
 from protocol.effects import Answer, Report
@@ -48,6 +49,7 @@ class IngestContext(Protocol):
     live: LiveStreams
     overwrites: Overwrites
     preexisting: PreexistingFiles
+    sources: SourceSync
     stopping: bool
     writing: asyncio.Event
 

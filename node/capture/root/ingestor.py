@@ -37,6 +37,7 @@ from node.capture.root.overwrites import Overwrites
 from node.capture.root.preexisting import FACT, PreexistingFiles
 from node.capture.root.rechecks import keeps_as_written, read_events, reveal_reported_writes, reveal_writes
 from node.capture.root.scan import FileSeen, State
+from node.capture.root.source_sync import SourceSync
 from node.capture.root.unprotected import WAITING
 from node.capture.root.wall_clock import SteadyClock
 from node.capture.root.watcher import Watcher
@@ -122,6 +123,7 @@ class Ingestor:
     databases: SnapshotScheduler = field(init=False)
     folders: CheckpointIngestor = field(init=False)
     overwrites: Overwrites = field(init=False)
+    sources: SourceSync = field(init=False)
     running: set[str] = field(default_factory=set)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     writing: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the speculative uploader
@@ -146,6 +148,7 @@ class Ingestor:
         self.databases = SnapshotScheduler(self)
         self.folders = CheckpointIngestor(self)
         self.overwrites = Overwrites(self.root, self.blobstore.revalidator.places)
+        self.sources = SourceSync(FileLayer(), lambda: self.databases.is_final_flush)
         self.blobstore.revalidator.keeps_as_written = partial(keeps_as_written, self)
 
     async def start(self) -> None:
@@ -249,6 +252,7 @@ class Ingestor:
         await asyncio.gather(*tasks, return_exceptions=True)
         self.tasks.clear()
         self.databases.close()
+        self.sources.close()
         self.folders.close()
 
     def ended(self) -> list[str]:
@@ -582,6 +586,8 @@ class Ingestor:
                 answers.append((asked.name, taken))
             except Exception as error:
                 answers.append((asked.name, error))
+        read = [asked.path for asked, (_, taken) in zip(requests, answers, strict=True) if isinstance(taken, Ingested)]
+        self.sources.sync_resolved(self.root, read)
         return answers
 
     def _ingest_one(self, asked: FileRequest) -> Ingested:

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 
+from node.capture.root.source_sync import SourceSync
 from node.capture.streams.writer import StreamWriter
 from node.capture.watch.access import Access
 from node.capture.watch.events import EventHints
@@ -14,7 +15,7 @@ from node.capture.watch.progress import Progress
 from node.capture.watch.pruner import Pruner
 from node.capture.watch.read_probe import ReadProbe
 from node.capture.watch.registry import Registration
-from node.capture.watch.scan import NO_STAMP, OUTDATED
+from node.capture.watch.scan import NO_STAMP, OUTDATED, Hints
 from node.capture.watch.settings import Settings
 from node.capture.watch.snapshotter import Snapshotter
 from node.capture.watch.threads import in_thread
@@ -40,6 +41,7 @@ class Updater:
     probe: ReadProbe
     writer: StreamWriter
     pruner: Pruner
+    sources: SourceSync
 
     def scan(self, is_full: bool, settings: Settings, only_for_checkpoints: bool) -> Update:
         """Update the listing from all directories, or from those with events or pending files. Runs in a thread.
@@ -55,10 +57,20 @@ class Updater:
             hints = {"": True}
         identity_before = root.identity
         had_files = root.had_files or snapshotter.listing.files > 0
-        run_update = partial(snapshotter.update, hints, settings, only_for_checkpoints)
+        run_update = partial(self._read_and_sync, hints, settings, only_for_checkpoints)
         update = self.probe.during(snapshotter.listing, run_update)
         is_replaced = had_files and identity_before not in ((), root.identity)
         self.progress.after_update(update, is_replaced)
+        return update
+
+    def _read_and_sync(self, hints: Hints, settings: Settings, only_for_checkpoints: bool) -> Update:
+        """Update the listing, and sync the paths that it has changed. A run's last flush does not wait for that."""
+        listing = self.snapshotter.listing
+        update = self.snapshotter.update(hints, settings, only_for_checkpoints)
+        has_command_ended = settings.is_attempt and not settings.is_supervised
+        self.sources.sync(self.access.root, listing.touched, is_last=has_command_ended and settings.urgent)
+        update.opened |= listing.touched - listing.folders.keys()
+        listing.touched.clear()
         return update
 
     def find_lost_parts(self) -> None:

@@ -288,7 +288,10 @@ class Watch:
         snapshotter.rechecks.read_events = events.read_all
         progress = Progress(listing, self._highest_numbers, registration, self._probe)
         self._checkpoints = progress.checkpoints
-        return Updater(registration, access, snapshotter, events, progress, self._probe, self.writer, self.pruner)
+        sources = context.ingestor.sources
+        return Updater(
+            registration, access, snapshotter, events, progress, self._probe, self.writer, self.pruner, sources
+        )
 
     def _agent_folders(self) -> set[str]:
         """Return the agent's own directories relative to the watched one, which may contain them. Runs in a thread."""

@@ -564,6 +564,7 @@ class SnapshotScheduler:
         umask = umask_meta(self._ingestor.root, source)
         copy, facts = self._copy(database, source, may_open=may_open, may_lock=attempt.may_lock)
         copied_at = time.monotonic()
+        self._ingestor.sources.sync_resolved(self._ingestor.root, [database.path])
         # Retention needs both facts to keep older data: whether the database was recreated, and how much is in use.
         reset = self.check_reset(database.path, copy, attempt.to_compare)
         with copy.open("rb") as file:

@@ -42,7 +42,7 @@ from storage.portable.headers import Entry as Member
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.tar_format import ENTRIES_MAX, problem_of
 from storage.snapshots.entries import Entry, Extent, path_problem
-from storage.snapshots.listing import Listing
+from storage.snapshots.listing import Listing, joined
 from storage.snapshots.stamps import stamp_of
 
 UNPACKED_MAX = 256  # files that are parts of their own, so that equal ones are stored once; each is a row on every node
@@ -121,6 +121,7 @@ class ShareUpload:
                 self._add_file(fd, path, member, member.path not in unpacked, volume)
             finally:
                 os.close(fd)
+        self._context.ingestor.sources.sync(top, [joined(folder, member.path) for member in members])
 
     def _remove_all_but(self, members: Iterable[Member]) -> None:
         """Remove the entries of the replaced share that are neither one of these members nor a directory above one.

@@ -1,0 +1,135 @@
+"""Syncs a user's files after spore has read them, and before it records what it has read.
+
+Few programs sync their files. After a power cut, the writer would come back with older or empty ones, and replicate
+those over the confirmed copies. A file's sync does not cover its name (fsync(2)), so its directories are synced too.
+No lock is held meanwhile, and so the program does not wait.
+
+Errors are ignored: data on a failing disk needs its copies all the more.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from node.sqlite.snapshot import close_between_copies
+from storage.blobstore.mappings import tick_of
+from storage.files import FileLayer, opened
+from storage.portable.no_follow import FILE_FLAGS, open_folder
+from storage.portable.sqlite_files import SQLITE_LOGS
+
+SYNC_EACH_MAX = 32  # more files share one syncfs(2), which also waits for the disk's unrelated writes
+FOLDERS_MAX = 10_000  # of those that are known to be synced; forgetting one costs only a sync
+
+
+class SourceSync:
+    """Syncs the files that a node has read. Thread-safe."""
+
+    def __init__(self, files: FileLayer, is_final_flush: Callable[[], bool]) -> None:
+        self._files = files
+        self._is_final_flush = is_final_flush
+        self._background = ThreadPoolExecutor(1, thread_name_prefix="source-sync")
+        self._synced_ctimes_ns: dict[tuple[int, int], int] = {}  # of directories, by device and inode
+
+    def close(self) -> None:
+        self._background.shutdown(wait=False)
+
+    def sync(self, top: Path | str, paths: Collection[str], *, is_last: bool = False) -> None:
+        """Make the state of these paths below `top` durable, with their SQLite logs. A path may have been deleted.
+
+        This blocks, except in a final flush: the agent's, or a run's if `is_last`. The upload then starts at once.
+        """
+        if not paths:
+            return
+        if is_last or self._is_final_flush():
+            with suppress(RuntimeError):  # the agent has stopped
+                self._background.submit(self._sync, Path(top), list(paths))
+        else:
+            self._sync(Path(top), paths)
+
+    def sync_resolved(self, root: Path, paths: Collection[str]) -> None:
+        """Like `sync`, for paths that may be symlinks. A target outside the root is synced with its own directory."""
+        real_root = Path(os.path.realpath(root))
+        inside = set(paths)
+        for path in paths:
+            target = Path(os.path.realpath(real_root / path))
+            if target.is_relative_to(real_root):
+                inside.add(str(target.relative_to(real_root)))
+            else:
+                self.sync(target.parent, [target.name])
+        self.sync(real_root, inside)
+
+    def _sync(self, top: Path, paths: Collection[str]) -> None:
+        names_by_folder = defaultdict(list)
+        for path in paths:
+            folder, _, name = path.rpartition("/")
+            names_by_folder[folder].append(name)
+        with suppress(OSError), opened(self._files, top, os.O_RDONLY | os.O_DIRECTORY) as top_fd:
+            if len(paths) > SYNC_EACH_MAX:
+                self._sync_file_systems(top_fd, names_by_folder)
+                return
+            # The content comes first. A durable name without it would replace a confirmed file with an empty one.
+            for folder, names in names_by_folder.items():
+                self._sync_files(top_fd, folder, names)
+            self._sync_folder(top_fd)
+            for folder in filter(None, names_by_folder):
+                with suppress(OSError):
+                    os.close(open_folder(top_fd, folder.split("/"), check=self._sync_folder))
+
+    def _sync_file_systems(self, top_fd: int, folders: Collection[str]) -> None:
+        devices = set()
+        for folder in ("", *folders):
+            with suppress(OSError):
+                fd = _open_below(top_fd, folder)
+                try:
+                    device = os.fstat(fd).st_dev
+                    if device not in devices:
+                        devices.add(device)
+                        self._files.syncfs(fd)
+                finally:
+                    os.close(fd)
+
+    def _sync_files(self, top_fd: int, folder: str, names: list[str]) -> None:
+        with suppress(OSError):
+            folder_fd = _open_below(top_fd, folder)
+            try:
+                for name in names:
+                    # The database comes last, because a checkpoint may move the log's commits there meanwhile.
+                    for suffix in (*SQLITE_LOGS, ""):
+                        self._sync_file(folder_fd, name + suffix)
+            finally:
+                os.close(folder_fd)
+
+    def _sync_file(self, folder_fd: int, name: str) -> None:
+        with suppress(OSError):
+            fd = os.open(name, FILE_FLAGS, dir_fd=folder_fd)
+            status = os.fstat(fd)
+            try:
+                if stat.S_ISREG(status.st_mode):
+                    self._files.fsync(fd)
+            finally:
+                close_between_copies(fd, status)
+
+    def _sync_folder(self, fd: int) -> None:
+        """Sync a directory, unless it is unchanged since the last time. On ext4, each sync would commit the journal."""
+        status = os.fstat(fd)
+        identity = (status.st_dev, status.st_ino)
+        if self._synced_ctimes_ns.get(identity) == status.st_ctime_ns:
+            return
+        shows_next_change = time.time_ns() - status.st_ctime_ns > tick_of(status.st_ctime_ns)
+        with suppress(OSError):  # some file systems cannot sync a directory
+            self._files.fsync(fd)
+        if len(self._synced_ctimes_ns) >= FOLDERS_MAX:
+            self._synced_ctimes_ns.clear()
+        if shows_next_change:
+            self._synced_ctimes_ns[identity] = status.st_ctime_ns
+
+
+def _open_below(top_fd: int, folder: str) -> int:
+    return open_folder(top_fd, folder.split("/") if folder else ())
