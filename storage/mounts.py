@@ -35,11 +35,20 @@ class Mount(NamedTuple):
     point: str = ""
     type: str = ""
     source: str = ""
+    options: str = ""  # of the file system, separated by commas
 
     @property
     def is_on_server(self) -> bool:
         """Whether its files outlive this machine. rclone has a cache, and sandboxes mount local disks with 9p."""
         return self.type not in (RCLONE, "9p") and _NETWORK_TYPE.fullmatch(self.type) is not None
+
+    @property
+    def is_shared_volume(self) -> bool:
+        """Whether other hosts are likely to mount it. Sandboxes also use virtiofs, but for their root directory.
+
+        virtiofs may be a directory of the hypervisor, which need not outlive this machine and can hold a manifest.
+        """
+        return self.is_on_server or (self.type == "virtiofs" and self.point != "/")
 
 
 def may_be_remote(path: Path) -> bool:
@@ -100,7 +109,7 @@ def _parse(mountinfo: str) -> list[Mount]:
         head, _, tail = line.partition(" - ")
         fields = head.split(" ")
         if len(fields) >= 5 and tail:
-            mounts.append(Mount(_unescape(fields[4]), *tail.split(" ")[:2]))
+            mounts.append(Mount(_unescape(fields[4]), *tail.split(" ")[:3]))
     return mounts
 
 

@@ -67,6 +67,10 @@ class Takeover:
             self._interval_ms = min(2 * self._interval_ms, LIST_MS_MAX)
             self.ctx.emit(ListPrivate(tuple(self._absent)))
 
+    def absent_nodes(self) -> set[NodeId]:
+        """Return the other nodes of our store that are not alive."""
+        return self._known.keys() - self.members.root_peers()
+
     def _update_absent(self) -> None:
         present = self.members.root_peers()
         self._known |= dict.fromkeys(present)

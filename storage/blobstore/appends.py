@@ -16,7 +16,6 @@ from pathlib import Path
 from protocol.chunks import CHUNK_BYTES
 from protocol.names import path_key
 from protocol.values import APPENDED_MARK, OPEN_MARK, Record
-from storage.blobstore.claims import Claims
 from storage.blobstore.renames import WRITE_FLAGS, move_into_place
 from storage.blobstore.safe_paths import checked_parts, ensure_folder, refuse_own, remove_if_there, walk
 from storage.blobstore.store import Store
@@ -57,7 +56,7 @@ class Appends:
         """Durably give a replica of this size the rest of a synced file. Return its stat, or None if a user wrote."""
         note = Path(self._note_of(relpath))
         ensure_folder(self.files, self._folder)
-        with Claims(self.store, self.files).locked(note.name):
+        with self.store.locked(note.name):
             write_synced(self.files, note, f"{size} {relpath}".encode())
             move_into_place(self.files, source, note.with_suffix(""), replaces=True)
             self.files.fsync_dir(source.parent)
@@ -85,7 +84,7 @@ class Appends:
                 self._recover(note)
 
     def _recover(self, note: Path) -> None:
-        with Claims(self.store, self.files).locked(note.name):
+        with self.store.locked(note.name):
             self._complete(note)
 
     def _complete(self, note: Path) -> os.stat_result | None:

@@ -10,13 +10,8 @@ file is ingested twice, which is harmless.
 
 from __future__ import annotations
 
-import fcntl
 import os
-import struct
-import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,16 +21,13 @@ from protocol.names import NODE_PATTERN
 from protocol.values import Digest
 from storage.blobstore.safe_paths import remove_if_there
 from storage.blobstore.store import Store
-from storage.errors import ClaimedElsewhereError, FileChangingError
+from storage.errors import ClaimedElsewhereError
 from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 
 CLAIM_SECONDS_MAX = 7 * 86_400  # by then every node has the record, or the file is no longer relevant
 RECORD_WAIT_SECONDS = 600.0  # records spread in seconds; one that is missing this long was lost with its node
 CLAIM_BYTES_MAX = 96  # a node name of at most 63 characters, the digest prefix and PUBLISHED
-LOCK_SECONDS_MAX = 2.0  # most updates take milliseconds, and a frozen node must not block the others' threads
-LOCK_POLL_SECONDS = 0.02
-F_OFD_SETLK = 37  # from Linux's fcntl.h; not every build of Python has the name
 MARK_CHARACTERS = 12
 RECORDED = b" recorded"
 PUBLISHED = b" published" + RECORDED  # the file is a replica, not a user's file
@@ -119,24 +111,6 @@ class Claims:
         claimer, _ = self._read(self._path(relpath, size, mtime_ns))
         return claimer != self.store.node
 
-    @contextmanager
-    def locked(self, key: str) -> Iterator[None]:
-        """Keep the root's other nodes from changing one replica in place. Raises FileChangingError and OSError.
-
-        Each key locks one byte of `.spore/replicas.lock`. The lock ends with its process.
-        """
-        if not self.store.shared:
-            yield
-            return
-        offset = int.from_bytes(blake3(key.encode()).digest(4)) >> 1
-        until = time.monotonic() + LOCK_SECONDS_MAX
-        with opened(self.files, self.store.own / "replicas.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW) as fd:
-            while not _try_lock(fd, offset):
-                if time.monotonic() > until:
-                    raise FileChangingError("another node of this root is updating the replica; will retry")
-                time.sleep(LOCK_POLL_SECONDS)
-            yield
-
     def sweep(self, now_seconds: float) -> int:
         """Delete claims that are older than a week, and return their number."""
         if not self.store.shared:
@@ -193,16 +167,6 @@ class Claims:
         except FileNotFoundError:
             return
         remove_if_there(self.files, aside)
-
-
-def _try_lock(fd: int, offset: int) -> bool:
-    """Lock one byte for an open file description. Return False only if another one has it; some mounts lack locks."""
-    try:
-        if sys.platform == "linux":
-            fcntl.fcntl(fd, F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0))
-    except OSError as error:
-        return not isinstance(error, BlockingIOError | PermissionError)
-    return True
 
 
 def _mark(digest: Digest) -> bytes:

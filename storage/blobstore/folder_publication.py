@@ -139,8 +139,7 @@ class FolderPublisher:
         """Publish at the first available path. Return None if the archive must be extracted first."""
         record = item.record
         links = ReplicaLinks(self.trees.store, self.trees.files)
-        claims = Claims(self.trees.store, self.trees.files)
-        with self.trees.naming, claims.locked(item.path) if item.path else nullcontext():
+        with self.trees.naming, self.trees.store.locked(item.path) if item.path else nullcontext():
             for relpath in (path for path in (item.path, item.beside) if path is not None):
                 if links.is_deleted(relpath, record.digest):
                     continue

@@ -10,17 +10,20 @@ from __future__ import annotations
 
 import errno
 import os
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import UUID, uuid4
 
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
+from storage.blobstore.member_locks import MemberLocks
 from storage.blobstore.safe_paths import ensure_folder, entry_status, remove_if_there
 from storage.checkouts import hide_from_git
 from storage.errors import StoreRejectedError, failure
 from storage.files import FileLayer, opened, write_synced
+from storage.mounts import Mount, mount_at
 from storage.portable.no_follow import FILE_FLAGS
 
 STORE_FILE_BYTES_MAX = 64  # a UUID is 36 characters and a newline
@@ -46,6 +49,16 @@ class Store:
     device: int = 0  # of that file system
     replica_folders: tuple[str, ...] = ()  # those of the fleet, and former ones that still have replicas
     spare_notes: Path | None = None  # outside the store, for copies of the notes of assembled replicas
+    mount: Mount = field(default_factory=Mount)  # of the root, when the store was opened
+    lock_tests: dict[NodeId, bool] = field(default_factory=dict)  # whether this host sees another node's file locks
+    member_locks: MemberLocks = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self.member_locks = MemberLocks(self.claims, self.node)
+
+    def locked(self, key: str) -> AbstractContextManager[None]:
+        """Keep the root's other nodes from changing one replica. Raises FileChangingError and OSError."""
+        return self.member_locks.holding(key) if self.shared else nullcontext()
 
     @property
     def own(self) -> Path:
@@ -116,7 +129,8 @@ def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False)
         for folder in folders:
             _ensure_real_folder(files, folder)
         hide_from_git(own)
-        return Store(root, node, shared, _store_id(files, own, node), _mount_point(root), os.stat(own).st_dev)
+        uuid = _store_id(files, own, node)
+        return Store(root, node, shared, uuid, _mount_point(root), os.stat(own).st_dev, mount=mount_at(root))
     except OSError as error:
         raise StoreRejectedError(f"the store {own} cannot be opened: {failure(error, 'prepare it')}") from error
 

@@ -49,6 +49,7 @@ ALLOWED = {
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
         node/agent/api/handlers/conflict.py:1 node/capture/directories/replica_trees.py:1
         node/capture/directories/replicas.py:1 node/capture/live/transactions.py:2 node/capture/live/noted_files.py:2
+        node/capture/live/replacements.py:1
     """,
     "remove a temporary directory, or a damaged one that an intact copy replaces": """
         storage/blobstore/folder_ingest.py:5 storage/blobstore/folder_publication.py:4
@@ -61,7 +62,7 @@ ALLOWED = {
         node/agent/api/handlers/get.py:1 node/external/backup/streams/downloads.py:1
         node/external/backup/streams/plain_files.py:2 node/external/backup/streams/targets.py:1
         node/base/host/atomic_files.py:2 node/capture/live/capture.py:1 node/capture/live/stored_pages.py:1
-        node/capture/live/renamed.py:1 node/capture/live/replica_files.py:1 node/peers/transports/rsync_export.py:2
+        node/capture/live/renamed.py:1 node/capture/live/replica_files.py:3 node/peers/transports/rsync_export.py:2
         node/peers/transports/scratch.py:2 node/capture/watch/database_copy.py:1
     """,
     "remove the agent's own state": """
@@ -71,6 +72,7 @@ ALLOWED = {
         node/agent/enrollment/installed_config.py:1 node/saves/attempts.py:1 node/saves/unclosed.py:1
         node/capture/streams/note_files.py:3 storage/blobstore/own_removals.py:2
         node/agent/recovery/recloning.py:1 storage/checkouts.py:1
+        storage/blobstore/member_locks.py:2 storage/blobstore/lock_scope.py:1
     """,
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -10,6 +11,7 @@ from protocol.effects import ClaimFiles, Index, ListPrivate, LookForMark, Mark, 
 from protocol.events import Indexed, MarkSeen, PrivateListed
 from protocol.names import OWN_FOLDER
 from protocol.values import Place, State
+from storage.blobstore.lock_scope import LockTest
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
 
 INDEX_SECONDS = 3.0  # between checks for a file that a shared-root peer has published
 INDEX_POLLS = 25  # in total longer than an NFS client caches a directory
+LOCK_TEST_SECONDS = 1.0
+LOCK_TEST_POLLS = 90  # likewise
 
 
 def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Index | ListPrivate) -> None:
@@ -45,6 +49,21 @@ async def _look_for_mark(context: AgentContext, effect: LookForMark) -> None:
     with suppress(StoreError):
         found = await context.in_thread(context.blobstore.root_peers.sees_mark, effect.peer, effect.nonce)
     context.post(MarkSeen(effect.peer, effect.nonce, found))
+    if found:
+        await _test_locks(context, LockTest(context.store, context.core.root_peers.nonce, effect.peer, effect.nonce))
+
+
+async def _test_locks(context: AgentContext, test: LockTest) -> None:
+    """Hold our lock for as long as the peer may need to find our marker, and test the peer's lock meanwhile."""
+    is_examined = False
+    try:
+        with suppress(OSError):
+            await context.in_thread(test.begin)
+            for _ in range(LOCK_TEST_POLLS):
+                is_examined = is_examined or await context.in_thread(test.examine)
+                await asyncio.sleep(LOCK_TEST_SECONDS)
+    finally:
+        threading.Thread(target=test.end, daemon=True).start()  # a stalled mount must not delay the agent's exit
 
 
 async def _index(context: AgentContext, effect: Index) -> None:

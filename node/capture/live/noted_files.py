@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 from node.base.files.stability import log_identity
 from node.base.host.atomic_files import fsync_folder
 from node.capture.live.occupied_paths import OccupiedPaths
+from node.capture.live.replacements import Replacements
 from node.capture.live.replica_notes import NOTES_FOLDER, ChangedByUserError, InUseError, Note, Notes, Signature
 from node.capture.live.stored_pages import content_of, open_copy_of
 from node.capture.root.cut_replicas import is_part_of
@@ -34,7 +35,6 @@ from protocol.fleet import Fleet
 from protocol.replication.lineage import SMALL_BYTES_MAX
 from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Record
 from storage.blobstore.blobstore import BlobStore
-from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import hash_file
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import checked_parts, walk
@@ -61,6 +61,7 @@ class NoUpdate(Enum):
     IN_USE = auto()  # a search of this process or a user's transaction has the database; a later update may succeed
     CHANGED_BY_USER = auto()  # the file now belongs to a user, so the next update creates another one
     DELETED_BY_USER = auto()
+    TOO_SOON = auto()  # the replica is replaced as a whole, and the pause after its last copy has not ended
     CUT_SHORT = auto()  # the file was removed, so a later update creates it again
 
 
@@ -73,7 +74,8 @@ class NotedFiles:
         self._fleet = fleet
         self._root = blobstore.store.root
         self._is_shared = False  # programs on other hosts may read the files
-        self._notes = Notes(blobstore.store.own / NOTES_FOLDER, blobstore.store.spare_notes)
+        self._notes = Notes(blobstore.store.own / NOTES_FOLDER, blobstore.store.spare_notes, self._confirm_lock)
+        self.replacements = Replacements(blobstore)
         self._occupied = OccupiedPaths(self._root, fleet)
         self.on_deleted: Callable[[Note], None] = lambda note: None  # a user has deleted or renamed a replica
         # These are by name.
@@ -98,10 +100,21 @@ class NotedFiles:
     @contextmanager
     def _locked(self, stream: str) -> Iterator[None]:
         """Exclude other threads and the other nodes of a shared root from a replica. Its note is then current."""
-        with self._lock_of(stream), Claims(self._blobstore.store, FileLayer()).locked(stream):
-            if self._blobstore.store.shared:
+        with self._lock_of(stream):
+            if not self._blobstore.store.shared:
+                yield
+                return
+            with self._blobstore.store.locked(stream):
                 self._notes.reload(stream)
-            yield
+                if note := self.notes.get(stream):
+                    with suppress(OSError):  # an NFS client may still resolve the path to a replaced file
+                        os.close(os.open((self._root / note.path).parent, os.O_RDONLY | os.O_DIRECTORY))
+                yield
+
+    def _confirm_lock(self, stream: str) -> None:
+        """Every change of a replica begins and ends with a change of its note, which needs the lock."""
+        if self._blobstore.store.shared:
+            self._blobstore.store.member_locks.confirm(stream)
 
     def _resolve(self, path: str, create_folders: bool = False) -> Path:
         """Return the absolute form of a path below the root. Raise if a symlink on the way could lead outside."""
@@ -173,6 +186,7 @@ class NotedFiles:
         """Return the names whose files need `verify`. This costs two stats for each replica."""
         if self._blobstore.store.shared:
             self._notes.load()
+            self.replacements.sweep()
         return [note.stream for note in list(self.notes.values()) if not self._is_settled(note)]
 
     def _is_untouched(self, note: Note) -> bool:
@@ -231,12 +245,19 @@ class NotedFiles:
                 if error.found is not None and self._has_same_rows(error.found):
                     self._notes.save(error.found)
                     return NoUpdate.IN_USE  # the next update compares all pages, because the checksum is new
+                if self._blobstore.store.shared and self._notes.reload(stream) != note:
+                    return NoUpdate.IN_USE  # by a node of release 0.7.0, which takes other locks
                 self._forget(stream)
                 return NoUpdate.CHANGED_BY_USER
             except InUseError as error:
                 if not self._is_shared and _is_own_users(error.reader):
                     self._needs_wal.add(stream)
+                self.replacements.note_locked(stream)
                 return NoUpdate.IN_USE
+
+    def _has_dead_lock(self, note: Note) -> bool:
+        """Whether a dead host seems to have locked a database. NFS 3 keeps such a lock until that host reboots."""
+        return self.replacements.is_long_locked(note.stream) and self._occupied.is_locked_elsewhere(note.path)
 
     def _is_cut_short(self, note: Note) -> bool:
         """Whether a replica has only lost its end. It then has nothing of a user's, and must not become a version."""
@@ -277,6 +298,7 @@ class NotedFiles:
     def _forget(self, stream: str) -> None:
         self._records.pop(stream, None)
         self._needs_wal.discard(stream)
+        self.replacements.forget(stream)
         self._notes.delete(stream)
 
     def copy_to_store(self, stream: str) -> Accepted:
@@ -323,7 +345,8 @@ class NotedFiles:
         """Remove a verified replica. An open database stays, because its program could still commit to it."""
         self._verify(note)
         note = self.notes[note.stream]
-        if note.wal_bytes or (note.content == SQLITE and self._occupied.is_open(note.path)):
+        is_open = note.content == SQLITE and self._occupied.is_open(note.path)
+        if note.wal_bytes or (is_open and not self._has_dead_lock(note)):
             raise InUseError
         self._unlink(note, to_trash=to_trash)
         self._forget(note.stream)

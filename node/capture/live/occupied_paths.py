@@ -6,6 +6,7 @@ until the program has stopped reading it, but only for a limited time, because i
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.sqlite import locks
+from node.sqlite.header import HEADER_BYTES, is_wal_mode
 from node.sqlite.snapshot import try_exclusive_use
 from protocol.fleet import Fleet
 from storage.blobstore.leases import OpenState, hold_back_openers, writer_of
@@ -66,6 +68,21 @@ class OccupiedPaths:
         """Whether a program on this host has a file open, or one on any host has locked it."""
         return self._probe(path, lambda fd: locks.is_known_locked(fd, locks.SHARED) or not hold_back_openers(fd))
 
+    def is_reserved(self, path: str) -> bool:
+        """Whether a program has begun to write to a database that has a rollback journal."""
+        return self._probe(path, lambda fd: locks.is_known_locked(fd, locks.RESERVED))
+
+    def is_locked_here(self, path: str) -> bool:
+        """Whether a program on this host is reading a database, or is connected to it in WAL mode."""
+        return self._probe(path, lambda fd: locks.holder(fd, locks.SHARED)[1] > 0)
+
+    def is_locked_elsewhere(self, path: str) -> bool:
+        """Whether a reader or an agent on another host has locked a database, and no program is writing to it."""
+        return self._probe(path, _has_foreign_lock) and not self.is_reserved(path)
+
+    def is_in_wal_mode(self, path: str) -> bool:
+        return self._probe(path, lambda fd: is_wal_mode(os.pread(fd, HEADER_BYTES, 0)))
+
     def has_writer(self, path: str) -> bool:
         return self._probe(path, lambda fd: writer_of(fd) is OpenState.PRESENT)
 
@@ -86,6 +103,12 @@ class OccupiedPaths:
             with opened(FileLayer(), self._root / path, FILE_FLAGS) as fd:
                 return is_used(fd)
         return False
+
+
+def _has_foreign_lock(fd: int) -> bool:
+    """The kernel reports no positive process id for another host's lock (locks_translate_pid in fs/locks.c)."""
+    holders = (locks.holder(fd, locks.SHARED), locks.holder(fd, locks.PENDING))
+    return any(kind != fcntl.F_UNLCK and process <= 0 for kind, process in holders)
 
 
 def _has_only_unlocked_readers(fd: int) -> bool:

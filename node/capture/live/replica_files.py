@@ -20,6 +20,8 @@ from node.capture.live import marks
 from node.capture.live.noted_files import NotedFiles, NoUpdate, check_log
 from node.capture.live.replica_notes import ChangedByUserError, InUseError, Note, Signature
 from node.capture.live.stored_pages import content_of
+from node.sqlite import journal
+from node.sqlite.header import FORMAT_VERSIONS
 from protocol.clock import modified_ns
 from protocol.composites import position_of
 from protocol.fleet import Fleet
@@ -29,6 +31,7 @@ from protocol.values import Digest, Place, Record
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.file_io import TEMP_FILE_FLAGS, hash_file
+from storage.blobstore.lock_scope import LockScope, lock_scope
 from storage.blobstore.renames import move_into_place
 from storage.blobstore.safe_paths import place_of, signature_of
 from storage.errors import NoSpaceError, storage_errors
@@ -106,9 +109,44 @@ class ReplicaFiles(NotedFiles):
                 self._records[stream] = records
             if is_current:
                 return self._verify(note)
+            if note.content == SQLITE == marks.content_of(newest) and self._lacks_locks(note):
+                return self._replace_database(note, records, is_wanted)
             return self._update_in_place(note, records, is_wanted)
 
         return self._with_note(stream, work)
+
+    def _lacks_locks(self, note: Note) -> bool:
+        """Whether SQLite's locks cannot exclude a replica's readers from an update in place."""
+        return lock_scope(self._blobstore.store) is not LockScope.ALL_HOSTS or self._has_dead_lock(note)
+
+    def _replace_database(self, note: Note, records: Sequence[Record], is_wanted: bool) -> Path | NoUpdate:
+        """Rename a new file over a replica. A reader that has the old file open finishes its queries on that."""
+        if not self.replacements.is_due(note.stream):
+            return NoUpdate.TOO_SOON
+        self._prepare_replacement(note)
+        size = marks.file_bytes_of(records[-1])
+        self._require_space(size, is_wanted)
+        self.replacements.postpone(note.stream, size)
+        return self._write_new_file(records, note.path, replaced=self.notes[note.stream], is_read=True)
+
+    def _is_half_updated(self, note: Note) -> bool:
+        """Whether an agent died in an update, and its lock keeps SQLite from rolling that back."""
+        if note.updating and self._has_dead_lock(note):
+            journal_path = self._resolve(f"{note.path}-journal")
+            with suppress(FileNotFoundError), opened(FileLayer(), journal_path, FILE_FLAGS) as fd:
+                return journal.is_active(fd)
+        return False
+
+    def _prepare_replacement(self, note: Note) -> None:
+        """Raise if a user has changed a database, or could still commit to it after a rename.
+
+        SQLite refuses to begin a rollback journal for a file that was replaced, but does not check that in WAL mode.
+        """
+        if not self._is_half_updated(note):
+            self._verify(note)
+        has_wal = os.path.lexists(self._root / f"{note.path}-wal")
+        if self._occupied.is_reserved(note.path) or (has_wal and self._occupied.is_locked_here(note.path)):
+            raise InUseError
 
     def _update_in_place(self, note: Note, records: Sequence[Record], is_wanted: bool) -> Path | NoUpdate:
         """Write a snapshot's changes into the existing replica.
@@ -186,6 +224,7 @@ class ReplicaFiles(NotedFiles):
             if changes:
                 self._require_space(len(changes.others) * database.page_bytes, is_wanted=True)  # its log
                 database.lock()
+                self.replacements.note_unlocked(note.stream)
                 before = replace(note, checksum=checksum).finished(database.signature)
                 self._notes.save(replace(before, updating=True, next_checksum=next_checksum))
                 plain_file.apply(changes, content, database, self._stop, to_wal_mode=note.stream in self._needs_wal)
@@ -237,10 +276,13 @@ class ReplicaFiles(NotedFiles):
                 return True
         return False
 
-    def _write_new_file(self, records: Sequence[Record], path: str, replaced: Note | None = None) -> Path | NoUpdate:
+    def _write_new_file(
+        self, records: Sequence[Record], path: str, replaced: Note | None = None, *, is_read: bool = False
+    ) -> Path | NoUpdate:
         """Assemble a whole snapshot in a temp file, sync it, and rename it to a path.
 
-        It overwrites only our own earlier replica, and not a file that a user has put at the path meanwhile.
+        It overwrites only our own earlier replica, and not a file that a user has put at the path meanwhile. With
+        `is_read`, programs may be reading that replica, which is a database.
         """
         from node.capture.live import plain_file
 
@@ -250,23 +292,17 @@ class ReplicaFiles(NotedFiles):
                 plain_file.write_runs(content.runs(), fd, self._stop)
                 os.ftruncate(fd, content.size)
                 checksum = self._checksum_of(temp_path, fd) if content.description.content == SQLITE else None
+            if is_read and self._occupied.is_in_wal_mode(path):  # its readers would switch each new file again
+                os.pwrite(fd, b"\2\2", FORMAT_VERSIONS.start)
             set_mode(fd, _replica_mode(newest))
             note = _note_for(newest, path, checksum).finished(_finish_file(temp_path, fd, newest))
             destination = self._resolve(path, create_folders=True)
-            if replaced is not None:
-                self._verify(replaced)
-                if note.content == SQLITE and self._occupied.is_open(path):
-                    return NoUpdate.IN_USE  # its connection would use the new file's journal
-                self._remove_sidecars(self.notes[note.stream])
-            announced = replace(note, may_be_absent=True)
-            if replaced is not None and note.content != SQLITE:
-                announced = replace(
-                    replaced.finished(Signature.of(destination, os.lstat(destination))),
-                    next_file=[note.size, note.mtime_ns],
-                )
-            self._notes.save(announced)  # first, so that a scan never ingests the file
-            if replaced is None and not self._vacate(note):
-                return NoUpdate.NO_FREE_PATH
+            if replaced is None:
+                self._notes.save(replace(note, may_be_absent=True))  # first, so that a scan never ingests the file
+                if not self._vacate(note):
+                    return NoUpdate.NO_FREE_PATH
+            else:
+                self._announce_successor(note, destination, is_read)
             try:
                 move_into_place(FileLayer(), temp_path, destination, replaces=replaced is not None)
             except FileExistsError:
@@ -276,7 +312,29 @@ class ReplicaFiles(NotedFiles):
         self._notes.save(note)
         self._note_applied(records)
         self._occupied.forget(path)
+        self.replacements.note_unlocked(note.stream)
         return destination
+
+    def _announce_successor(self, successor: Note, path: Path, is_read: bool) -> None:
+        """Check a replica just before the rename, and note that either it or its successor is ours."""
+        stream = successor.stream
+        if is_read:
+            self._prepare_replacement(self.notes[stream])
+            self.replacements.keep(path)
+        else:
+            self._verify(self.notes[stream])
+            if successor.content == SQLITE and self._occupied.is_open(successor.path):
+                raise InUseError  # its connection would use the new file's journal
+            self._remove_sidecars(self.notes[stream])
+        note = self.notes[stream]
+        if successor.content != SQLITE:
+            note = note.finished(Signature.of(path, os.lstat(path)))
+        is_torn = self._is_half_updated(note)
+        next_file = [successor.size, successor.mtime_ns]
+        self._notes.save(replace(note, next_file=next_file, next_checksum=successor.checksum, may_be_absent=is_torn))
+        if is_torn:  # no reader may find the old file without its journal, or the new file with it
+            path.unlink()
+            Path(f"{path}-journal").unlink()
 
     def _vacate(self, note: Note) -> bool:
         """Return whether a new replica's path is free, after setting a changed file aside. If not, forget the note."""

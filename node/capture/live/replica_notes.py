@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -73,7 +74,7 @@ class Note:
     updating: bool = False  # the file may have any size and mtime
     next_checksum: int | None = None  # while updating: a database's checksum after the update
     size_max: int = 0  # while updating: the larger of a log's sizes before and after
-    next_file: list[int] | None = None  # while a log is replaced: the size and mtime of the new file
+    next_file: list[int] | None = None  # while the file is replaced: the size and mtime of the new file
     counter: int = 0  # while a release up to 0.5.0 was updating: a database's change counter before the update
 
     @property
@@ -98,9 +99,15 @@ class Note:
 
 
 class Notes:
-    """The notes of one root. The methods block and are thread-safe. Any thread may read the two tables."""
+    """The notes of one root. The methods block and are thread-safe. Any thread may read the two tables.
 
-    def __init__(self, folder: Path, spares: Path | None = None) -> None:
+    `before_change` gets the name of each note that is about to be saved or deleted, and may raise.
+    """
+
+    def __init__(
+        self, folder: Path, spares: Path | None = None, before_change: Callable[[str], None] = lambda stream: None
+    ) -> None:
+        self._before_change = before_change
         self._files = NoteFiles(folder, spares)
         self._folder = folder
         self._lock = threading.Lock()
@@ -117,21 +124,24 @@ class Notes:
             self.by_stream = {note.stream: note for note in notes}
             self.by_path = {note.path: note for note in notes}
 
-    def reload(self, stream: str) -> None:
+    def reload(self, stream: str) -> Note | None:
         """Read one note again, because another node of a shared root may have written it."""
         with suppress(OSError):
             os.close(os.open(self._folder, os.O_RDONLY))  # prompts an NFS client to refresh its cache
         with self._lock:
             self._remember(stream, _read(self._file(stream)))
+            return self.by_stream.get(stream)
 
     def save(self, note: Note) -> None:
         """Make a note current, and store it atomically so that the file is still known as ours after a restart."""
+        self._before_change(note.stream)
         with self._lock:
             self._remember(note.stream, note)
             self._files.save(self._file(note.stream).name, _encode(note), 0o644)
 
     def delete(self, stream: str) -> None:
         """Delete a note. Any file at its path then belongs to a user."""
+        self._before_change(stream)
         with self._lock:
             self._remember(stream, None)
             self._files.delete(self._file(stream).name)

@@ -31,7 +31,7 @@ from protocol.replication.lineage import is_database, is_small_database, kept_la
 from protocol.replication.path_rule import aged_parents
 from protocol.retention import live_expiry
 from protocol.streams import pruning
-from protocol.values import NO_DIGEST, RENAMED_MARK, Batch, Digest, Place, Record, State
+from protocol.values import NO_DIGEST, RENAMED_MARK, Batch, Digest, NodeId, Place, Record, State
 from storage.blobstore.removal import remove_empty_folders
 from storage.errors import StoreError
 from storage.segments.format import SQLITE
@@ -54,6 +54,7 @@ TAKEN_OVER = "the file now follows the snapshots of its stream"
 OBSTACLES = {
     NoUpdate.NO_FREE_PATH: Reason(Code.CONFLICT, "a changed or foreign file has its path; close, move or delete that"),
     NoUpdate.IN_USE: Reason(Code.FILE_IN_USE, "a program has locked the database; end its transaction or close it"),
+    NoUpdate.TOO_SOON: Reason(Code.QUEUED, "it is copied for each update, because locks may not reach other hosts"),
     NoUpdate.CHANGED_BY_USER: Reason(Code.CONFLICT, "a program has changed the replica, so spore builds a new one"),
 }
 
@@ -210,6 +211,8 @@ class Replicas(Assembler):
         config_hash = context.fleet.hash
         is_fetching = True
         is_mixed = False
+        absent: set[NodeId] = set()
+        connected_at = context.loop.time() + GOSSIP_MS / 1000  # until then, live nodes look absent
         while True:
             names = list(self._expiring)
             self._expiring.clear()
@@ -226,6 +229,11 @@ class Replicas(Assembler):
                 names += [*self.files.notes, *await context.manifest.queries.held_databases()]
             if self.files.notes or context.store.shared:
                 names += await asyncio.to_thread(self.files.needing_attention)
+            if context.loop.time() > connected_at:
+                was_absent = absent
+                absent = context.core.root_peers.takeover.absent_nodes()
+                if absent - was_absent:
+                    self.files.replacements.suspect(list(self.files.notes))
             for name in names:
                 self.refresh_soon(name)
             await asyncio.sleep(max(CHECK_SECONDS, len(self.files.notes) / CHECKED_PER_SECOND))

@@ -35,13 +35,14 @@ def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory
     from node.commands.workflows.doctor.alerts import check_alerts, send_test
     from node.commands.workflows.doctor.checks import diagnose
     from node.commands.workflows.doctor.examination import examine
-    from node.commands.workflows.doctor.features import check_features
+    from node.commands.workflows.doctor.features import check_features, check_locks
 
     if test_alert:
         findings = [("alerts", send_test(folder or directory))]
     else:
         found = examine(folder or directory)
         findings = [*diagnose(found), *(("alerts", finding) for finding in check_alerts(found))]
+        findings += [("shared_root", finding) for finding in check_locks(found)]
         findings += [("features", finding) for finding in check_features(found, volume)]
     problems, warnings = (sum(finding.level == level for _, finding in findings) for level in ("problem", "warning"))
     if as_json:

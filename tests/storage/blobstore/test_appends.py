@@ -12,9 +12,7 @@ import pytest
 from node.base.host import inotify
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import APPENDED_MARK
-from storage.blobstore import claims
 from storage.blobstore.safe_paths import signature_of
-from storage.errors import FileChangingError
 from storage.files import FileLayer
 from tests.support.disks.blobstores import Bench, record_of, some_bytes
 from tests.support.disks.recording import FailingFiles, RecordingFiles, crash_states
@@ -143,13 +141,6 @@ def test_a_users_write_after_an_interrupted_append_stays(tmp_path, content):
     second.blobstore.appends.recover_all()
     assert (second.root / PATH).read_bytes() == content
     assert not second.blobstore.is_replica(PATH)
-
-
-def test_the_nodes_of_a_root_change_a_replica_in_turn(tmp_path, monkeypatch):
-    monkeypatch.setattr(claims, "LOCK_SECONDS_MAX", 0)
-    first, second = (claims.Claims(Bench(tmp_path, node=node, shared=True).store, FileLayer()) for node in "ab")
-    with first.locked(PATH), second.locked("other"), pytest.raises(FileChangingError), second.locked(PATH):
-        pass
 
 
 def test_an_earlier_replica_that_a_user_copies_back_is_the_users_file(tmp_path):

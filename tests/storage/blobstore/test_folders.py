@@ -18,7 +18,6 @@ from protocol.values import State
 from storage.archive.layout import ALIGNED_BYTES
 from storage.archive.tree import Tree, read_tree
 from storage.blobstore import trees
-from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskUsage
 from storage.blobstore.locations import Places
 from storage.errors import FileChangingError
@@ -457,11 +456,11 @@ def test_the_nodes_of_a_shared_root_publish_a_directory_in_turn(
     origin: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loser of a race would otherwise publish a second copy below `peers/`."""
-    monkeypatch.setattr("storage.blobstore.claims.LOCK_SECONDS_MAX", 0)
+    monkeypatch.setattr("storage.blobstore.member_locks.WAIT_SECONDS_MAX", 0)
     one, other = (Bench(tmp_path / "shared", node=node, shared=True) for node in ("one", "other"))
     write_folder(origin.root / PATH)
     record = bring(origin, one, origin.blobstore.accept_folder(PATH))
-    with Claims(other.blobstore.store, PlainFiles()).locked(PATH):
+    with other.blobstore.store.locked(PATH):
         assert one.blobstore.publish([Publication(record, PATH)]).failed
     one.publish(record, PATH)
     assert read_folder(one.root / PATH) == CHECKPOINT

@@ -31,6 +31,7 @@ from protocol.maintenance.recommendations import members_summary
 from protocol.placement.roles import role_notice, scope_notice
 from protocol.swim.claims import Standing
 from storage.blobstore.disk_space import DiskState
+from storage.blobstore.lock_scope import lock_scope
 from storage.snapshots.index import UNREADABLE_MAX
 
 if TYPE_CHECKING:
@@ -208,6 +209,7 @@ class StatusHandler:
             "uuid": store.uuid.hex(),
             "shared": store.shared,
             "mates": sorted(node for node, root_peer in root_peers.root_peers.items() if root_peer.seen),
+            "locks": lock_scope(store).value,
             "contradictions": list(root_peers.contradictions().values()),
             "changed": self.agent.absent_content.alert,
             "lacks_data": self.agent.absent_content.alert.code is Code.LOST,

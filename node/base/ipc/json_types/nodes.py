@@ -56,6 +56,7 @@ class StoreStatus(TypedDict):
     uuid: str
     shared: bool
     mates: list[str]  # the nodes that share this root
+    locks: NotRequired[str]  # the hosts that a file lock on the root excludes: `all_hosts`, `one_host` or `unknown`
     contradictions: list[str]  # differences from the hosts file
     changed: NotRequired[str]  # a message while the root is another one than before, or ""
     lacks_data: NotRequired[bool]  # the earlier root had the only copy of some data

@@ -11,6 +11,21 @@ from node.commands.workflows.doctor.examination import ANSWER_SECONDS, Examinati
 from node.config.local_host import root_of
 from protocol.names import OWN_FOLDER
 
+LOCK_DOUBTS = {  # by the root's `LockScope`
+    "one_host": "file locks on the root do not reach its other hosts",
+    "unknown": "file locks on the root are untested until an agent on a second host shares it",
+}
+
+
+def check_locks(found: Examination) -> list[Finding]:
+    """Report a shared root whose database replicas cannot be updated in place."""
+    doubt = LOCK_DOUBTS.get(found.status.get("store", {}).get("locks"))
+    if doubt is None:
+        return []
+    message = f"{doubt}, so each update copies a database replica, and an open connection gets no new rows"
+    remedy = "connect for each read, and use each of your own databases on one host; or mount the volume with locks"
+    return [Finding("warning", message, remedy)]
+
 
 def check_features(found: Examination, volume: Path | None) -> list[Finding]:
     """Probe `volume`, or else the node's root. A thread does that, because a stalled mount blocks its callers."""

@@ -15,16 +15,21 @@ from typing import Any
 
 import pytest
 
-from node.capture.live import marks, occupied_paths, plain_file, replica_files, transactions, wal_writer
+from node.capture.live import marks, occupied_paths, plain_file, replacements, replica_files, transactions, wal_writer
 from node.capture.live.noted_files import NoUpdate
 from node.capture.live.queries import open_snapshot
 from node.capture.live.replica_files import ReplicaFiles
 from node.capture.root.log_source import LogSource
+from node.sqlite import locks
 from node.sqlite.snapshot import SnapshotStoppedError, connect_at_rest
 from node.sqlite.source import DatabaseSource
 from protocol.composites import Position, index_name
 from protocol.fleet import Fleet, Kind
 from protocol.values import MODIFIED, SNAPSHOT_MARK, Record
+from storage.blobstore import member_locks
+from storage.blobstore.store import open_store
+from storage.errors import FileChangingError
+from storage.files import FileLayer
 from tests.support.components.live_files import Replicator, dump_of, program
 
 STREAM = "game/a/live.db"
@@ -107,7 +112,7 @@ def holder(request, tmp_path, monkeypatch):
             yield made
 
 
-def crash(*_):
+def crash(*_, **__):
     raise SnapshotStoppedError("killed")
 
 
@@ -479,3 +484,167 @@ def test_an_expired_replica_stays_in_the_trash_as_long_as_other_expired_content(
     holder.blobstore.trash = SimpleNamespace(move_in=lambda dropped, path: reasons.append(dropped.reason))
     holder.files.remove(STREAM, to_trash=True)
     assert reasons == [reason]
+
+
+# --- shared roots ---
+
+
+@pytest.fixture
+def shared(holder, monkeypatch):
+    """A holder on a shared root, which replaces files without a pause and takes any lock for a long one."""
+    monkeypatch.setattr(replacements, "BYTES_PER_SECOND", 1e18)
+    monkeypatch.setattr(replacements, "DEAD_LOCK_SECONDS", 0)
+    holder.blobstore.store = open_store(holder.blobstore.store.root, "d", FileLayer(), shared=True)
+    holder.restart()
+    return holder
+
+
+@pytest.fixture
+def lockless(shared):
+    shared.blobstore.store.lock_tests["e"] = False
+    return shared
+
+
+def replaced_files(holder):
+    return list((holder.blobstore.store.own / replacements.FOLDER).glob("*"))
+
+
+def lock_from_another_host(holder, *ranges, is_reader=False):
+    """Like another host's lock, that of an open file description has no process id."""
+    file = holder.path.open("r+b")
+    assert all(locks.try_lock(file.fileno(), each, shared=is_reader) for each in ranges)
+    return file
+
+
+def test_with_locks_a_shared_replica_is_updated_in_place(shared):
+    shared.reader.run("dump")
+    assert shared.update() == shared.path
+    assert shared.is_current(0)
+    assert replaced_files(shared) == []
+
+
+def test_without_locks_no_update_writes_to_a_file_that_a_program_reads(lockless):
+    with lockless.path.open("rb") as reader:
+        before = reader.read()
+        assert lockless.update(fill(50)) == lockless.path
+        assert os.pread(reader.fileno(), 2 * len(before), 0) == before
+        assert os.fstat(reader.fileno()).st_nlink == 1  # an NFS server would otherwise delete it
+    assert lockless.is_current()
+    assert os.listdir(lockless.path.parent) == ["live.db"]
+
+
+def test_a_scan_does_not_delay_a_replacement(lockless):
+    lockless.reader.run(SCAN)
+    before = lockless.writer.run("dump")
+    assert lockless.update() == lockless.path
+    assert lockless.reader.run("dump") == before
+    assert lockless.is_current()
+
+
+@pytest.mark.parametrize("use", [f"BEGIN; {EDIT}", WAL], ids=["writing", "wal"])
+def test_a_replica_to_which_a_program_could_still_commit_is_not_replaced(lockless, use):
+    lockless.reader.run(use)
+    assert lockless.update() is NoUpdate.IN_USE
+    lockless.reader.run("close")
+    assert lockless.update() == lockless.path
+    assert lockless.reader.run("PRAGMA journal_mode", 9) == [["wal" if use == WAL else "delete"]]
+    assert lockless.is_current()
+
+
+def test_an_edit_during_the_copy_is_not_replaced(lockless, monkeypatch):
+    dumps = []
+    write_runs = plain_file.write_runs
+    monkeypatch.setattr(
+        plain_file, "write_runs", lambda *it: (write_runs(*it), dumps.append(lockless.commit_as_user()))
+    )
+    assert lockless.update() is NoUpdate.CHANGED_BY_USER
+    assert [dump_of(lockless.path)] == dumps
+
+
+@pytest.mark.parametrize("step", ["move_into_place", "fsync_folder"])
+def test_either_file_is_ours_after_a_crash_in_a_replacement(lockless, monkeypatch, step):
+    with monkeypatch.context() as patch, pytest.raises(SnapshotStoppedError):  # noqa: PT012
+        patch.setattr(replica_files, step, crash)
+        lockless.update(fill(50))
+    lockless.restart()
+    assert lockless.files.recognizes(PATH)
+    assert lockless.update() == lockless.path
+    assert lockless.is_current()
+
+
+def test_replacements_pause_by_their_size_and_old_files_are_deleted_later(lockless, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: clock.now, time=lambda: clock.now, now=1000.0)
+    monkeypatch.setattr(replacements, "time", clock)
+    monkeypatch.setattr(replacements, "BYTES_PER_SECOND", 100)
+    monkeypatch.setattr(marks, "file_bytes_of", lambda record: 5000)
+    assert lockless.update() == lockless.path
+    clock.now += 49
+    assert lockless.update() is NoUpdate.TOO_SOON
+    clock.now += 1
+    assert lockless.update() == lockless.path
+    clock.now += replacements.KEPT_SECONDS - 1
+    lockless.files.needing_attention()
+    assert len(replaced_files(lockless)) == 1
+    lockless.blobstore.space.can_spare = lambda size: False
+    clock.now += replacements.SWEEP_SECONDS
+    monkeypatch.setattr(replacements, "KEPT_SECONDS", 1e9)
+    lockless.files.needing_attention()
+    assert replaced_files(lockless) == []
+
+
+@pytest.mark.parametrize("is_reader", [True, False])
+def test_a_replica_is_replaced_under_a_lock_only_after_a_node_has_gone(shared, is_reader):
+    with lock_from_another_host(shared, locks.SHARED, is_reader=is_reader):
+        assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
+        shared.files.replacements.suspect([STREAM])
+        assert [shared.update(), shared.update()] == [NoUpdate.IN_USE, shared.path]
+        assert shared.is_current()
+    with lock_from_another_host(shared, locks.SHARED, is_reader=True):  # the dead host has never had this file
+        assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
+
+
+def test_a_live_program_keeps_its_file_after_a_node_has_gone(shared):
+    shared.files.replacements.suspect([STREAM])
+    shared.reader.run(SCAN)
+    assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
+    shared.reader.run("COMMIT")
+    with lock_from_another_host(shared, locks.RESERVED, locks.SHARED):
+        assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
+
+
+def test_a_dead_hosts_half_update_is_replaced_with_its_journal(shared, monkeypatch):
+    with monkeypatch.context() as patch, pytest.raises(SnapshotStoppedError):  # noqa: PT012
+        patch.setattr(transactions, "_recover", lambda path: True)
+        patch.setattr(transactions.os, "ftruncate", crash)
+        shared.update(f"{EDIT}; {fill(50)}")
+    shared.restart()
+    shared.files.replacements.suspect([STREAM])
+    with lock_from_another_host(shared, locks.PENDING, locks.SHARED):
+        assert [shared.update(), shared.update()] == [NoUpdate.IN_USE, shared.path]
+        assert os.listdir(shared.path.parent) == ["live.db"]
+        assert shared.is_current()
+
+
+def test_a_dead_hosts_lock_does_not_keep_a_deleted_replica(shared):
+    shared.files.replacements.suspect([STREAM])
+    with lock_from_another_host(shared, locks.SHARED, is_reader=True):
+        assert shared.files.remove(STREAM, to_trash=False) is NoUpdate.IN_USE
+        assert shared.files.remove(STREAM, to_trash=False) is NoUpdate.NOT_KEPT
+    assert not shared.path.exists()
+
+
+def test_a_node_that_has_lost_its_lock_replaces_nothing(lockless, monkeypatch):
+    monkeypatch.setattr(member_locks, "WAIT_SECONDS_MAX", 0)
+    monkeypatch.setattr(member_locks, "ABANDONED_SECONDS", 0)
+    other = open_store(lockless.blobstore.store.root, "e", FileLayer(), shared=True)
+    before = lockless.path.read_bytes()
+    write_runs = plain_file.write_runs
+
+    def write_while_frozen(*arguments):
+        with other.locked(STREAM):
+            write_runs(*arguments)
+
+    monkeypatch.setattr(plain_file, "write_runs", write_while_frozen)
+    with pytest.raises(FileChangingError):
+        lockless.update()
+    assert lockless.path.read_bytes() == before
