@@ -252,6 +252,7 @@ class FolderSpool:
             place, target = self.trees.existing(hashed.digest, hashed.size), self.trees.store.root / relpath
             if place is None:
                 self.private.note_unshared(relpath)
+                self.trees.places.expect([relpath])
             large = (entry.path for entry in tree.listing.entries if entry.size >= COPIED_BYTES)
             if place is None or any(self.private.is_linked(target / path) for path in large):
                 if place is None or not self._exchanged(temp_file, target):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from protocol.collector.snapshots import ManifestRows
@@ -69,7 +69,8 @@ class Places:
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
         self.is_read_only: Callable[[str], bool] = lambda path: False  # `vacate` applies to such a guest's path too
         self.vacate: Callable[[str], bool] = lambda path: False  # sets aside a file in a `replicas` directory
-        self.on_private: Callable[[str], None] = _nothing  # gets each uncommitted path in `.spore/`
+        # Gets each uncommitted path in `.spore/`, and whether a note of it must be durable.
+        self.on_private: Callable[[Collection[str], bool], None] = lambda paths, is_durable: None
 
     def of(self, digest: Digest) -> tuple[Place, ...]:
         """Return a digest's locations, committed ones first. An uncommitted entry overrides a committed one."""
@@ -115,10 +116,15 @@ class Places:
             return place
         return self.prove(place) if looks_like(place, stamp) and place.digest != NO_DIGEST else None
 
+    def expect(self, paths: Collection[str]) -> None:
+        """Announce private files that may have no record yet. After a power cut, they would be unknown content."""
+        if paths:
+            self.on_private(paths, True)
+
     def remember(self, place: Place) -> Place | None:
         """Record an uncommitted location. Return the uncommitted location that it replaces, if any."""
         if place.private:
-            self.on_private(place.path)
+            self.on_private([place.path], False)
         else:
             self.own_removals.discard(place.path)
         with self._lock:

@@ -81,6 +81,7 @@ class PrivateFiles:
     def keep(self, temp_file: Path, fd: int, digest: Digest) -> PrivateCopy:
         """Durably turn an open temp file into a pinned private copy. Raises OSError."""
         self._files.fsync(fd)  # not fdatasync: the location records the mtime, which must be durable too
+        self._places.expect([self._store.private_path(digest)])
         place = self.adopt_temp_file(temp_file, digest, signature_of(self._files.fstat(fd)), pin=True)
         try:
             self.sync()

@@ -155,6 +155,8 @@ class Publisher:
                     self._guarded(job, lambda job: self._prepare(job, destinations, require_space))
             self._make_durable(_unfailed(jobs))
             self._make_space(_unfailed(jobs))
+            new_private = (job for job in _unfailed(jobs) if job.relpath is None and job.place is None)
+            self._places.expect([self._store.private_path(job.record.digest) for job in new_private])
             with turn:
                 for job in _unfailed(jobs):
                     self._guarded(job, self._name)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from itertools import chain, count
 
 from node.agent.enrollment.membership import Membership
+from node.agent.recovery.leftovers import DEPARTURES, append_note
 from node.base.files.budget import Budget
 from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.reader import catalog
@@ -34,7 +35,7 @@ from storage.manifest.manifest import START
 STREAM_RECORDS = (f"{INDEX_KIND}/", f"{PART_KIND}/", f"{RETIRED}/", f"{HELD}/", f"{DELETED}/", LEASES)
 PAGE_ROWS = 200  # encoded at once on the event loop: a few milliseconds
 APPEND_SECONDS_MAX = 0.25  # that a commit waits for its lines
-ANNOUNCE_SECONDS_MAX = 2.0  # that a commit waits for the announcement of its removals
+ANNOUNCE_SECONDS_MAX = 0.25  # that a commit waits for the sync of its removals, before it notes them elsewhere
 SYNC_SECONDS = 1.0  # between syncs; the manifest has the same rows on disk meanwhile
 GROWTH_BYTES_MIN = 1 << 20  # a journal is rewritten once it has doubled, and has grown by this much
 LINES_PER_FILE_MAX = 3  # a stored file needs two lines, so up to this many, a rewrite would save little
@@ -67,6 +68,9 @@ class CatalogKeeper:
         self._appending = asyncio.Lock()
         self._append_task: asyncio.Task[None] | None = None
         self._hung_task: asyncio.Task[None] | None = None  # no further commit waits for this append
+        self._announced = 0  # counts the announcements of removals
+        self._synced = 0  # the last one that the journal has on disk
+        self._has_departures = False  # the data directory has a note of removals
         self._changed = asyncio.Event()
 
     async def open(self, membership: Membership) -> None:
@@ -104,17 +108,29 @@ class CatalogKeeper:
         self._changed.set()
 
     async def announce(self, batches: Sequence[Batch]) -> None:
-        """Name the private files that a commit will drop. A crash before `describe` would look like a rollback."""
+        """Durably name the private files that a commit will drop. A crash would otherwise look like a rollback.
+
+        The note in the data directory is only a fallback, because it would outlast a real rollback of the root.
+        """
         forgotten = (path for batch in batches for path in batch.forget_places)
         paths = [path for path in forgotten if path.startswith(f"{OWN_FOLDER}/") and not is_held(path)]
         if not (paths and self._name):
             return
         self._waiting += [catalog.encode_line(next(self._serials), catalog.leaving_entry(path)) for path in paths]
+        self._announced += 1
         if self._append_task is None or self._append_task.done():
             self._append_task = asyncio.create_task(self._append_waiting())
         if self._append_task is not self._hung_task:
             _, pending = await asyncio.wait([self._append_task], timeout=ANNOUNCE_SECONDS_MAX)
             self._hung_task = next(iter(pending), None)
+        departures = self._context.directory / DEPARTURES
+        if self._synced < self._announced:
+            self._has_departures = True
+            await self._context.in_thread(append_note, departures, paths, True)
+        elif self._has_departures and self._is_whole and not self._is_stale:
+            self._has_departures = False
+            with suppress(OSError):
+                await self._context.in_thread(departures.unlink)
 
     async def describe(self, batches: Sequence[Batch]) -> None:
         """Append committed batches before the core acknowledges them."""
@@ -159,7 +175,11 @@ class CatalogKeeper:
             while self._waiting:
                 lines = self._waiting
                 self._waiting = []
+                announced = self._announced
                 await self._append(lines)
+                if self._synced < announced:
+                    await self._in_thread(self._sync, 1)
+                    self._synced = announced
         except DISK_ERRORS:  # the rewrite reports the error if it lasts
             self.invalidate()
         self._changed.set()

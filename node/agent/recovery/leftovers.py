@@ -4,7 +4,7 @@ A file is a leftover only if this manifest has handled it. Either its journal ha
 just before the unlink, or only `DIR/arrivals` names it, so it came just before the commit. Any other file may be the
 last copy. In particular, a root that was rolled back lists retired saves, and lacks those that replaced them.
 
-A removal is announced in the journal before its commit, so the journal has it whenever the manifest does.
+A removal is synced to the journal before its commit, or to `DIR/departures` while the root's disk fails or hangs.
 The removals in the intact journal of a lost manifest count too. Its arrivals do not: it may have committed them.
 """
 
@@ -14,9 +14,11 @@ import os
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.agent.recovery.copied_root import RootHashing
+from node.base.host.atomic_files import fsync_folder
 from node.reader.catalog import read_journal
 from protocol import shell
 from protocol.clock import HybridClock
@@ -33,7 +35,28 @@ if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
 ARRIVALS = "arrivals"
-ARRIVALS_BYTES_MAX = 1 << 20  # 12,000 paths; only those of the last seconds matter
+DEPARTURES = "departures"
+NOTE_BYTES_MAX = 1 << 20  # 12,000 paths; only those of the last seconds matter
+
+
+def append_note(note: Path, paths: Collection[str], is_durable: bool) -> None:
+    """Append paths to a note in the data directory. Blocks. A path that is lost only keeps its file."""
+    with suppress(OSError), open(note, "a", opener=partial(os.open, mode=0o600)) as file:
+        size_bytes = file.tell()
+        if size_bytes > NOTE_BYTES_MAX:
+            file.truncate(0)
+        file.write("".join(f"{path}\n" for path in paths))
+        file.flush()
+        if is_durable:
+            os.fdatasync(file.fileno())
+        if not size_bytes:
+            fsync_folder(note.parent)
+
+
+def _read_note(note: Path) -> list[str]:
+    with suppress(OSError):
+        return note.read_text(errors="replace").splitlines()
+    return []
 
 
 class Leftovers:
@@ -42,13 +65,11 @@ class Leftovers:
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._arrivals = context.directory / ARRIVALS
+        self._departures = context.directory / DEPARTURES
 
-    def note_arrival(self, path: str) -> None:
-        """Note a private file whose location is not committed yet. A note that is lost only keeps the file."""
-        with suppress(OSError), open(self._arrivals, "a", opener=partial(os.open, mode=0o600)) as file:
-            if file.tell() > ARRIVALS_BYTES_MAX:
-                file.truncate(0)
-            file.write(f"{path}\n")
+    def note_arrival(self, paths: Collection[str], is_durable: bool) -> None:
+        """Note private files whose locations are not committed yet."""
+        append_note(self._arrivals, paths, is_durable)
 
     def resolve(self, journals: Collection[str], imported: Collection[str], logged: Collection[str]) -> list[Place]:
         """Remove the leftovers, except those that a record needs. Return their unverified locations.
@@ -74,8 +95,9 @@ class Leftovers:
                     )
             elif not (is_recorded or is_held(path)):
                 unknown += 1
-        with suppress(OSError):
-            self._arrivals.unlink()
+        for note in (self._arrivals, self._departures):
+            with suppress(OSError):
+                note.unlink()
         if unknown:
             adopt = shell.command("spore", "adopt", context.store.root)
             message = (
@@ -128,8 +150,8 @@ class Leftovers:
                 listed.difference_update(leaving)
             listed.update(path for path in journal.files if leaving.get(path, 0) <= journal.serials[path])
         if journals:
-            with suppress(OSError):
-                paths.update(self._arrivals.read_text(errors="replace").splitlines())
+            paths.update(_read_note(self._arrivals))
+            listed.difference_update(_read_note(self._departures))
         return paths - listed
 
     def _place(self, path: str, digest: Digest) -> Place:

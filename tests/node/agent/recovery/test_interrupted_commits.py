@@ -1,6 +1,9 @@
 """A crash around a commit leaves no stored file without a location, and a rollback of the root deletes none."""
 
 import asyncio
+import errno
+import os
+import threading
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
@@ -9,6 +12,7 @@ import pytest
 
 from node.agent.agent import Agent
 from node.agent.recovery import catalog
+from node.agent.recovery.leftovers import ARRIVALS, DEPARTURES
 from node.agent.verifier.root import unknown_content
 from node.cli.demo.local_fleet import LocalFleet
 from node.peers.pki.load_node import load_node
@@ -16,7 +20,6 @@ from protocol.effects import Publication
 from protocol.values import Batch, Holding, Rows
 from tests.support.clusters.agents import ROUTING
 from tests.support.disks.blobstores import record_of
-from tests.support.known_faults import known_fault
 
 CONTENT = b"an index"
 RECORD = record_of(CONTENT)
@@ -96,23 +99,62 @@ def test_a_removal_that_the_journal_has_missed(folder: Path, steps: str, is_kept
     asyncio.run(body())
 
 
-def test_a_power_cut_that_loses_the_announcement_leaves_no_unknown_file(folder: Path) -> None:
-    async def body() -> bool:
+@pytest.mark.parametrize("disk", ["works", "hangs", "fails"])
+def test_a_power_cut_after_a_removal_leaves_no_unknown_file(folder: Path, disk: str, monkeypatch) -> None:
+    async def body() -> None:
+        synced: dict[Path, bytes] = {}
+        released = threading.Event()
+
+        def fdatasync(fd: int) -> None:
+            if disk == "hangs":
+                released.wait()
+            elif disk == "fails":
+                raise OSError(errno.EIO, "the disk fails")
+            else:
+                path = Path(f"/proc/self/fd/{fd}").readlink()
+                synced[path] = path.read_bytes()
+
         async with recovered(folder) as agent:
             place = await publish(agent)
             arrival = [Batch(Rows(holdings=(Holding("a", agent.store.uuid, RECORD.digest, 1),)), (place,))]
             removal = [Batch(forget_records=(RECORD.key,), forget_places=(place.path,))]
             await agent.manifest.apply(arrival)
             await agent.catalog.describe(arrival)
-            journals = [path for path in (agent.store.root / ".spore/catalog").rglob("*") if path.is_file()]
-            synced = {path: path.read_bytes() for path in journals}
+            synced.update((path, path.read_bytes()) for path in (agent.store.root / ".spore/catalog").iterdir())
+            monkeypatch.setattr(agent.catalog._files, "fdatasync", fdatasync)
+            monkeypatch.setattr(catalog, "ANNOUNCE_SECONDS_MAX", 0.01 if disk == "hangs" else None)
             await agent.catalog.announce(removal)
             await agent.manifest.apply(removal)
+            assert (folder / DEPARTURES).exists() == (disk != "works")
+        released.set()
         for path, content in synced.items():
             path.write_bytes(content)
         async with recovered(folder) as agent:
-            return bool(unknown_content(agent))
+            assert not unknown_content(agent)
 
-    is_unknown = asyncio.run(body())
-    with known_fault("Not safe after a power cut"):
-        assert not is_unknown
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("source", ["ingested", "received"])
+def test_a_power_cut_before_the_first_record_leaves_no_unknown_file(folder: Path, source: str, monkeypatch) -> None:
+    async def body() -> None:
+        synced = {folder / ARRIVALS: b""}
+
+        def fdatasync(fd: int) -> None:
+            path = Path(f"/proc/self/fd/{fd}").readlink()
+            if path in synced:
+                synced[path] = path.read_bytes()
+
+        monkeypatch.setattr(os, "fdatasync", fdatasync)
+        async with recovered(folder) as agent:
+            if source == "ingested":
+                agent.blobstore.accept_as_file(CONTENT, 0o600)
+            else:
+                agent.blobstore._staging.arrive_small([(RECORD, CONTENT)], strict=True)
+                assert agent.blobstore.publish([Publication(RECORD, None)]).done
+        for path, content in synced.items():
+            path.write_bytes(content)
+        async with recovered(folder) as agent:
+            assert not unknown_content(agent)
+
+    asyncio.run(body())
