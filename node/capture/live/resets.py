@@ -6,6 +6,9 @@ A check shows only that a reset happened at some time since the rows were sample
 reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
 the sampled snapshot is kept as well. The copies share their segments.
 
+A power cut can undo or tear the writes of a program that sets `synchronous=OFF`. If the database comes back damaged or
+with fewer rows, its last snapshot is kept in the same way.
+
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
 
@@ -19,9 +22,12 @@ from typing import NamedTuple
 from node.capture.context.context import AgentContext
 from node.capture.live import marks
 from node.capture.live.tracker import RowComparison, Tracker
+from node.capture.root.power_cut import has_crashed_since
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
+from node.sqlite.header import used_meta
 from node.sqlite.reset_detection import RESETS_MAX, ResetCheck, label_of
 from protocol import shell
+from protocol.clock import modified_ns
 from protocol.composites import AFTER, NEEDS, Meta
 from protocol.effects import Report
 from protocol.errors import Code, Reason, SporeError
@@ -71,6 +77,7 @@ class ResetGuard:
         self._check_due_at = 0.0
         self._logged: dict[str, list[rewrites.Rewrite]] = {}  # by field, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
+        self._before_crash: Record | None = None  # the last snapshot, until it has been compared with the file
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it.
@@ -81,6 +88,8 @@ class ResetGuard:
         versions = filter(core.acceptance.lineages.knows, core.ctx.versions(self._name)[:1] if parent else ())
         self._sampled = next((state for state in (*snapshots, *versions) if text_in(state.meta, NOTE)), None)
         self._candidates.before_replacement = self._candidates.before_replacement or parent
+        is_from_before_crash = parent is not None and has_crashed_since(self._context.manifest, modified_ns(parent))
+        self._before_crash = parent if is_from_before_crash else None
 
     def note_changes(self, tracker: Tracker, head: Record | None) -> None:
         """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
@@ -112,7 +121,7 @@ class ResetGuard:
     def rewrite_marks(self, tracker: Tracker, head: Record | None, file_meta: Meta) -> Meta:
         """Return the fields that keep the snapshots before large rewrites, whatever a check has concluded."""
         used_bytes = number_in(file_meta, USED) or 0
-        cells = tracker.capture.cells * used_bytes // max(1, tracker.saved_bytes)  # free pages may keep their cells
+        cells = _cells_in_use(tracker)
         meta: Meta = ((rewrites.CELLS, cells),)
         if head is None:
             return meta
@@ -177,6 +186,7 @@ class ResetGuard:
 
     async def repeat_failed_check(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
         """Repeat a check that had no result, because an unchanged database gets no snapshot that would do so."""
+        self._before_crash = None  # the file equals that snapshot
         if not self._has_failed or head is None:
             return
         if note := await self.check_if_due(tracker, threads, self._context.loop.time()):
@@ -200,6 +210,7 @@ class ResetGuard:
         check = await loop.run_in_executor(threads, tracker.check_reset, detector, sampled)
         self._check_due_at = now + _seconds_until_next_check(check)
         self._has_failed = check is None
+        await self._preserve_after_crash(tracker)
         if check is None:
             return ()
         if check.is_last:
@@ -215,6 +226,16 @@ class ResetGuard:
         self._candidates = _Candidates()
         return check.note
 
+    async def _preserve_after_crash(self, tracker: Tracker) -> None:
+        """Keep the last snapshot before a crash of the machine, if the database is now damaged or has fewer rows."""
+        before = self._before_crash
+        if before is None:
+            return
+        has_lost_rows = _cells_in_use(tracker) < (number_in(before.meta, rewrites.CELLS) or 0)
+        is_intact = tracker.damage is None and not has_lost_rows
+        if is_intact or await self._preserve(before, "has lost data in a crash"):
+            self._before_crash = None
+
     def _unchecked(self) -> list[Record]:
         """Return the sampled snapshot and the candidates, except those that a user has deleted."""
         by_key = {state.key: state for state in (self._sampled, *self._candidates.snapshots()) if state}
@@ -226,7 +247,7 @@ class ResetGuard:
         results = [await self._preserve(snapshot) for snapshot in newest_first]
         return all(results)
 
-    async def _preserve(self, snapshot: Record) -> bool:
+    async def _preserve(self, snapshot: Record, event: str = "was recreated") -> bool:
         """Record the snapshot before a reset under a new name, and log the result. Return whether that succeeded.
 
         Pruning of the old name would otherwise drop the only snapshots that have the old database's rows.
@@ -241,12 +262,18 @@ class ResetGuard:
         try:
             copy = await copy_under_new_name(self._context, snapshot, label)
         except SporeError as error:  # the next check tries again, and until then the history keeps the old content
-            self._context.report(Report("warning", "snapshot_failed", f"{self._path} was recreated, but {error}"))
+            self._context.report(Report("warning", "snapshot_failed", f"{self._path} {event}, but {error}"))
             return False
         self._preserved.append(_Preserved(snapshot, copy))
-        message = f"{self._name} was recreated; its previous content is kept as {called(copy.name)}"
+        message = f"{self._name} {event}; its previous content is kept as {called(copy.name)}"
         self._context.report(Report("warning", "begun_anew", message))
         return True
+
+
+def _cells_in_use(tracker: Tracker) -> int:
+    """Estimate the rows and index entries of the snapshot that was just read. Free pages may keep their cells."""
+    used_bytes = number_in(used_meta(tracker.capture.header, tracker.saved_bytes), USED) or 0
+    return tracker.capture.cells * used_bytes // max(1, tracker.saved_bytes)
 
 
 def _seconds_until_next_check(check: ResetCheck | None) -> float:

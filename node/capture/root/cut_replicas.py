@@ -1,4 +1,4 @@
-"""Recognizes a replica that was merely cut short, by comparing the remaining bytes with a peer's copy.
+"""Recognizes a file that a power cut has left short, and a replica whose remaining bytes equal a peer's copy.
 
 With a new modification time, a program may have done that and may go on writing. The file therefore stays at its path,
 and is withheld like any cut-off file (`protocol.replication.withholding`).
@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
 from node.capture.root.context import IngestContext
+from node.capture.root.power_cut import has_crashed_since
 from node.sqlite.snapshot import close_between_copies
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import modified_ns
@@ -27,13 +28,16 @@ from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import open_below
 from storage.files import FileLayer
 
+PAGE_BYTES = 4096  # the kernel writes whole pages back, or multiples of them
 FETCH_SECONDS_MAX = 10.0  # the file is unprotected meanwhile
 FETCH_BYTES_MAX = 256 << 20  # a larger version would not arrive in that time
 
 
 async def cut_file_meta(ingestor: IngestContext, name: str, path: str, accepted: Accepted) -> Meta:
-    """Return `CUT_MARK` if a file has only the beginning of the replica that it was."""
+    """Return `CUT_MARK` if a file has only the beginning of the replica that it was, or a power cut has hit it."""
     replica = ingestor.blobstore.revalidator.shrunk.pop(path, None)
+    if _is_short_after_power_cut(ingestor, name, accepted):
+        return (CUT_MARK,)
     if replica is None or accepted.size >= replica.size:
         return ()
     version = next((each for each in ingestor.manifest.versions(name) if each.digest == replica.digest), None)
@@ -44,6 +48,18 @@ async def cut_file_meta(ingestor: IngestContext, name: str, path: str, accepted:
     await asyncio.to_thread(ingestor.blobstore.revalidator.withdraw_if_present, replica, f"{path} has shrunk")
     is_cut = not accepted.size or await _matches(ingestor, version, {path: 0}, in_doubt=bool(compared))
     return (CUT_MARK,) if is_cut else ()
+
+
+def _is_short_after_power_cut(ingestor: IngestContext, name: str, accepted: Accepted) -> bool:
+    """Whether a file from before a crash is shorter than the version that it replaces, and ends with a page.
+
+    A file system may store a rename or a truncation before the new content. The file is then usually empty.
+    """
+    if accepted.size % PAGE_BYTES or accepted.place is None:
+        return False
+    if not has_crashed_since(ingestor.manifest, accepted.place.mtime_ns):
+        return False
+    return any(accepted.size < newest.size for newest in standing(ingestor.manifest.versions(name))[:1])
 
 
 async def cut_folder_meta(ingestor: IngestContext, name: str, path: str, tree: Tree) -> Meta:
