@@ -12,6 +12,7 @@ The lag of a game runs from its commit until its bytes are in a synced file of b
   reopen      WAL mode, closed after each game
   workers     processes that reconnect for each game; `reconnecting.py` describes the variants and the columns
   rate        commits per second at full speed, with and without agents
+  syncs       the cost of the agent's syncs of the source, for a writer with `synchronous=OFF`
   many        the memory of a node with 64 live databases
 """
 
@@ -231,6 +232,40 @@ def rate(asked):
     }
 
 
+def syncs(asked):
+    """Time each commit of a writer that never syncs, at 200 games a second, with and without an agent."""
+
+    def commit_seconds(player):
+        began, times = time.monotonic(), []
+        while time.monotonic() - began < 2:
+            before = time.perf_counter()
+            player.play()
+            times.append(time.perf_counter() - before)
+            time.sleep(0.005)
+        return times
+
+    with agents() as (fleet, _):
+        create(fleet.nodes["a"].root / PATH, asked.mib)
+        create(fleet.folder / "alone.db", asked.mib)
+        players = {"with": Player(fleet.nodes["a"].root / PATH), "without": Player(fleet.folder / "alone.db")}
+        for player in players.values():
+            player.database.execute("PRAGMA synchronous=OFF")
+        protected(fleet, players["with"])
+        os.sync()
+        times = {case: [] for case in players}
+        with stopped(fleet, "b", "c"):
+            for _ in range(max(3, int(asked.seconds / 6))):
+                for case, player in players.items():
+                    times[case] += commit_seconds(player)
+                    time.sleep(1)
+    figures = {}
+    for case, seconds in times.items():
+        figures[f"median ms {case}"] = 1000 * statistics.median(seconds)
+        figures[f"p99 ms {case}"] = 1000 * statistics.quantiles(seconds, n=100)[-1]
+        figures[f"worst ms {case}"] = 1000 * max(seconds)
+    return figures
+
+
 def many(asked):
     with agents() as (fleet, _), ExitStack() as stack:
         players = []
@@ -255,6 +290,7 @@ PARTS = {
     "truncate": {"spore": lambda asked: spore(asked, "TRUNCATE")},
     "reopen": {"spore": lambda asked: spore(asked, reopen=True)},
     "rate": {"spore": rate},
+    "syncs": {"spore": syncs},
     "many": {"spore": many},
 }
 

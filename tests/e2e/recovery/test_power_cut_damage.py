@@ -1,0 +1,86 @@
+"""Consumers keep their confirmed data if a crash has damaged writes that spore had no time to sync.
+
+A killed agent and files that are dated before the machine's boot stand for the crash.
+"""
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.clusters.agents import GENEROUS_SECONDS, holds, logged, running, started, written
+from tests.support.programs.self_play import create, marks_in
+
+pytestmark = pytest.mark.processes
+
+HOSTS = {"trainer": {"role": "training"}, "gpu": {}}
+KINDS = {
+    "model": {"paths": ["models/*"], "roles": ["training"]},
+    "game": {"paths": ["games/*.db"], "namespace": "node", "snapshot": "sqlite", "roles": ["training"]},
+}
+BEFORE_BOOT_SECONDS = 1_600_000_000
+
+
+def backdate(path: Path, seconds_later: int) -> None:
+    os.utime(path, (BEFORE_BOOT_SECONDS + seconds_later,) * 2)
+
+
+@pytest.mark.parametrize("has_crashed", [True, False], ids=["crash", "clean-stop"])
+def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_a_clean_stop(has_crashed):
+    with running(HOSTS, {"kinds": KINDS}) as fleet:
+        checksum = written(fleet, "gpu", "models/best.sha256", b"confirmed")
+        holds(fleet, "trainer", "models/best.sha256", b"confirmed")
+        if has_crashed:
+            fleet.kill("gpu")
+        else:
+            fleet.terminate("gpu")
+        checksum.write_bytes(b"")
+        backdate(checksum, 0)
+        started(fleet, "gpu")
+        fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+        if has_crashed:
+            logged(fleet, "gpu", "best.sha256", "is cut off")
+        holds(fleet, "trainer", "models/best.sha256", b"confirmed" if has_crashed else b"")
+
+
+@pytest.mark.parametrize("has_lost_rows", [True, False], ids=["older", "intact"])
+def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_trainer(tmp_path, has_lost_rows):
+    with running(HOSTS, {"kinds": KINDS}) as fleet:
+        path = fleet.nodes["gpu"].root / "games/play.db"
+
+        def play() -> None:
+            with closing(sqlite3.connect(path, isolation_level=None)) as database:
+                database.execute("INSERT INTO games(moves) VALUES (randomblob(2000))")
+
+        def replicas() -> list[Path]:
+            return list(fleet.nodes["trainer"].root.glob("peers/**/play*.db"))
+
+        def delivered() -> set[bytes]:
+            return {mark for replica in replicas() for mark in marks_in(replica)}
+
+        def deliver(games: set[bytes]) -> None:
+            fleet.until(lambda: games <= delivered(), "the trainer has the games", GENEROUS_SECONDS)
+
+        create(path, 1, "DELETE")
+        deliver(marks_in(path))
+        play()
+        deliver(marks_in(path))
+        older = path.read_bytes()
+        with closing(sqlite3.connect(tmp_path / "next.db", isolation_level=None)) as database:
+            (tmp_path / "next.db").write_bytes(older)
+            database.execute("INSERT INTO games(moves) VALUES (randomblob(2000)), (randomblob(2000))")
+        backdate(tmp_path / "next.db", 1)
+        (tmp_path / "next.db").rename(path)
+        confirmed = marks_in(path)
+        deliver(confirmed)
+        fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+
+        fleet.kill("gpu")
+        if has_lost_rows:
+            path.write_bytes(older)
+        play()
+        started(fleet, "gpu")
+        deliver(confirmed | marks_in(path))
+        assert len(replicas()) == 1 + has_lost_rows

@@ -1,0 +1,38 @@
+"""Mutants for power cuts: the syncs of a user's files, and the checks after a crash."""
+
+from __future__ import annotations
+
+from mutant import Mutant, caught_by
+
+HEADING = "Power cuts"
+
+POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
+    *caught_by(
+        HEADING,
+        "tests/node/capture/root/test_source_sync.py",
+        "node/capture/root",
+        ("does not sync a database's WAL", "source_sync", '(*SQLITE_LOGS, "")', '("",)'),
+        ("does not sync a renamed file's directory", "source_sync", ", check=self._sync_folder", ""),
+    ),
+    *caught_by(
+        HEADING,
+        "tests/stress/kernels/test_power_cuts.py",
+        "node/capture",
+        ("does not sync an ingested file", "root/ingestor", "sync_resolved(self.root, read)", "sync('', ())"),
+        ("does not sync a watched file", "watch/updater", "self.access.root, listing.touched,", "'', (),"),
+    ),
+    *caught_by(
+        HEADING,
+        "tests/e2e/recovery/test_power_cut_damage.py",
+        "node/capture",
+        ("publishes a file that a crash has emptied", "root/cut_replicas", "accepted.size < newest.size", "False"),
+        ("drops the rows that a crash has undone", "live/resets", " and not has_lost_rows", ""),
+    ),
+    *caught_by(
+        HEADING,
+        "tests/node/agent/recovery/test_interrupted_commits.py",
+        "node/agent/recovery",
+        ("does not sync the note of a new private file", "leftovers", "if is_durable:", "if False:"),
+        ("does not sync the announcement of a removal", "catalog", "if self._synced < announced:", "if False:"),
+    ),
+)

@@ -1,0 +1,103 @@
+"""The sync of a user's files covers their names and SQLite logs, is grouped, and does not delay a final flush."""
+
+import errno
+import os
+import threading
+from pathlib import Path
+
+import pytest
+
+from node.capture.root import source_sync
+from node.capture.root.source_sync import SYNC_EACH_MAX, SourceSync
+from storage.files import FileLayer
+from tests.support.disks.folders import write_folder
+
+
+class Disk(FileLayer):
+    """Lists the synced paths. Each sync waits for `is_ready`."""
+
+    def __init__(self, top: Path) -> None:
+        self.top = top
+        self.synced: list[str] = []
+        self.failing = ""
+        self.is_ready = threading.Event()
+        self.is_ready.set()
+        self.has_synced_top = threading.Event()
+
+    def fsync(self, fd: int) -> None:
+        self.is_ready.wait()
+        path = os.path.relpath(os.readlink(f"/proc/self/fd/{fd}"), self.top)
+        if path == self.failing:
+            raise OSError(errno.EIO, "the disk fails")
+        self.synced.append(path)
+        if path == ".":
+            self.has_synced_top.set()
+
+    def syncfs(self, fd: int) -> bool:
+        self.synced.append("all")
+        return True
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Disk:
+    return Disk(tmp_path)
+
+
+def test_a_database_is_synced_after_its_log_and_before_its_directories(disk: Disk) -> None:
+    write_folder(disk.top, {"a/b/play.db": b"", "a/b/play.db-wal": b"", "a/b/other": b""})
+    SourceSync(disk, lambda: False).sync(disk.top, ["a/b/play.db"])
+    assert disk.synced == ["a/b/play.db-wal", "a/b/play.db", ".", "a", "a/b"]
+
+
+def test_a_directory_is_synced_again_only_after_a_change(disk: Disk, monkeypatch) -> None:
+    monkeypatch.setattr(source_sync, "tick_of", lambda time_ns: -1)
+    write_folder(disk.top, {"a/log": b""})
+    sources = SourceSync(disk, lambda: False)
+    sources.sync(disk.top, ["a/log"])
+    disk.synced.clear()
+    sources.sync(disk.top, ["a/log"])
+    assert disk.synced == ["a/log"]
+
+    ctime_ns = (disk.top / "a").stat().st_ctime_ns
+    while (disk.top / "a").stat().st_ctime_ns == ctime_ns:
+        (disk.top / "a/new").touch()
+        (disk.top / "a/new").rename(disk.top / "a/log")
+    sources.sync(disk.top, ["a/log"])
+    assert disk.synced == ["a/log", "a/log", "a"]
+
+
+def test_many_files_share_one_sync(disk: Disk) -> None:
+    files = {f"{number}/file": b"" for number in range(SYNC_EACH_MAX + 1)}
+    SourceSync(disk, lambda: False).sync(write_folder(disk.top, files), files)
+    assert disk.synced == ["all"]
+
+
+def test_a_deleted_file_and_a_failed_sync_do_not_stop_the_others(disk: Disk) -> None:
+    write_folder(disk.top, {"bad": b"", "good": b""})
+    disk.failing = "bad"
+    SourceSync(disk, lambda: False).sync(disk.top, ["gone/file", "missing", "bad", "good"])
+    assert disk.synced == ["good", "."]
+
+
+@pytest.mark.parametrize("target", ["root/real/model", "outside/model"])
+def test_a_symlink_is_followed_only_on_request(disk: Disk, target: str) -> None:
+    write_folder(disk.top, {target: b"", "root/other": b""})
+    (disk.top / "root/latest").symlink_to(disk.top / target)
+    sources = SourceSync(disk, lambda: False)
+    sources.sync(disk.top / "root", ["latest"])
+    assert disk.synced == ["root"]
+    sources.sync_resolved(disk.top / "root", ["latest"])
+    assert target in disk.synced
+
+
+@pytest.mark.parametrize("flush", ["agent", "run"])
+def test_a_final_flush_does_not_wait_for_the_sync(disk: Disk, flush: str) -> None:
+    write_folder(disk.top, {"save": b""})
+    disk.is_ready.clear()
+    sources = SourceSync(disk, lambda: flush == "agent")
+    sources.sync(disk.top, ["save"], is_last=flush == "run")
+    sources.close()
+    assert disk.synced == []
+    disk.is_ready.set()
+    assert disk.has_synced_top.wait(60)
+    assert disk.synced == ["save", "."]
