@@ -12,6 +12,7 @@ from tests.stress.comparison.journal import DifferenceError, Journal
 from tests.stress.comparison.layout import SITES
 from tests.stress.comparison.programs import Programs
 from tests.stress.comparison.reference import Difference, Item, Reference
+from tests.stress.comparison.sites import Site
 
 pytestmark = [pytest.mark.ci, pytest.mark.system]
 FILE = "samples/a.dat"
@@ -21,7 +22,7 @@ LOG = "logs/a.jsonl"
 
 @pytest.fixture
 def reference(tmp_path: Path) -> Iterator[Reference]:
-    with closing(Reference(tmp_path / "plain", {site: tmp_path / site for site in SITES})) as made:
+    with closing(Reference(tmp_path / "plain", {site: Site(tmp_path / site) for site in SITES})) as made:
         made.items = {path: Item(path, "actor", exists=True, creations=1) for path in (FILE, DATABASE, LOG)}
         for programs in (made.plain, *made.sites.values()):
             programs.write_in_place(FILE, b"one")

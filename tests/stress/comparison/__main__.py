@@ -33,10 +33,18 @@ def main() -> int:
     parser.add_argument(
         "--released", nargs="+", default=[], choices=("learner", "holder"), help="these hosts run release 0.6.0"
     )
+    parser.add_argument(
+        "--nfs",
+        default="",
+        metavar="OPTIONS",
+        help="put the shared root on real NFS, mounted with these, as `vers=4.2`",
+    )
     options = parser.parse_args()
-    plan = Plan(options.rounds, options.timeout, options.default_intervals, options.guests, tuple(options.released))
+    released = tuple(options.released)
+    plan = Plan(options.rounds, options.timeout, options.default_intervals, options.guests, released, options.nfs)
     seeds = [seed for chosen in options.seeds for seed in chosen]
-    LocalFleet.popen = forkserver.popen
+    if not plan.nfs:  # the server would stay in the network of its first seed
+        LocalFleet.popen = forkserver.popen
     failed = []
     with ProcessPoolExecutor(options.jobs, get_context("fork"), die_with_the_parent) as pool:
         for future in as_completed([pool.submit(run, seed, plan) for seed in seeds]):

@@ -25,7 +25,9 @@ from tests.stress.comparison.layout import (
     Kind,
     Shape,
 )
+from tests.stress.comparison.nfs import NfsHosts
 from tests.stress.comparison.reference import Difference, Item
+from tests.stress.comparison.sites import Site
 from tests.support.clusters import released
 from tests.support.clusters.agents import lines
 from tests.support.clusters.guest_tokens import add_guest
@@ -60,12 +62,16 @@ class Cluster:
         common: Mapping[str, Any],
         database_host: str,
         has_guests: bool,
+        nfs: NfsHosts | None,
     ) -> None:
         self.database_host = database_host
+        self._nfs = nfs
         self.guests = GUEST_WRITES if has_guests else {}
         self.released: set[str] = set()  # the sites of the last release, whose programs only read
         self.rentals = {RENTAL, *self.guests}
         self.roots = {site: directory / "roots" / site for site in SITES}
+        if nfs:
+            self.roots[SHARED] = nfs.root
         hosts: dict[str, dict[str, Any]] = {}
         for host, site in SITE_OF.items():
             hosts[host] = {"provider": site, "role": ROLES[site], "root": str(self.roots[site])}
@@ -79,12 +85,21 @@ class Cluster:
         self.fleet = LocalFleet(directory / "agents", hosts, routing, {"kinds": kinds})
         self.fleet.prepare()
         for host, node in self.fleet.nodes.items():
-            hosts[host]["listen"] = f"127.0.0.1:{node.port}"
+            hosts[host]["listen"] = f"{nfs.address_of(host) if nfs else '127.0.0.1'}:{node.port}"
+            hosts[host].setdefault("address", hosts[host]["listen"])
         for node in self.fleet.nodes.values():
             (node.folder / HOSTS_FILE_NAME).write_text(self.fleet.hosts_file())
         for guest in self.guests:
             self._admit(guest)
+        self._remote_fleets = {host: nfs.fleet(self.fleet.nodes[host]) for host in SHARED_HOSTS} if nfs else {}
         self.down = list(SITE_OF)
+
+    def fleet_of(self, host: str) -> LocalFleet:
+        return self._remote_fleets.get(host, self.fleet)
+
+    def new_site(self, site: str) -> Site:
+        """On NFS, the shared root's programs run on `database_host`."""
+        return self._nfs.site(self.database_host) if self._nfs and site == SHARED else Site(self.roots[site])
 
     def _admit(self, guest: str) -> None:
         """Give a guest the rights of a real token. It cannot join, because the history begins before any agent runs."""
@@ -114,20 +129,33 @@ class Cluster:
     def close(self) -> None:
         """Kill the agents, so that the roots stay as the last comparison found them."""
         for host in SITE_OF:
-            self.fleet.kill(host)
+            self.fleet_of(host).kill(host)
+        self._fetch_logs()
+        if self._nfs:
+            (self.fleet.folder.parent / "roots" / f"{SHARED}.txt").write_text(self._nfs.list_root())
+
+    def _fetch_logs(self) -> None:
+        if self._nfs:
+            for host in SHARED_HOSTS:
+                self._nfs.fetch_log(self.fleet.nodes[host])
 
     def start(self, *hosts: str) -> None:
         """Start some agents, and wait until they watch their roots."""
-        fleet = self.fleet
-        fleet.start(*hosts)
-        fleet.until(lambda: all(fleet.ask(host, "status")["watcher"]["scans"] for host in hosts), "the first scans")
+        if local := [host for host in hosts if host not in self._remote_fleets]:
+            self.fleet.start(*local)
+        for host in sorted(self._remote_fleets.keys() & hosts):
+            self.fleet_of(host).start(host)
+        self.fleet.until(lambda: all(self._status(host)["watcher"]["scans"] for host in hosts), "the first scans")
         self.down = [host for host in self.down if host not in hosts]
+
+    def _status(self, host: str) -> Any:
+        return self.fleet_of(host).ask(host, "status")
 
     def stop(self, host: str, is_graceful: bool) -> None:
         if is_graceful:
-            self.fleet.terminate(host)
+            self.fleet_of(host).terminate(host)
         else:
-            self.fleet.kill(host)
+            self.fleet_of(host).kill(host)
         self.down.append(host)
 
     def running_on(self, site: str) -> list[str]:
@@ -139,16 +167,17 @@ class Cluster:
 
     def names_of(self, host: str, item: Item) -> list[str]:
         """Return the artifacts that a host lists for an item."""
-        return [row["name"] for row in self.fleet.rows(host, "matching", pattern=pattern_of(item))]
+        return [row["name"] for row in self.fleet_of(host).rows(host, "matching", pattern=pattern_of(item))]
 
     def undelivered(self) -> list[Difference]:
         differences = []
         for host in SITE_OF.keys() - self.down:
-            delivery = self.fleet.ask(host, "status")["delivery"]
+            delivery = self._status(host)["delivery"]
             for file in (*delivery["files"], *delivery["extra"]):
                 differences.append(Difference(host, file["path"], f"is named by status: {file['why']}"))
         return differences
 
     def tracebacks(self) -> list[Difference]:
+        self._fetch_logs()
         failed = [host for host in SITE_OF if any("Traceback" in line for line in lines(self.fleet, host))]
         return [Difference(host, "agent.log", "has a traceback") for host in failed]

@@ -15,7 +15,6 @@ from typing import Any
 from tests.stress.comparison.cluster import Cluster, pattern_of
 from tests.stress.comparison.journal import Journal
 from tests.stress.comparison.layout import KINDS, LASTING_KINDS, SITE_OF, SITES, Kind, Shape
-from tests.stress.comparison.listing import local_path
 from tests.stress.comparison.programs import Programs
 from tests.stress.comparison.reference import Difference, Item, Reference
 
@@ -126,7 +125,7 @@ class History:
 
     def _apply(self, site: str, operation: Callable[..., None], *arguments: Any) -> None:
         for programs in (self.reference.sites[site], self.reference.plain):
-            operation(programs, *arguments)
+            getattr(programs, operation.__name__)(*arguments)  # a site may be a proxy
 
     def _write(self, site: str, item: Item) -> None:
         path = item.path
@@ -217,8 +216,7 @@ class History:
         item.changed_by.append(site)
 
     def _delete_locally(self, site: str, item: Item, pause_seconds: float = 0.0) -> None:
-        programs = self.reference.sites[site]
-        programs.delete(local_path(programs.root, item.path), pause_seconds)
+        self.reference.sites[site].delete_own_copy(item.path, pause_seconds)
 
     def delete(self) -> None:
         site, item = self._choose(self._spreads_deletion)
@@ -263,7 +261,7 @@ class History:
         host = self.random.choice(self.cluster.running_on(site))
         paths = [] if "--expire" in arguments else [item.path for item in items]
         self.journal.note(f"{host} runs spore rm {' '.join(arguments)}", *paths)
-        self.cluster.fleet.spore(host, "rm", *arguments, "--yes")
+        self.cluster.fleet_of(host).spore(host, "rm", *arguments, "--yes")
         for item in items:
             self._note_deleted(site, item, by_command=True)
 

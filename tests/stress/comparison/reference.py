@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.stress.comparison.layout import EXPIRING_KINDS, EXPIRY_SECONDS, SITES, Kind, kind_of
-from tests.stress.comparison.listing import Follower, Listing, describe_bytes, is_within, read_listing
+from tests.stress.comparison.listing import Listing, is_within, read_listing
 from tests.stress.comparison.programs import Programs
+from tests.stress.comparison.sites import Site
 
 _RESET_LABEL = re.compile(r"~\d{8}T\d{6}Z(?=\.db$)")
 
@@ -54,24 +55,21 @@ class Difference:
 class Reference:
     """Knows what the programs did, and lists how the sites differ from the plain directory."""
 
-    def __init__(self, plain: Path, roots: Mapping[str, Path]) -> None:
+    def __init__(self, plain: Path, sites: Mapping[str, Site]) -> None:
         self.plain = Programs(plain)
-        self.sites = {site: Programs(root) for site, root in roots.items()}
+        self.sites = sites
         self.items: dict[str, Item] = {}
-        self._followers: dict[tuple[str, str], Follower] = {}
 
     def close(self) -> None:
         for programs in (self.plain, *self.sites.values()):
             programs.close_all()
-        for follower in self._followers.values():
-            follower.close()
 
     def expected(self, only: str = "") -> Listing:
         return read_listing(self.plain.root, self.items, only)
 
     def found(self, site: str, only: str = "") -> Listing:
         originals = {item.path for item in self.items.values() if item.writer == site}
-        return read_listing(self.sites[site].root, originals, only)
+        return self.sites[site].listing(originals, only)
 
     def item_of(self, path: str) -> Item | None:
         return next((item for item in self.items.values() if is_within(path, item.path)), None)
@@ -80,27 +78,26 @@ class Reference:
         item.original = self.expected(item.path) if spares_original else {}
         item.exists = False
         self.plain.delete(item.path)
-        for site in SITES:
-            if follower := self._followers.pop((site, item.path), None):
-                follower.close()
+        for site in self.sites.values():
+            site.unfollow(item.path)
 
     def follow(self, log: Item) -> None:
         with (self.plain.root / log.path).open("rb") as file:
             first_line = file.readline()
         for site in filter(log.kind.is_wanted_on, SITES):
-            self._followers[site, log.path] = Follower(self.sites[site].root / log.path, first_line)
+            self.sites[site].follow(log.path, first_line)
 
     def read_logs(self) -> None:
-        for follower in self._followers.values():
-            follower.read()
+        for site in self.sites.values():
+            site.read_logs()
 
     def differences(self) -> list[Difference]:
         expected = self.expected()
         differences = [each for site in SITES for each in self.compare(site, expected, self.found(site))]
-        self.read_logs()
-        for (site, path), follower in self._followers.items():
-            if (read := describe_bytes(follower.content)) != expected[path]:
-                differences.append(Difference(site, path, f"gave its follower {read}, not {expected[path]}"))
+        for site in SITES:
+            for path, read in self.sites[site].followed().items():
+                if read != expected[path]:
+                    differences.append(Difference(site, path, f"gave its follower {read}, not {expected[path]}"))
         return differences
 
     def compare(self, site: str, expected: Listing, found: Listing) -> Iterator[Difference]:

@@ -6,7 +6,7 @@ import shutil
 import tempfile
 import time
 import traceback
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -14,7 +14,8 @@ from random import Random
 from tests.stress.comparison.cluster import SHORT_INTERVALS, Cluster
 from tests.stress.comparison.history import OLD_DAYS, History
 from tests.stress.comparison.journal import DifferenceError, Journal
-from tests.stress.comparison.layout import EXPIRING_KINDS, LASTING_KINDS, RENTAL, SHARED_HOSTS, SITE_OF, WRITERS
+from tests.stress.comparison.layout import EXPIRING_KINDS, LASTING_KINDS, RENTAL, SHARED_HOSTS, SITE_OF, SITES, WRITERS
+from tests.stress.comparison.nfs import NfsHosts, nfs_hosts
 from tests.stress.comparison.reference import Reference
 from tests.support.clusters.agents import GENEROUS_SECONDS
 
@@ -31,6 +32,7 @@ class Plan:
     has_default_intervals: bool = False
     has_guests: bool = False
     released: tuple[str, ...] = ()  # the hosts that run the last release until the final comparison
+    nfs: str = ""  # the mount options of the shared root, which is otherwise a local directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +50,8 @@ def run(seed: int, plan: Plan) -> Outcome:
     began = time.monotonic()
     directory = Path(tempfile.mkdtemp(prefix=f"spore-comparison-{seed}-"))
     try:
-        _play(directory, Random(seed), plan)
+        with nfs_hosts(plan.nfs) if plan.nfs else nullcontext() as nfs:
+            _play(directory, Random(seed), plan, nfs)
     except Exception as error:
         why = str(error) if isinstance(error, DifferenceError) else traceback.format_exc()
         failure = f"{why}\n  history.log, the roots and the agents' logs are in {directory}"
@@ -57,13 +60,13 @@ def run(seed: int, plan: Plan) -> Outcome:
     return Outcome(seed, time.monotonic() - began)
 
 
-def _play(directory: Path, random: Random, plan: Plan) -> None:
+def _play(directory: Path, random: Random, plan: Plan, nfs: NfsHosts | None) -> None:
     common = random.choice([{}, {"expire_after": f"{3 * OLD_DAYS}d"}])  # no file is that old
     intervals = {} if plan.has_default_intervals else SHORT_INTERVALS
-    cluster = Cluster(directory, intervals, common, random.choice(SHARED_HOSTS), plan.has_guests)
+    cluster = Cluster(directory, intervals, common, random.choice(SHARED_HOSTS), plan.has_guests, nfs)
     if plan.released:
         cluster.keep_released(directory / "released", plan.released)
-    reference = Reference(directory / "plain", cluster.roots)
+    reference = Reference(directory / "plain", {site: cluster.new_site(site) for site in SITES})
     history = History(random, cluster, reference, Journal(directory / "history.log", plan.timeout_seconds))
     with closing(reference), closing(cluster):
         _begin(history)

@@ -40,6 +40,7 @@ class Network:
         assert self._owner.stdout is not None
         assert self._owner.stdout.readline() == b"ready\n", "unshare has failed"
         self._namespaces = Path(f"/proc/{self._owner.pid}/ns")
+        self.namespace = self._namespaces / "net"
 
     def inside(self, directory: Path | str) -> list[str]:
         """Return the prefix that runs a command in the namespaces, in this working directory."""
@@ -60,7 +61,7 @@ class Network:
         """Return a TCP socket of this network. A thread creates it, because setns(2) moves only its caller."""
 
         def create() -> socket.socket:
-            with (self._namespaces / "net").open() as namespace:
+            with self.namespace.open() as namespace:
                 if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
                     raise OSError(ctypes.get_errno(), "setns has failed")
             return socket.socket()

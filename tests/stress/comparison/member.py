@@ -1,0 +1,32 @@
+"""Runs inside a virtual machine, and lets the comparison control its agent and its programs."""
+
+from __future__ import annotations
+
+import sys
+from multiprocessing.managers import BaseManager
+from pathlib import Path
+
+from node.cli.demo import local_fleet
+from node.cli.demo.local_fleet import LocalFleet, Node
+from tests.stress.comparison.sites import Site
+
+PORT = 2324
+KEY = b"comparison"  # only the private network reaches the port
+SLOWDOWN = 4  # of a virtual machine's system calls
+
+
+def fleet_of_one(name: str, folder: Path, port: int) -> LocalFleet:
+    return LocalFleet(folder.parent, {}, nodes={name: Node(name, folder, port)})
+
+
+class Member(BaseManager):
+    """Creates objects in the virtual machine, and returns their proxies."""
+
+
+Member.register("fleet_of_one", fleet_of_one)
+Member.register("site", Site)
+
+if __name__ == "__main__":
+    local_fleet.START_SECONDS_MAX *= SLOWDOWN
+    local_fleet.STOP_SECONDS_MAX *= SLOWDOWN
+    Member((sys.argv[1], PORT), KEY).get_server().serve_forever()
