@@ -38,6 +38,7 @@ from node.run.writer import directories
 from node.run.writer.protections import describe_other_writer
 from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
+from protocol.names import OWN_FOLDER
 
 
 def run_command(options: Options) -> int:
@@ -169,8 +170,18 @@ class _Attempt:
         held.agent.connect(options)
         if options.to is None:  # the token may be for a second node
             self._options = replace(options, data=held.agent.directory)
+        self._require_outside_root()
         # With `--to`, read the earlier attempts' records from the bucket, or an existing run would look new.
         held.agent.adopt_from_bucket([options.name, *options.other_watch_names().values()])
+
+    def _require_outside_root(self) -> None:
+        """The agent would refuse to watch a directory in its root, but only after the run has left files beside it."""
+        for folder in map(Path.resolve, self._options.folders):
+            if any(os.path.exists(each / OWN_FOLDER / "store") for each in (folder, *folder.parents)):
+                root = self._held.agent.ask("status")["store"].get("root")
+                if root and folder.is_relative_to(os.path.realpath(root)):
+                    message = f"{folder} is inside {root}, where spore writes; give --dir a directory outside it"
+                    raise CommandError(message, EXIT_USAGE)
 
     def _create_directories(self) -> None:
         """Create the run's directories. Only a single host locks them now, because several hosts may share one.

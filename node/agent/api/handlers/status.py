@@ -207,6 +207,7 @@ class StatusHandler:
         root_peers, store = self.agent.core.root_peers, self.agent.blobstore.store
         return {
             "uuid": store.uuid.hex(),
+            "root": str(store.root),
             "shared": store.shared,
             "mates": sorted(node for node, root_peer in root_peers.root_peers.items() if root_peer.seen),
             "locks": lock_scope(store).value,

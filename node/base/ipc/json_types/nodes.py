@@ -54,6 +54,7 @@ class Disk(TypedDict):
 
 class StoreStatus(TypedDict):
     uuid: str
+    root: NotRequired[str]
     shared: bool
     mates: list[str]  # the nodes that share this root
     locks: NotRequired[str]  # the hosts that a file lock on the root excludes: `all_hosts`, `one_host` or `unknown`
