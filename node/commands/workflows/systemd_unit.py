@@ -19,6 +19,7 @@ from node.base.ipc.address import user_name
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
 from protocol import shell
+from storage.mounts import mount_at
 
 MARK = "# Written by `spore service install` for "
 STOP_MARGIN_SECONDS = 30  # added to the final flush, like `spore_agent_stop_margin_seconds` in the Ansible role
@@ -103,6 +104,7 @@ class Unit:
         node = identity.node
         mounts = " ".join(_word(str(path)) for path in (directory, root))
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])
+        wanted_by = ["multi-user.target", *_volume_units(root)] if self.system else ["default.target"]
         lines = [
             f"{MARK}{directory}",
             f"# `{shell.command('systemctl', *self.scope, 'edit', self.name)}` makes changes that a new install keeps.",
@@ -117,7 +119,7 @@ class Unit:
             f"TimeoutStopSec={math.ceil(fleet.flush_seconds(node) + STOP_MARGIN_SECONDS)}",
             RUNNING,
             "\n[Install]",
-            f"WantedBy={'multi-user' if self.system else 'default'}.target",
+            f"WantedBy={' '.join(wanted_by)}",
         ]
         return "\n".join(lines) + "\n"
 
@@ -131,6 +133,20 @@ def units_of(directory: Path) -> Iterator[Unit]:
                 match = re.match(f"{re.escape(MARK)}(.*)", text) or re.search(ROLE_COMMAND, text, re.MULTILINE)
                 if match and directory.samefile(match[1]):
                     yield Unit(path.stem, system)
+
+
+def _volume_units(root: Path) -> list[str]:
+    """Return the mount unit of a root's shared volume, if it is on one.
+
+    If that mount fails at boot, so does the agent's start. systemd starts the units that a mount wants once it appears
+    (retroactively_start_dependencies in src/core/unit.c). The name is escaped as in systemd.unit(5).
+    """
+    mount = mount_at(root)
+    if not mount.is_shared_volume:
+        return []
+    path = os.fsencode(mount.point.strip("/"))
+    escaped = re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % ord(match[0]), path)
+    return [f"{escaped.decode().replace('/', '-') or '-'}.mount"]
 
 
 def _config() -> Path:

@@ -16,6 +16,7 @@ import yaml
 
 from node.cli.demo.local_fleet import ROUTING, free_ports
 from node.commands.workflows import lifecycle, systemctl, systemd, systemd_unit
+from storage.mounts import Mount
 from tests.support.clusters import agents
 from tests.support.components.command_line import spore, until
 from tests.support.paths import ROOT
@@ -217,3 +218,11 @@ def test_the_token_of_start_has_the_address_towards_the_other_hosts(
         assert (
             yaml.safe_load((tmp_path / name / "distributed_hosts.yaml").read_text())["hosts"]["a"]["address"] == address
         )
+
+
+@pytest.mark.parametrize("point", ["/nfs", "/lambda/nfs/my-volume", "/.mnt/é x"])
+def test_a_shared_volume_starts_the_system_unit(node: Path, monkeypatch: pytest.MonkeyPatch, point: str) -> None:
+    monkeypatch.setattr(systemd_unit, "mount_at", lambda path: Mount(point, "nfs4"))
+    escape = [agents.tool("systemd-escape"), "--path", "--suffix=mount", point]
+    mount_unit = subprocess.check_output(escape, text=True).strip()
+    assert settings(spore("service", "show", "--system").stdout)["WantedBy"] == f"multi-user.target {mount_unit}"

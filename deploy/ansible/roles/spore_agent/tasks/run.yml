@@ -9,6 +9,23 @@
         state: started
         daemon_reload: true
 
+    # If a mount fails at boot, so does the agent's start. systemd starts the units that a mount wants once it appears.
+    - name: Start the service whenever the root's shared volume is mounted
+      ansible.builtin.shell:
+        cmd: |
+          root={{ spore_agent_root | quote }}
+          case $(findmnt --noheadings --output FSTYPE --target "$root" | tail -n 1) in
+            nfs* | virtiofs | cifs | smb* | ceph | lustre | beegfs | gpfs | fuse.*) ;;
+            *) exit 0 ;;
+          esac
+          unit=$(systemd-escape --path --suffix=mount "$(stat --format %m "$root/")") || exit
+          link=/etc/systemd/system/$unit.wants/spore.service
+          [ -L "$link" ] && exit 0
+          mkdir -p "${link%/*}" && ln -s ../spore.service "$link" && systemctl daemon-reload && echo linked
+      register: spore_agent_mount_link
+      changed_when: spore_agent_mount_link.stdout == 'linked'
+      when: spore_root | default('', true) | length > 0
+
   rescue:
     - name: Report why the agent did not start
       ansible.builtin.include_tasks: unstarted.yml
