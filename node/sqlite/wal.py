@@ -44,7 +44,7 @@ from node.sqlite.wal_format import (
     frame_headers,
     valid_frames,
 )
-from storage.portable.no_follow import FILE_FLAGS
+from storage.blobstore.detaching import open_detached
 
 READ_BYTES_MAX = 1 << 20
 FIRST_READ_FRAMES = 4  # most polls find no new frame; each further read is twice as long
@@ -55,7 +55,7 @@ Opener = Callable[[str], int]  # opens a database or one of its sidecar files fo
 
 def open_file(path: str) -> int:
     """The default `Opener`. It follows no symlink, and does not block on a FIFO."""
-    return os.open(path, FILE_FLAGS)
+    return open_detached(path)
 
 
 def is_at(fd: int, path: str) -> bool:

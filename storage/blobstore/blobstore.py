@@ -24,6 +24,7 @@ from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, PartialBlob, who
 from storage.blobstore.claims import Claims
 from storage.blobstore.delta_base import DeltaBases
 from storage.blobstore.delta_base_cache import DeltaBaseCache
+from storage.blobstore.detaching import detach
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.file_io import Pace, hash_file
 from storage.blobstore.folder_blob import FolderBlob
@@ -138,6 +139,8 @@ class BlobStore:
         blob = self._open_file(digest)
         if blob is None and trouble is not None:
             raise trouble
+        if isinstance(blob, FileBlob):
+            detach(blob.fileno())
         return blob
 
     def _open_file(self, digest: Digest, least: Confidence = Confidence.LIKELY) -> FileBlob | FolderBlob | None:

@@ -11,9 +11,9 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree, clamp_time_ns
+from storage.blobstore.detaching import KeptFiles
 from storage.errors import BlobChangedError, failure
 from storage.portable.headers import ZEROS
-from storage.portable.no_follow import FILE_FLAGS
 
 
 class ArchiveBlob(ABC):
@@ -40,7 +40,7 @@ class ArchiveBlob(ABC):
         return -1
 
     def close(self) -> None:  # noqa: B027
-        """No file stays open between reads."""
+        """Do nothing, unless files stay open between reads."""
 
     def _read_entry(self, view: memoryview, index: int, offset: int) -> int:
         """Fill the view from one entry's header, content and padding. Return the byte count."""
@@ -83,13 +83,17 @@ class FolderBlob(ArchiveBlob):
         self._folder = os.fspath(folder).rstrip("/")
         self._tree = tree
         self._changed = changed
+        self._files = KeptFiles()
         self.from_disk = from_disk
+
+    def close(self) -> None:
+        self._files.close()
 
     def read_file(self, view: memoryview, index: int, offset: int) -> None:
         path = self.layout.listing.entries[index].path
         try:
             target = self._tree.linked.get(path)
-            fd = target.open() if target else os.open(f"{self._folder}/{path}", FILE_FLAGS)
+            fd = target.open() if target else self._files.open(f"{self._folder}/{path}")
             try:
                 if self.from_disk and not offset:
                     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)

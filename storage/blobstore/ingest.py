@@ -26,6 +26,7 @@ from storage.archive.tree import MODE_MASK
 from storage.blobstore.access import umask_meta
 from storage.blobstore.blobs import Withdraw
 from storage.blobstore.claims import Claims
+from storage.blobstore.detaching import detach
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.file_io import (
     TEMP_FILE_FLAGS,
@@ -102,6 +103,7 @@ class Spool:
                 self._claims.claim(relpath, stamp.size, stamp.mtime_ns, take_over)
                 limit_bytes = self._copy_max_bytes if copy_max_bytes is None else copy_max_bytes
                 meta = umask_meta(self._store.root, self._store.root / relpath)
+                detach(fd)
                 accepted = self._secure(fd, relpath, stamp, limit_bytes)
         finally:
             self._files.close(fd)

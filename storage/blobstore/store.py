@@ -18,6 +18,7 @@ from uuid import UUID, uuid4
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
+from storage.blobstore import detaching
 from storage.blobstore.member_locks import MemberLocks
 from storage.blobstore.safe_paths import ensure_folder, entry_status, remove_if_there
 from storage.checkouts import hide_from_git
@@ -129,6 +130,7 @@ def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False)
         for folder in folders:
             _ensure_real_folder(files, folder)
         hide_from_git(own)
+        detaching.use_folder(own / "open" / node)
         uuid = _store_id(files, own, node)
         return Store(root, node, shared, uuid, _mount_point(root), os.stat(own).st_dev, mount=mount_at(root))
     except OSError as error:

@@ -171,7 +171,7 @@ ALLOWED_INDIRECTLY: dict[str, str] = {
         protocol.collector.entries protocol.collector.margins protocol.collector.snapshots
         storage.files storage.portable storage.blobstore.file_io storage.blobstore.hashing storage.blobstore.locations
         storage.blobstore.own_removals storage.blobstore.safe_paths storage.blobstore.store storage.blobstore.under_way
-        storage.blobstore.member_locks storage.mounts
+        storage.blobstore.detaching storage.blobstore.member_locks storage.mounts
     """,
     "protocol/collector": "protocol.errors",
     "node/agent/verifier": """

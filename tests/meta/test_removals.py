@@ -49,7 +49,7 @@ ALLOWED = {
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
         node/agent/api/handlers/conflict.py:1 node/capture/directories/replica_trees.py:1
         node/capture/directories/replicas.py:1 node/capture/live/transactions.py:2 node/capture/live/noted_files.py:2
-        node/capture/live/replacements.py:1
+        node/capture/live/replacements.py:1 storage/blobstore/detaching.py:3
     """,
     "remove a temporary directory, or a damaged one that an intact copy replaces": """
         storage/blobstore/folder_ingest.py:5 storage/blobstore/folder_publication.py:4

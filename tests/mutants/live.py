@@ -13,6 +13,30 @@ MODES = "-x tests/node/sqlite/test_journal_modes.py"
 LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
+        "updates a replica in place although locks do not reach its readers",
+        "node/capture/live/replica_files.py",
+        "lock_scope(self._blobstore.store) is not LockScope.ALL_HOSTS or ",
+        "",
+        f"{REPLICAS} -k without_locks",
+    ),
+    Mutant(
+        LIVE,
+        "replaces a replica to which a user is committing",
+        "node/capture/live/replica_files.py",
+        "if self._occupied.is_reserved(note.path) or (has_wal and self._occupied.is_locked_here(note.path)):",
+        "if False:",
+        f"{REPLICAS} -k could_still_commit",
+    ),
+    Mutant(
+        LIVE,
+        "changes a replica after another node has broken its lock",
+        "storage/blobstore/member_locks.py",
+        "if path in self._held and not self._is_ours(path):",
+        "if False:",
+        f"{REPLICAS} -k lost_its_lock",
+    ),
+    Mutant(
+        LIVE,
         "trusts the commit count of a wal-index that it had closed",
         "node/sqlite/wal.py",
         "        self.balance = None  # a later index may have the same inode, process and count",

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from node.capture.root.open_logs import TEXT_ENDINGS, end_of_lines
 from node.sqlite.pages import BLOCK_PAGES, Pages, PageSet
+from storage.blobstore.detaching import detach
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import hides_writes, tick_of
 from storage.blobstore.safe_paths import open_below
@@ -51,6 +52,7 @@ class LogSource:
         if self._fd < 0 or os.stat(self._root / self._path).st_ino != self.stat[0]:
             self.close()
             self._fd = open_below(FileLayer(), self._root, self._path)[0]
+            detach(self._fd, bytes_min=0)
             self.hides_writes = hides_writes(self._fd)
         status, before = os.fstat(self._fd), self.stat
         self.stat = (status.st_ino, status.st_size, status.st_mtime_ns)

@@ -6,7 +6,7 @@ import os
 import stat
 import time
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +28,7 @@ from node.saves.private_directory import volume_of_run
 from node.sqlite.snapshot import TICK_NS
 from protocol.steps import step_of
 from storage.archive.tree import TIME_NS_MAX
+from storage.blobstore import detaching
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import hides_writes, protect_pages
 from storage.blobstore.outside import OutsideFile
@@ -129,9 +130,11 @@ class FileStore:
         end = before.st_size
         if file.has_writer and file.path.endswith(ROW_ENDINGS):
             end = _end_of_last_line(file.fd, end)  # a partial line would corrupt the row that a resumed run appends
-        found = None if old is None else self._reuse_content(file, end, old)
-        if found is None:
-            found = self._store_content(file, end, replaces_entry=old is not None)
+        with ExitStack() as reading:
+            was_detached = not (may_grow or file.has_writer) and self._detach(file, reading)
+            found = None if old is None else self._reuse_content(file, end, old)
+            if found is None:
+                found = self._store_content(file, end, replaces_entry=old is not None)
         text, extents = found
 
         after = os.fstat(file.fd)
@@ -145,11 +148,29 @@ class FileStore:
             stamp = NO_STAMP
         elif may_hide_next_write(before.st_ctime_ns, age_ns):
             stamp = NO_STAMP if file.has_writer else OUTDATED
-        elif was_linked:  # the agent's own link has changed the ctime
+        elif was_linked or was_detached:  # the agent's own link has changed the ctime
             stamp = stamp_of(after)
         else:
             stamp = stamp_of(before)
         return Entry(entry_path, stamp, "f", stat.S_IMODE(before.st_mode), before.st_mtime_ns, text, extents)
+
+    def _detach(self, file: SourceFile, reading: ExitStack) -> bool:
+        """Let a trainer on NFS remove the directory of a large file while it is read. Return whether it can."""
+        if file.status.st_size < detaching.BYTES_MIN or not detaching.is_on_nfs(file.fd):
+            return False
+        path = Path(self._access.root, file.path)
+        for parent in self._volume_of(file.path).parents:
+            held = reading.enter_context(self._parts.blobstore.volume_links.new_file(parent, ""))
+            if held and reading.enter_context(detaching.detached(file.fd, path, held.path, held.folder_fd)):
+                return True
+        return False
+
+    def _volume_of(self, path: str) -> WatchedVolume:
+        top = Path(self._access.root)
+        keep_free_bytes = self.next_save.keep_free_bytes()
+        if self.settings.is_attempt:
+            return volume_of_run(top, keep_free_bytes, self.settings.name if may_be_save(path) else "")
+        return WatchedVolume((top.parent, top), keep_free_bytes)
 
     def _reuse_content(self, file: SourceFile, end: int, old: Entry) -> Content | None:
         """Reuse the parts of the entry `old` if the file is unchanged or was only appended to. Otherwise return None.
@@ -206,11 +227,10 @@ class FileStore:
         self._inodes[path] = status.st_ino
 
         copy_max_bytes = self._copy_max_bytes(file, may_be_rewritten)
-        top = Path(self._access.root)
-        volume = WatchedVolume((top.parent, top), self.next_save.keep_free_bytes())
-        if self.settings.is_attempt:
-            volume = volume_of_run(top, volume.keep_free_bytes, self.settings.name if may_be_save(path) else "")
-        number, text = self._parts.file(OutsideFile(fd, top / path, signature_of(status), copy_max_bytes, volume))
+        outside = OutsideFile(
+            fd, Path(self._access.root, path), signature_of(status), copy_max_bytes, self._volume_of(path)
+        )
+        number, text = self._parts.file(outside)
         return text, ((number, 0, status.st_size),)
 
     def _copy_max_bytes(self, file: SourceFile, may_be_rewritten: bool) -> int:

@@ -522,7 +522,9 @@ def _locked_staging(root: str, destination: Path) -> Iterator[BinaryIO]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            message = f"another restore is writing to {destination}; wait for it"
+            message = (
+                f"another restore is writing to {destination}; wait for it, or delete {work}/lock if its host is dead"
+            )
             raise CommandError(message, code=Code.CONFLICT) from None
         except OSError:
             pass  # the file system has no locks

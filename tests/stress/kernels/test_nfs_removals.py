@@ -1,0 +1,93 @@
+"""Checks on real NFS that a program can remove a directory while the agent has its files open."""
+
+import pytest
+
+from tests.support.kernels.agent_process import agent_pid
+from tests.support.kernels.clusters import start_cluster
+from tests.support.kernels.machines import Machine, VirtualMachine, until
+from tests.support.kernels.network import private_network
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+KINDS = {
+    "game": {"paths": ["games/**/*.db"], "snapshot": "sqlite", "roles": ["storage"]},
+    "log": {"paths": ["logs/**/*.jsonl"], "roles": ["storage"]},
+    "weights": {"paths": ["weights/**/*.dat"], "roles": ["storage"]},
+    "save": {"folders": ["saves/*/"], "roles": ["storage"]},
+}
+# `await_reading` stops the agent once that has had a file open for a while, so the removal cannot miss the moment.
+PRELUDE = """
+import contextlib, glob, os, shutil, signal, sqlite3, sys, time
+agent = int(sys.argv[1])
+
+def has_open(path):
+    status = os.stat(path)
+    for link in glob.glob(f"/proc/{agent}/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.stat(link), status):
+                return True
+    return False
+
+def await_reading(path):
+    sightings = 0
+    while sightings < 5:
+        sightings = sightings + 1 if has_open(path) else 0
+        time.sleep(0.05)
+    os.kill(agent, signal.SIGSTOP)
+
+def remove(directory):
+    try:
+        shutil.rmtree(directory)
+    finally:
+        os.kill(agent, signal.SIGCONT)
+
+def write(path, mebibytes):
+    os.makedirs(os.path.dirname(path))
+    with open(path, "wb") as file:
+        file.write(os.urandom(1 << 20) * mebibytes)
+"""
+DATABASE = """
+os.makedirs("games/first")
+database = sqlite3.connect("games/first/a.db")
+database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (moves)")
+while not has_open("games/first/a.db-wal"):
+    with database:
+        database.execute("INSERT INTO games VALUES (randomblob(2000))")
+    time.sleep(0.2)
+await_reading("games/first/a.db")
+database.close()
+remove("games/first")
+"""
+LOG = """
+os.makedirs("logs/first")
+with open("logs/first/a.jsonl", "w") as log:
+    print(("{}" + " " * 1000 + "\\n") * 10_000, file=log, flush=True)
+    while not has_open(log.name):
+        print("{}", file=log, flush=True)
+        time.sleep(0.2)
+    await_reading(log.name)
+remove("logs/first")
+"""
+LARGE_FILE = """
+write(sys.argv[2], 60)
+await_reading(sys.argv[2])
+remove(os.path.dirname(sys.argv[2]))
+"""
+
+
+@pytest.mark.parametrize("options", ["vers=4.2", "vers=3"])
+def test_the_agents_open_files_do_not_make_rmtree_fail(options):
+    with private_network() as network:
+        server, trainer = (VirtualMachine(network, name) for name in ("server", "trainer"))
+        server.serve_nfs()
+        trainer.mount_nfs(server, options)
+        volume = trainer.root
+        trainer.root = volume / "root"
+        start_cluster({Machine(network, "holder"): "storage", trainer: "training"}, KINDS, bandwidth_limit="5 MB/s")
+        trainer.sh(f"mkdir {volume}/outputs && spore watch {volume}/outputs --name outputs")
+        agent = agent_pid(trainer)
+        trainer.python(PRELUDE + DATABASE, agent)
+        trainer.python(PRELUDE + LOG, agent)
+        for path in ("weights/first/a.dat", "saves/first/a.dat", f"{volume}/outputs/first/a.dat"):
+            trainer.python(PRELUDE + LARGE_FILE, agent, path)
+        until(lambda: not trainer.sh("find $ROOT/.spore/open -type f"), "the agent's links are gone")
