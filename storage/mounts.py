@@ -35,7 +35,7 @@ class Mount(NamedTuple):
     point: str = ""
     type: str = ""
     source: str = ""
-    options: str = ""  # of the file system, separated by commas
+    options: str = ""  # the superblock options, separated by commas
 
     @property
     def is_on_server(self) -> bool:
