@@ -164,6 +164,7 @@ class FolderPublisher:
             if existing is not None or temp_file is None:
                 return _Named(existing) if existing is not None else None
             kept = self.trees.private_path(record.digest)
+            self.trees.places.expect([kept])
             self.trees.discard(self.trees.store.root / kept)  # remove any invalid directory at this path
             with self.trees.places.renames.during(kept):
                 return _Named(self._move_into_place(temp_file, kept, record))
