@@ -20,6 +20,7 @@ from storage.archive.tree import Tree
 from storage.blobstore.access import umask_meta
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import Claims
+from storage.blobstore.detaching import detach
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import open_below, place_of, signature_of
 from storage.errors import FileChangingError, FileGoneError, storage_errors
@@ -67,6 +68,7 @@ def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accep
     files = FileLayer()
     fd, status = open_below(files, blobstore.store.root, path)
     try:
+        detach(fd)
         with storage_errors(f"copy {path}"):
             last = blobstore.place_at(path)
             sent_bytes = last.size if last and last.inode == status.st_ino and last.size <= status.st_size else 0
@@ -111,6 +113,7 @@ def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarg
     except (FileGoneError, FileNotFoundError) as gone:
         raise FileChangingError(str(gone)) from gone
     try:
+        detach(fd)
         yield from _blocks(fd, stamp[1])
         now = os.fstat(fd)
     finally:

@@ -20,20 +20,29 @@ PRELUDE = """
 import contextlib, glob, os, shutil, signal, sqlite3, sys, time
 agent = int(sys.argv[1])
 
-def has_open(path):
+def open_names(path):
     status = os.stat(path)
+    names = []
     for link in glob.glob(f"/proc/{agent}/fd/*"):
         with contextlib.suppress(OSError):
             if os.path.samestat(os.stat(link), status):
-                return True
-    return False
+                names.append(os.readlink(link))
+    return names
 
 def await_reading(path):
     sightings = 0
     while sightings < 5:
-        sightings = sightings + 1 if has_open(path) else 0
+        sightings = sightings + 1 if open_names(path) else 0
         time.sleep(0.05)
-    os.kill(agent, signal.SIGSTOP)
+    directory = os.path.dirname(os.path.abspath(path))
+    for _ in range(5):  # the agent still opens a file by its own name for some milliseconds, as for a sync
+        os.kill(agent, signal.SIGCONT)
+        time.sleep(0.03)
+        os.kill(agent, signal.SIGSTOP)
+        time.sleep(0.5)
+        if not any(name.startswith(directory) for each in glob.glob(f"{path}*") for name in open_names(each)):
+            break
+    print(path, "is open as", open_names(path))
 
 def remove(directory):
     try:
@@ -50,7 +59,7 @@ DATABASE = """
 os.makedirs("games/first")
 database = sqlite3.connect("games/first/a.db")
 database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (moves)")
-while not has_open("games/first/a.db-wal"):
+while not open_names("games/first/a.db-wal"):
     with database:
         database.execute("INSERT INTO games VALUES (randomblob(2000))")
     time.sleep(0.2)
@@ -62,7 +71,8 @@ LOG = """
 os.makedirs("logs/first")
 with open("logs/first/a.jsonl", "w") as log:
     print(("{}" + " " * 1000 + "\\n") * 10_000, file=log, flush=True)
-    while not has_open(log.name):
+    os.fsync(log.fileno())
+    while not open_names(log.name):
         print("{}", file=log, flush=True)
         time.sleep(0.2)
     await_reading(log.name)
@@ -86,8 +96,8 @@ def test_the_agents_open_files_do_not_make_rmtree_fail(options):
         start_cluster({Machine(network, "holder"): "storage", trainer: "training"}, KINDS, bandwidth_limit="5 MB/s")
         trainer.sh(f"mkdir {volume}/outputs && spore watch {volume}/outputs --name outputs")
         agent = agent_pid(trainer)
-        trainer.python(PRELUDE + DATABASE, agent)
-        trainer.python(PRELUDE + LOG, agent)
+        print(trainer.python(PRELUDE + DATABASE, agent))
+        print(trainer.python(PRELUDE + LOG, agent))
         for path in ("weights/first/a.dat", "saves/first/a.dat", f"{volume}/outputs/first/a.dat"):
-            trainer.python(PRELUDE + LARGE_FILE, agent, path)
+            print(trainer.python(PRELUDE + LARGE_FILE, agent, path))
         until(lambda: not trainer.sh("find $ROOT/.spore/open -type f"), "the agent's links are gone")
