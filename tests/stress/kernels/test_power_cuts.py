@@ -3,6 +3,7 @@
 import json
 import random
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ pytestmark = pytest.mark.root
 
 PROGRAM = Path(careless_writer.__file__).read_text()
 LATEST = "latest.data"  # each version replaces the one before
+OWN_FILES = "$ROOT/games $ROOT/logs $ROOT/models $ROOT/shards"
+REPLICAS = "$ROOT/peers"
 CUTS_PER_SEED = 5
 ROUNDS_PER_START = 10_000  # the numbers that each start of the program may use
 CATCH_UP_SECONDS = 90
@@ -24,16 +27,14 @@ CATCH_UP_SECONDS = 90
 Data = set[tuple[str, int]]  # file names with the numbers of their rounds
 
 
-def data_in(machine: Machine, folder: str = "$ROOT") -> Data:
-    found = json.loads(machine.sh(f"cd {folder} && python -I -S {careless_writer.__file__} read"))
+def data_in(machine: Machine, folders: str) -> Data:
+    found = json.loads(machine.sh(f"python -I -S {careless_writer.__file__} read {folders}"))
     return {(name, number) for name, numbers in found.items() for number in numbers}
 
 
 def restored_data(machine: Machine) -> Data:
-    """Return the data of the watched directory. Its files are renamed, because the root has the same names."""
-    if machine.run("spore restore outputs restored").code:
-        return set()  # the newest snapshot may have been cut off with its writer
-    return {(f"outputs/{name}", number) for name, number in data_in(machine, "restored")}
+    machine.run("spore restore outputs restored")  # fails until the first snapshot has arrived
+    return data_in(machine, "restored")
 
 
 def lacking(expected: Data, found: Data) -> Data:
@@ -41,22 +42,16 @@ def lacking(expected: Data, found: Data) -> Data:
     return {(name, number) for name, number in expected - found if name != LATEST or number > latest}
 
 
-def require_data(expected: Data, read) -> None:
+def require_data(expected: Data, read: Callable[[], Data]) -> None:
     deadline = time.monotonic() + CATCH_UP_SECONDS
     while (missing := lacking(expected, read())) and time.monotonic() < deadline:
         time.sleep(1)
     assert not missing, sorted(missing)
 
 
-def start(writer: VirtualMachine, trainer: Machine, *holders: Machine) -> None:
-    roles = {trainer: "training", writer: "selfplay"} | dict.fromkeys(holders, "training")
-    start_cluster(roles, careless_writer.KINDS)
+def start(writer: VirtualMachine, trainer: Machine) -> None:
+    start_cluster({trainer: "training", writer: "training"}, careless_writer.KINDS)
     writer.sh("mkdir outputs && spore watch outputs --name outputs")
-
-
-def restart(machine: VirtualMachine) -> None:
-    machine.boot()
-    machine.sh("spore start")
 
 
 def test_confirmed_data_of_every_form_survives_its_writers_power_cut():
@@ -70,55 +65,56 @@ def test_confirmed_data_of_every_form_survives_its_writers_power_cut():
         # These rounds create no directory, whose sync would cover all other files.
         writer.start_python(PROGRAM, 1, 5, 600, log="writer.log")
         until(lambda: "done" in writer.sh("cat writer.log"), "the program has written all rounds")
-        in_root = data_in(writer)
+        in_root = data_in(writer, OWN_FILES)
         in_watch = data_in(writer, "outputs")
         writer.sh("spore safe")
+        assert (LATEST, 5) in in_root
+        assert ("watched.db", 5) in in_watch
 
         writer.cut_power()
         writer.boot()
-        assert data_in(writer) == in_root
+        assert data_in(writer, OWN_FILES) == in_root
         assert data_in(writer, "outputs") == in_watch
         writer.sh("spore start && spore safe")
-        require_data(in_root, lambda: data_in(trainer))
+        require_data(in_root, lambda: data_in(trainer, REPLICAS))
 
 
 @pytest.mark.soak
 @pytest.mark.release("kills")
 @pytest.mark.parametrize("seed", range(scaled(80, least=2)))
 def test_power_cuts_at_random_moments(seed):
+    """Both machines write, and each holds the other's data. Every cut therefore hits a writer and a holder."""
     chance = random.Random(seed)
-    file_systems = ("ext4", "xfs") if seed % 2 else ("xfs", "ext4")
     with private_network() as network:
-        writer = VirtualMachine(network, "writer", file_systems[0])
-        holder = VirtualMachine(network, "holder", file_systems[1])
-        trainer = Machine(network, "trainer")
-        start(writer, trainer, holder)
-        writer.python(PROGRAM, 0, 1)
-        in_root: Data = set()
-        in_watch: Data = set()
+        victim = VirtualMachine(network, "victim", ("ext4", "xfs")[seed % 2])
+        peer = Machine(network, "peer")
+        start(victim, peer)
+        for machine in (victim, peer):
+            machine.python(PROGRAM, 0, 1)
+        confirmed: Data = set()
+        confirmed_in_watch: Data = set()
         for cut in range(CUTS_PER_SEED):
             first = (2 * cut + 1) * ROUNDS_PER_START
-            program = writer.start_python(PROGRAM, first, ROUNDS_PER_START, log=f"{first}.log")
-            until(lambda first=first: "ready" in writer.sh(f"cat {first}.log"), "the program writes")
+            victim.start_python(PROGRAM, first, ROUNDS_PER_START, log=f"{first}.log")
+            until(lambda first=first: "ready" in victim.sh(f"cat {first}.log"), "the program writes")
+            peers_program = peer.start_python(PROGRAM, first, ROUNDS_PER_START, log="writer.log")
             time.sleep(chance.uniform(1, 8))
-            victims = chance.choice([[writer], [writer], [holder], [writer, holder]])
-            print(f"cut {cut}: {[victim.name for victim in victims]}")
-            for victim in victims:
-                victim.cut_power()
-            if writer not in victims:
-                writer.sh(f"kill {program}")
-            in_root |= data_in(trainer)
-            in_watch |= restored_data(trainer)
+            victim.cut_power()
+            peer.sh(f"kill {peers_program}")
+            confirmed |= data_in(peer, REPLICAS)
+            confirmed_in_watch |= restored_data(peer)
+            print(f"cut {cut}: {len(confirmed)} items are confirmed, and {len(confirmed_in_watch)} in the watch")
 
-            for victim in victims:
-                restart(victim)
+            victim.boot()
+            victim.sh("spore start")
             # A consumer that has this round has also received whatever the power cut has done to the files.
             last = first + ROUNDS_PER_START
-            print(writer.python(PROGRAM, last, 1))
-            in_root |= {(name, number) for name, number in data_in(writer) if number == last}
-            in_watch.add(("outputs/watched.db", last))
-            for machine in (writer, holder):
-                machine.sh(f"spore safe --timeout {CATCH_UP_SECONDS}")
-            require_data(in_root, lambda: data_in(trainer))
-            require_data(in_root, lambda: data_in(holder))
-            require_data(in_watch, lambda: restored_data(trainer))
+            for machine in (victim, peer):
+                print(machine.python(PROGRAM, last, 1))
+            peers_data = data_in(peer, OWN_FILES)
+            confirmed |= {(name, number) for name, number in peers_data if number == last}
+            confirmed_in_watch.add(("watched.db", last))
+            victim.sh(f"spore safe --timeout {CATCH_UP_SECONDS}")
+            require_data(confirmed, lambda: data_in(peer, REPLICAS))
+            require_data(confirmed_in_watch, lambda: restored_data(peer))
+            require_data(peers_data, lambda: data_in(victim, REPLICAS))

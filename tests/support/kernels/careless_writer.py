@@ -1,17 +1,19 @@
 """A program that writes every form of data into its root and a watched directory, and never syncs.
 
     careless_writer.py FIRST ROUNDS [IDLE]   writes the rounds from FIRST, and keeps its files open for IDLE seconds
-    careless_writer.py read                  prints the intact data below the working directory
+    careless_writer.py read DIRECTORY...     prints the intact data below these directories
 
 Each round has a number, which every row, line and file of that round contains.
 """
 
 import json
 import os
+import re
 import sqlite3
 import sys
 import time
 from contextlib import closing, suppress
+from itertools import chain
 from pathlib import Path
 
 ROUND_SECONDS = 0.2
@@ -21,8 +23,8 @@ STREAM_BYTES = 9 << 20  # a log or a database of this size takes the code paths 
 KINDS = {
     "game": {"paths": ["games/*.db"], "namespace": "node", "snapshot": "sqlite", "roles": ["training"]},
     "log": {"paths": ["logs/*.jsonl"], "namespace": "node", "roles": ["training"]},
-    "model": {"paths": ["models/*.data"], "roles": ["training"]},
-    "shard": {"paths": ["shards/**"], "folders": ["shards/*"], "roles": ["training"]},
+    "model": {"paths": ["models/*.data"], "namespace": "node", "roles": ["training"]},
+    "shard": {"paths": ["shards/**"], "folders": ["shards/*"], "namespace": "node", "roles": ["training"]},
 }
 DATABASES = {  # the journal mode and the value of `synchronous`
     "large": ("WAL", "NORMAL"),
@@ -113,16 +115,15 @@ def numbers_in(path: Path) -> list[int]:
             return [number for (number,) in database.execute("SELECT number FROM games")]
     content = path.read_bytes()
     if path.suffix == ".jsonl":
-        lines = content.split(b"\n")
-        return [int(line[1:-1]) for line in lines if line.startswith(b"[") and line.endswith(b"]")]
+        return [int(number) for number in re.findall(rb"\[(\d+)\]\n", content)]
     is_whole = content and content in (content[:10] * 10, content[:10] * 10_000)
     return [int(content[:10])] if is_whole else []
 
 
-def read() -> None:
+def read(tops: list[str]) -> None:
     """Print the numbers by file name. The copy `NAME~label` of a database counts for its original."""
     found: dict[str, list[int]] = {}
-    for folder, subfolders, names in os.walk("."):
+    for folder, subfolders, names in chain.from_iterable(map(os.walk, tops)):
         subfolders[:] = [name for name in subfolders if not name.startswith(".")]
         for path in (Path(folder, name) for name in names if name.endswith((".db", ".jsonl", ".data"))):
             name = path.stem.partition("~")[0] + path.suffix if path.suffix == ".db" else path.name
@@ -133,6 +134,6 @@ def read() -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "read":
-        read()
+        read(sys.argv[2:])
     else:
         write(*map(int, sys.argv[1:]))

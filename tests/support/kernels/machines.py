@@ -152,7 +152,8 @@ class VirtualMachine(Machine):
     def boot(self) -> None:
         """Switch the machine on, and wait until it runs commands. The agent does not start by itself."""
         cores = sorted(os.sched_getaffinity(0))
-        core = cores[self.number % len(cores)]  # the kernel traces its processes, which is much faster on one core
+        # The kernel traces its processes, which is much faster on one core.
+        core = cores[(os.getpid() + self.number) % len(cores)]
         kernel = [
             *("taskset", "--cpu-list", str(core), f"{UNPACKED}/usr/bin/linux.uml", f"mem={self._memory_mib}M"),
             *("rootfstype=hostfs", f"rootflags={self.folder}/system", "rw", "init=/init.sh", "selinux=0"),
