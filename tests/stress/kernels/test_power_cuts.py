@@ -61,7 +61,7 @@ def test_confirmed_data_of_every_form_survives_its_writers_power_cut():
         start(writer, trainer)
         writer.sudo("echo 0 >/proc/sys/vm/dirty_writeback_centisecs")  # the kernel writes nothing back by itself
         writer.python(PROGRAM, 0, 1)
-        writer.sh("spore safe")
+        until(lambda: ("small.data", 0) in data_in(trainer, REPLICAS), "the trainer has the directory")
         # These rounds create no directory, whose sync would cover all other files.
         writer.start_python(PROGRAM, 1, 5, 600, log="writer.log")
         until(lambda: "done" in writer.sh("cat writer.log"), "the program has written all rounds")
