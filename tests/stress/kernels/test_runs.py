@@ -2,13 +2,14 @@
 
 import pytest
 
-from tests.support.kernels import obedient_trainer
 from tests.support.kernels.clusters import new_token, start_cluster
 from tests.support.kernels.machines import NFS_MOUNT, Machine, VirtualMachine, until
 from tests.support.kernels.network import Network, private_network
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
+TRAINER = ROOT / "tests/support/kernels/obedient_trainer.py"
 CGROUP = "/sys/fs/cgroup/limited"
 MEMORY_LIMIT_MIB = 320
 LARGE_SAVE_MIB = 330
@@ -20,7 +21,7 @@ class Run:
 
     def __init__(self, machine: Machine, folder: str, token: str = "", options: str = "", mib: int = 2) -> None:
         self._machine = machine
-        launcher = f"python {obedient_trainer.__file__} {folder} {mib} || exit 1"
+        launcher = f"python {TRAINER} {folder} {mib} || exit 1"
         run = f"SPORE_TOKEN={token} spore run --name run7 --dir {folder} {options} -- sh -c '{launcher}'"
         machine.sh("rm -f input && mkfifo input && : >run.log")
         machine.sh(f"({run} <>input & echo $! >run.pid; wait $!; echo exit code $?.) >run.log 2>&1 &")
