@@ -26,7 +26,6 @@ from protocol.names import OWN_FOLDER, is_folder_path
 from protocol.values import NO_DIGEST, Place
 from storage.archive.tree import Tree
 from storage.blobstore.blobs import FileBlob
-from storage.blobstore.detaching import detach
 from storage.blobstore.file_io import Pace, hash_file, hash_from_disk
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups, Places
@@ -223,7 +222,6 @@ class Revalidator:
         if blob is None:
             return None
         with closing(blob):
-            detach(blob.fileno())
             with storage_errors(f"hash {place.path}"):
                 digest = hash_from_disk(self.files, blob.fileno(), pace)
             blob.check()

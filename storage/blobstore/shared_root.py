@@ -35,7 +35,7 @@ from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, without_modes
 from storage.errors import BlobChangedError, FileGoneError, storage_errors
 from storage.files import FileLayer, opened, write_synced
-from storage.mounts import mount_at, network_file_system
+from storage.mounts import network_file_system
 from storage.portable.no_follow import FILE_FLAGS
 
 NONCE_BYTES_MAX = 64
@@ -193,8 +193,7 @@ class SharedRoot:
 
 def seems_shared(files: FileLayer, root: Path, node: NodeId) -> bool:
     """Whether other nodes may share a root: it is a network mount or has their marker files."""
-    is_volume = network_file_system(root) is not None or mount_at(root).is_shared_volume
-    return is_volume or bool(others(files, root / OWN_FOLDER, node))
+    return network_file_system(root) is not None or bool(others(files, root / OWN_FOLDER, node))
 
 
 def others(files: FileLayer, own: Path, node: NodeId) -> list[NodeId]:

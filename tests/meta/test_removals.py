@@ -72,7 +72,7 @@ ALLOWED = {
         node/agent/enrollment/installed_config.py:1 node/saves/attempts.py:1 node/saves/unclosed.py:1
         node/capture/streams/note_files.py:3 storage/blobstore/own_removals.py:2
         node/agent/recovery/recloning.py:1 storage/checkouts.py:1
-        storage/blobstore/member_locks.py:2 storage/blobstore/lock_scope.py:1
+        storage/blobstore/member_locks.py:3 storage/blobstore/lock_scope.py:1
     """,
 }
 

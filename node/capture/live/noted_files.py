@@ -186,7 +186,12 @@ class NotedFiles:
         """Return the names whose files need `verify`. This costs two stats for each replica."""
         if self._blobstore.store.shared:
             self._notes.load()
+        if self._is_shared:
             self.replacements.sweep()
+        for stream in self.replacements.suspects():
+            note = self.notes.get(stream)
+            if note is None or not self._occupied.may_be_locked(note.path):
+                self.replacements.note_unlocked(stream)
         return [note.stream for note in list(self.notes.values()) if not self._is_settled(note)]
 
     def _is_untouched(self, note: Note) -> bool:

@@ -80,6 +80,10 @@ class OccupiedPaths:
         """Whether a reader or an agent on another host has locked a database, and no program is writing to it."""
         return self._probe(path, _has_foreign_lock) and not self.is_reserved(path)
 
+    def may_be_locked(self, path: str) -> bool:
+        ranges = (locks.SHARED, locks.PENDING)
+        return self._probe(path, lambda fd: any(locks.is_known_locked(fd, each) for each in ranges))
+
     def is_in_wal_mode(self, path: str) -> bool:
         return self._probe(path, lambda fd: is_wal_mode(os.pread(fd, HEADER_BYTES, 0)))
 

@@ -51,6 +51,9 @@ class Replacements:
         """Note that a node of the root has gone. Its agent or its programs may have locked any of these replicas."""
         self._suspects |= dict.fromkeys(streams)
 
+    def suspects(self) -> list[str]:
+        return list(self._suspects)
+
     def note_locked(self, stream: str) -> None:
         """Note that a lock has prevented an update."""
         if self._suspects.get(stream, 0.0) is None:
@@ -67,7 +70,7 @@ class Replacements:
     # --- replaced files ---
 
     def keep(self, path: Path) -> None:
-        """Give a replica a second name before it is replaced, if the file system has hard links."""
+        """Give a file a second name before it is replaced, if the file system has hard links."""
         folder = self._blobstore.store.own / FOLDER
         with suppress(OSError):
             folder.mkdir(exist_ok=True)

@@ -144,6 +144,9 @@ class ReplicaFiles(NotedFiles):
         """
         if not self._is_half_updated(note):
             self._verify(note)
+            with suppress(FileNotFoundError):  # a transaction on another host shows only in its journal
+                if os.lstat(self._root / f"{note.path}-journal").st_size:
+                    raise InUseError
         has_wal = os.path.lexists(self._root / f"{note.path}-wal")
         if self._occupied.is_reserved(note.path) or (has_wal and self._occupied.is_locked_here(note.path)):
             raise InUseError
@@ -320,12 +323,13 @@ class ReplicaFiles(NotedFiles):
         stream = successor.stream
         if is_read:
             self._prepare_replacement(self.notes[stream])
-            self.replacements.keep(path)
+            for suffix in ("", "-wal", "-shm"):  # a connection on another host must not write to the new file's WAL
+                self.replacements.keep(Path(f"{path}{suffix}"))
         else:
             self._verify(self.notes[stream])
             if successor.content == SQLITE and self._occupied.is_open(successor.path):
                 raise InUseError  # its connection would use the new file's journal
-            self._remove_sidecars(self.notes[stream])
+        self._remove_sidecars(self.notes[stream])
         note = self.notes[stream]
         if successor.content != SQLITE:
             note = note.finished(Signature.of(path, os.lstat(path)))

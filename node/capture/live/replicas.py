@@ -232,7 +232,7 @@ class Replicas(Assembler):
             if context.loop.time() > connected_at:
                 was_absent = absent
                 absent = context.core.root_peers.takeover.absent_nodes()
-                if absent - was_absent:
+                if absent - was_absent and context.store.mount.type != "nfs4":  # its locks end with their lease
                     self.files.replacements.suspect(list(self.files.notes))
             for name in names:
                 self.refresh_soon(name)

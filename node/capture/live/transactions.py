@@ -102,6 +102,8 @@ class JournalTransaction(Transaction):
         return locks.try_lock(self.fd, locks.PENDING) and locks.try_lock(self.fd, locks.SHARED)
 
     def commit(self, numbers: array[int], pages: Pages, file_pages: int) -> None:
+        if not os.path.samestat(os.lstat(self.path), os.fstat(self.fd)):
+            raise InUseError  # the journal would damage the file that has replaced this one
         self._write_journal(numbers, file_pages)
         for page, content in pages:
             FileLayer().pwrite(self.fd, content, page * self.page_bytes)

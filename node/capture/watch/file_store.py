@@ -131,7 +131,9 @@ class FileStore:
         if file.has_writer and file.path.endswith(ROW_ENDINGS):
             end = _end_of_last_line(file.fd, end)  # a partial line would corrupt the row that a resumed run appends
         with ExitStack() as reading:
-            was_detached = not (may_grow or file.has_writer) and self._detach(file, reading)
+            # Two watches of one file would otherwise change each other's stamp, and read it forever.
+            looks_unchanged = old is not None and (old.size, old.mtime_ns) == (before.st_size, before.st_mtime_ns)
+            was_detached = not (may_grow or file.has_writer or looks_unchanged) and self._detach(file, reading)
             found = None if old is None else self._reuse_content(file, end, old)
             if found is None:
                 found = self._store_content(file, end, replaces_entry=old is not None)

@@ -104,13 +104,19 @@ class Unit:
         node = identity.node
         mounts = " ".join(_word(str(path)) for path in (directory, root))
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])
-        wanted_by = ["multi-user.target", *_volume_units(root)] if self.system else ["default.target"]
+        wanted_by = f"{'multi-user' if self.system else 'default'}.target"
+        conditions = []
+        mount = mount_at(root)
+        if self.system and mount.is_shared_volume:
+            wanted_by += f" {_unit_of_mount(mount.point)}"
+            conditions.append(f"ConditionPathIsMountPoint={mount.point.replace('%', '%%')}")  # fstab may lack it
         lines = [
             f"{MARK}{directory}",
             f"# `{shell.command('systemctl', *self.scope, 'edit', self.name)}` makes changes that a new install keeps.",
             "[Unit]",
             f"Description=spore agent of {node} in {fleet.cluster}",
             *([SYSTEM_ORDER, f"RequiresMountsFor={mounts}"] if self.system else []),
+            *conditions,
             "StartLimitIntervalSec=0",
             "\n[Service]",
             *([f"User={owner}", SYSTEM_RIGHTS] if self.system else []),
@@ -119,7 +125,7 @@ class Unit:
             f"TimeoutStopSec={math.ceil(fleet.flush_seconds(node) + STOP_MARGIN_SECONDS)}",
             RUNNING,
             "\n[Install]",
-            f"WantedBy={' '.join(wanted_by)}",
+            f"WantedBy={wanted_by}",
         ]
         return "\n".join(lines) + "\n"
 
@@ -135,18 +141,15 @@ def units_of(directory: Path) -> Iterator[Unit]:
                     yield Unit(path.stem, system)
 
 
-def _volume_units(root: Path) -> list[str]:
-    """Return the mount unit of a root's shared volume, if it is on one.
+def _unit_of_mount(point: str) -> str:
+    """Return the mount unit of a root's shared volume.
 
     If that mount fails at boot, so does the agent's start. systemd starts the units that a mount wants once it appears
     (retroactively_start_dependencies in src/core/unit.c). The name is escaped as in systemd.unit(5).
     """
-    mount = mount_at(root)
-    if not mount.is_shared_volume:
-        return []
-    path = os.fsencode(mount.point.strip("/"))
+    path = os.fsencode(point.strip("/"))
     escaped = re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % ord(match[0]), path)
-    return [f"{escaped.decode().replace('/', '-') or '-'}.mount"]
+    return f"{escaped.decode().replace('/', '-') or '-'}.mount"
 
 
 def _config() -> Path:

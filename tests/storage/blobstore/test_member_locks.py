@@ -6,12 +6,12 @@ import os
 from contextlib import ExitStack
 
 import pytest
+from blake3 import blake3
 
 from storage import mounts
 from storage.blobstore import lock_scope as scopes
 from storage.blobstore import member_locks
 from storage.blobstore.lock_scope import LockScope, LockTest, lock_scope
-from storage.blobstore.shared_root import seems_shared
 from storage.blobstore.store import open_store
 from storage.errors import FileChangingError
 from storage.files import FileLayer
@@ -81,6 +81,19 @@ def test_a_node_that_was_frozen_notices_its_loss_and_leaves_the_new_lock(store_o
             second.member_locks.confirm(KEY)
 
 
+def test_a_node_of_release_0_7_0_is_excluded_and_its_dead_lock_is_escaped(store_of, monkeypatch):
+    monkeypatch.setattr(member_locks, "ABANDONED_SECONDS", 0)
+    store = store_of("a")
+    file = store.own / "replicas.lock"
+    offset = int.from_bytes(blake3(KEY.encode()).digest(4)) >> 1
+    with file.open("wb") as older:
+        with store.locked(KEY):
+            assert not member_locks.try_lock_byte(older.fileno(), offset)
+        assert member_locks.try_lock_byte(older.fileno(), offset)
+        assert can_lock(store)
+    assert not file.exists()
+
+
 def mount_as(monkeypatch, point, description):
     monkeypatch.setattr(mounts, "_mountinfo", lambda: f"1 0 0:1 / {point} rw - {description}")
 
@@ -99,13 +112,14 @@ def mount_as(monkeypatch, point, description):
 )
 def test_the_mount_decides_until_there_is_a_test(store_of, tmp_path, monkeypatch, description, is_shared, scope):
     mount_as(monkeypatch, tmp_path, description)
-    assert seems_shared(FileLayer(), tmp_path, "a") == is_shared
+    assert mounts.mount_at(tmp_path).is_shared_volume == is_shared
     assert lock_scope(store_of("a")) is scope
+    assert lock_scope(open_store(tmp_path, "alone", FileLayer())) is scope
 
 
 def test_virtiofs_is_neither_a_server_nor_shared_as_a_sandboxes_root_directory(tmp_path, monkeypatch):
     mount_as(monkeypatch, "/", "virtiofs sandbox rw")
-    assert not seems_shared(FileLayer(), tmp_path, "a")
+    assert not mounts.mount_at(tmp_path).is_shared_volume
     assert not mounts.mount_at(tmp_path).is_on_server
 
 

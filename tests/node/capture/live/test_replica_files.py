@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import subprocess
@@ -30,6 +31,7 @@ from storage.blobstore import member_locks
 from storage.blobstore.store import open_store
 from storage.errors import FileChangingError
 from storage.files import FileLayer
+from storage.mounts import Mount
 from tests.support.components.live_files import Replicator, dump_of, program
 
 STREAM = "game/a/live.db"
@@ -63,6 +65,8 @@ class Holder:
         self.blobstore = self.copy.store
         self.blobstore.store = SimpleNamespace(root=root, own=root / ".spore", shared=False, present=lambda files: True)
         self.blobstore.store.spare_notes = None
+        self.blobstore.store.lock_tests = {}
+        self.blobstore.store.mount = Mount()
         self.blobstore.space = SimpleNamespace(can_spare=lambda size: True, make_room_for_file=lambda size: True)
         self.blobstore.place_at = lambda path: None
         self.restart()
@@ -551,6 +555,27 @@ def test_a_replica_to_which_a_program_could_still_commit_is_not_replaced(lockles
     assert lockless.is_current()
 
 
+def test_a_transaction_whose_locks_are_invisible_prevents_a_replacement(lockless, monkeypatch):
+    monkeypatch.setattr(locks, "holder", lambda fd, lock: (fcntl.F_UNLCK, 0))
+    lockless.reader.run(f"BEGIN; {EDIT}")
+    assert lockless.update() is NoUpdate.IN_USE
+
+
+def test_an_invisible_connection_cannot_commit_to_the_new_files_wal(lockless, monkeypatch):
+    monkeypatch.setattr(locks, "holder", lambda fd, lock: (fcntl.F_UNLCK, 0))
+    lockless.reader.run(WAL)
+    assert lockless.update(fill(50)) == lockless.path
+    lockless.reader.run(EDIT)
+    assert dump_of(lockless.path, "wal") == lockless.writer.run("dump")
+
+
+def test_a_replica_that_was_unlocked_after_a_node_had_gone_is_not_replaced(shared):
+    shared.files.replacements.suspect([STREAM])
+    shared.files.needing_attention()
+    with lock_from_another_host(shared, locks.SHARED, is_reader=True):
+        assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
+
+
 def test_an_edit_during_the_copy_is_not_replaced(lockless, monkeypatch):
     dumps = []
     write_runs = plain_file.write_runs
@@ -620,6 +645,7 @@ def test_a_dead_hosts_half_update_is_replaced_with_its_journal(shared, monkeypat
     shared.restart()
     shared.files.replacements.suspect([STREAM])
     with lock_from_another_host(shared, locks.PENDING, locks.SHARED):
+        shared.files.needing_attention()
         assert [shared.update(), shared.update()] == [NoUpdate.IN_USE, shared.path]
         assert os.listdir(shared.path.parent) == ["live.db"]
         assert shared.is_current()
