@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Literal
 
 from protocol.config_hash import policy_hash
-from protocol.names import PEERS_FOLDER, beside_path, is_hidden, kind_in, publication_path
+from protocol.names import PEERS_FOLDER, beside_path, is_hidden, kind_in, node_in, publication_path
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -405,6 +405,10 @@ class Fleet:
         if group is None:
             return ()
         return tuple(sorted(name for name, host in self.hosts.items() if host.nfs_group == group))
+
+    def owns(self, node: str, name: str) -> bool:
+        """Whether a name of a per-node kind is that of a node, or of a member of its NFS group."""
+        return node_in(name) in (node, *self.nfs_members(node))
 
     def kind(self, name: str) -> Kind | None:
         for kind in self.kinds:

@@ -1,7 +1,8 @@
 """Validates the names of artifacts and nodes, and maps names to paths.
 
-A name is `<kind>/<path>` for cluster-wide kinds and `<kind>/<origin>/<path>` for per-node kinds. Names come from users
-and from the network, so each is validated before a path is built from it.
+A name is `<kind>/<path>` for cluster-wide kinds and `<kind>/<node>/<path>` for per-node kinds. The node is the origin,
+or a member of its NFS group. Names come from users and from the network, so each is validated before a path is built
+from it.
 """
 
 from __future__ import annotations
@@ -82,6 +83,11 @@ def is_incomplete(name: str) -> bool:
 @lru_cache(maxsize=4096)  # called about twenty times per record
 def kind_in(name: str) -> str:
     return called(name).partition("/")[0]
+
+
+def node_in(name: str) -> str:
+    """Return the node in a name of a per-node kind."""
+    return called(name).partition("/")[2].partition("/")[0]
 
 
 def held_path(digest: bytes, node: str, since_ns: int, folder: bool = False) -> str:
@@ -190,7 +196,7 @@ def check_name(name: str) -> str:
 def name_of(kind: str, path: str, origin: str, per_node: bool) -> str:
     """Return the validated artifact name for the file at `path` below the root of the node `origin`."""
     name = check_name(f"{kind}/{origin}/{path}" if per_node else f"{kind}/{path}")
-    check_publishable(name, origin, per_node)
+    check_publishable(name, per_node)
     return name
 
 
@@ -255,46 +261,46 @@ def is_hidden(path: str) -> bool:
 def publication_path(name: str, origin: str, own_node: str, per_node: bool, replicas: str | None = None) -> str:
     """Return the path below our root at which a record is published. A directory's path ends in "/".
 
-    Another node's file of a per-node kind goes to `<replicas>/<origin>/<path>`, so that it neither collides with ours
+    Another node's file of a per-node kind goes to `<replicas>/<node>/<path>`, so that it neither collides with ours
     nor is ingested as ours. `peers` is the default, and also takes a path that would be too long below `replicas`.
     Raises `InvalidNameError` if the name is not `publishable`.
     """
-    check_publishable(name, origin, per_node)
+    check_publishable(name, per_node)
     path = called(name).partition("/")[2]
     if per_node:
-        path = path.partition("/")[2]
+        node, _, path = path.partition("/")
         if origin != own_node:
-            fits = replicas and not _path_problem(f"{replicas}/{origin}/{path}")
-            path = f"{replicas if fits else PEERS_FOLDER}/{origin}/{path}"
+            fits = replicas and not _path_problem(f"{replicas}/{node}/{path}")
+            path = f"{replicas if fits else PEERS_FOLDER}/{node}/{path}"
     return check_path(path) + "/" * is_folder(name)
 
 
-def publishable(name: str, origin: str, per_node: bool) -> bool:
+def publishable(name: str, per_node: bool) -> bool:
     """Whether every node can safely store a file under this name. If not, a received record is rejected."""
-    return not _publication_problem(name, origin, per_node)
+    return not _publication_problem(name, per_node)
 
 
-def check_publishable(name: str, origin: str, per_node: bool) -> None:
+def check_publishable(name: str, per_node: bool) -> None:
     """Raise `InvalidNameError` unless every node can safely store a file under this name below its root."""
-    problem = _publication_problem(name, origin, per_node)
+    problem = _publication_problem(name, per_node)
     if problem:
         raise InvalidNameError(f"name {name[:80]!r} is not usable: {problem}")
 
 
 @lru_cache(maxsize=4096)
-def _publication_problem(name: str, origin: str, per_node: bool) -> str:
+def _publication_problem(name: str, per_node: bool) -> str:
     """Return why a name cannot be published, or "".
 
-    A per-node name must contain its origin and leave space for `peers/<origin>/`. No path may be in a reserved
+    A per-node name must contain a node and leave space for `peers/<node>/`. No path may be in a reserved
     directory or be an SQLite sidecar: a crafted `live.db-wal` would be replayed into a user's database.
     """
     path = called(name).partition("/")[2]
     if per_node:
-        writer, _, path = path.partition("/")
-        if writer != origin or not path:
-            return f"it must carry the node that wrote it, as in game/{origin}/first.db"
-        if len(f"{PEERS_FOLDER}/{origin}/{path}".encode()) > NAME_BYTES_MAX:
-            return f"below {PEERS_FOLDER}/{origin}/ it would have more than {NAME_BYTES_MAX} bytes; shorten it"
+        node, _, path = path.partition("/")
+        if not NODE_PATTERN.fullmatch(node) or not path:
+            return "it must carry the node that wrote it, as in game/gpu-1/first.db"
+        if len(f"{PEERS_FOLDER}/{node}/{path}".encode()) > NAME_BYTES_MAX:
+            return f"below {PEERS_FOLDER}/{node}/ it would have more than {NAME_BYTES_MAX} bytes; shorten it"
     if not path:
         return "it has no path"
     if path.lower().endswith(SQLITE_SIDECARS):  # some file systems are case-insensitive

@@ -87,7 +87,9 @@ from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
+from protocol.gossip.capabilities import GROUPS
 from protocol.replication.exposure import Exposure
+from protocol.replication.group import name_in_root
 from protocol.replication.withholding import recorded_as
 from protocol.streams.durability import Demand, is_durable
 from protocol.values import Batch, Digest, Place, Record
@@ -425,6 +427,10 @@ class Agent(Examined):
         propagation = self.core.propagation
         self.vacancies = Vacancies(self.ingestor, propagation, self.now_ms)
         self.ingestor.on_event = self.vacancies.on_event
+        group = self.ingestor.group
+        group.name_in_root = partial(name_in_root, self.core.ctx, self.core.capabilities)
+        group.is_alive = self.core.members.is_alive
+        group.is_older = lambda node: node != self.node and self.core.capabilities.lacks(node, GROUPS)
         self.ingestor.propagating_folders = lambda: {folder for folder, _ in propagation.prefixes()}
         await self.ingestor.start()
         self.spawn(self.persist(self.vacancies.run), permanent="periodic: vacancies")

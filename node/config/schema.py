@@ -167,7 +167,7 @@ class SharedSettings(Section):
         "seconds", "the minimum time between two whole copies of a database, or of an open file in a watched directory"
     )
     snapshot_host: Annotated[str | None, _reads(values.read_node)] = _setting(
-        "host", "the host that snapshots a shared root's databases if agents cannot see which host uses them"
+        "host", "the host that snapshots a shared root's databases if no agent sees their writes"
     )
     linger_seconds: Annotated[float | None, _seconds(0, 600)] = _setting(
         "seconds",

@@ -1,8 +1,9 @@
 """Copies a database that SQLite cannot open, because another host may be using it or its program keeps it locked.
 
 The files are copied without locks or shared memory. The copies are consistent if no file changed meanwhile. That is
-certain only if the files were also idle for a while before, because writes from another host can take a minute to
-become visible. SQLite then recovers the private copy from its log, as it does after a crash.
+certain only if the files were also idle for a moment before, and if their attributes come from the file server. Writes
+that another host still delays are missing, as after a power cut there. SQLite then recovers the private copy from its
+log, as it does after a crash.
 
 With `journal_mode=MEMORY` or `OFF` there is no log, so a locked file may contain half a transaction and is not copied.
 """
@@ -21,6 +22,7 @@ from node.sqlite import journal, locks
 from node.sqlite.checks import execute
 from node.sqlite.header import HEADER_BYTES, is_wal_mode
 from node.sqlite.pages import PageSet
+from node.sqlite.revalidation import revalidate
 from node.sqlite.snapshot import (
     BUSY_SECONDS,
     SnapshotError,
@@ -32,9 +34,11 @@ from node.sqlite.snapshot import (
 )
 from protocol.errors import Code
 from storage.blobstore.leases import OpenState, writer_of
+from storage.mounts import is_on_fuse
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
 
-QUIET_SECONDS = 120.0  # NFS clients cache file attributes for up to a minute
+QUIET_SECONDS = 120.0  # for a client that caches attributes even when a file is opened, as sshfs does for 20 s
+REVALIDATED_QUIET_SECONDS = 2.0  # twice the resolution of the coarsest file servers
 LOCAL_QUIET_SECONDS = 1.0  # well above the resolution of file timestamps
 
 
@@ -71,6 +75,7 @@ def copy_quiet(
     destination: Path,
     *,
     quiet_seconds: float = QUIET_SECONDS,
+    ignores_locks: bool = False,
     stop: Callable[[], bool] = lambda: False,
 ) -> SnapshotFacts:
     """Take a snapshot like `snapshot_database`, without opening `source` in SQLite.
@@ -81,35 +86,54 @@ def copy_quiet(
     begun_seconds = time.monotonic()
     source = Path(os.path.realpath(source))
     files = DatabaseFiles(str(source))
+    revalidate(source.parent)
     before = files.stat()
     state = state_of(source)
     if any(time.time() - status.st_mtime < quiet_seconds for status in before.values()):
         raise InUseElsewhereError(
             f"{source} is in use, but not by a known process on this host, and SQLite cannot share a database between "
-            "hosts; set snapshot_host in the hosts file to the host that writes it"
+            "hosts; run an agent on the host that writes it, or stop its program for a moment"
         )
     try:
-        copy_files(files, before, temp_file)
+        copy_files(files, before, temp_file, ignores_locks=ignores_locks)
         facts = snapshot_database(temp_file, destination, stop=stop)
         return replace(facts, source=state, seconds=time.monotonic() - begun_seconds)
     finally:
         remove_database(temp_file)
 
 
+def copy_from_other_host(
+    source: Path, temp_file: Path, destination: Path, *, is_writer_down: bool, stop: Callable[[], bool]
+) -> SnapshotFacts:
+    """Call `copy_quiet` with the shortest pause that the file system allows.
+
+    A dead host's locks mean nothing, and NFS 3 keeps them until that host has rebooted (nfs(5), "Using file locks").
+    """
+    quiet_seconds = QUIET_SECONDS if is_on_fuse(source) else REVALIDATED_QUIET_SECONDS
+    return copy_quiet(
+        source, temp_file, destination, quiet_seconds=quiet_seconds, ignores_locks=is_writer_down, stop=stop
+    )
+
+
 def copy_files(
-    files: DatabaseFiles, before: dict[str, os.stat_result], copy: Path, *, wal_may_grow: bool = False
+    files: DatabaseFiles,
+    before: dict[str, os.stat_result],
+    copy: Path,
+    *,
+    wal_may_grow: bool = False,
+    ignores_locks: bool = False,
 ) -> None:
     """Copy a database's files as `DatabaseFiles.copy` does, and recover its last commit in the main file of the copy.
 
     The copy is refused if the recovery could not give a committed state, or would touch a file outside the copy.
     `before` has the files' stats by suffix. Raises SnapshotError and OSError. The caller removes the copy in any case.
     """
-    if _is_locked(files) and not _has_own_log(files, before):
+    if not ignores_locks and _is_locked(files) and not _has_own_log(files, before):
         raise SourceBusyError(
             f"{files.path} is locked and has no journal, so it may contain half a transaction; it is copied once it "
             "is unlocked, and `PRAGMA journal_mode=WAL` avoids the wait"
         )
-    if _would_lose_unsalted_commit(files):
+    if not ignores_locks and _would_lose_unsalted_commit(files):
         raise SourceBusyError(
             f"{files.path} has a commit without checksums in its WAL, which SQLite can write after `ROLLBACK TO`; it "
             "is copied once its program runs `PRAGMA wal_checkpoint(TRUNCATE)` or closes it"

@@ -33,7 +33,8 @@ BATCHES = "batches"  # it forwards `Hurry`, so that other nodes may delay routin
 REPLICAS = "replicas"  # it recognizes the replicas that another node of its root changes in place
 SUBSCRIPTIONS = "subscriptions"  # it gossips to the nodes without an address that connect to it
 FORGETTING = "forgetting"  # it drops the rows of rentals that left long ago
-FEATURES = (BATCHES, FORGETTING, GUESTS, REPLICAS, STREAMS, SUBSCRIPTIONS)  # of this release
+GROUPS = "groups"  # it accepts the records that one member of an NFS group writes under the name of another
+FEATURES = (BATCHES, FORGETTING, GROUPS, GUESTS, REPLICAS, STREAMS, SUBSCRIPTIONS)  # of this release
 PATIENCE_MS = 10_000  # the record of a member that has just started arrives within seconds
 
 
@@ -103,6 +104,10 @@ class Capabilities:
         if features := self._known_features(node):
             return feature not in features
         return self._recorded_support(node) is not FolderSupport.UNKNOWN
+
+    def any_lacks(self, feature: str) -> bool:
+        """Whether a listed host, or a node that is around, is known to run a release without a feature."""
+        return any(self.lacks(node, feature) for node in self.lacking(feature))
 
     def lacks_streams(self, node: NodeId) -> bool:
         """Whether a record says that a peer runs a release without streams. Unlike in `lacking`, unknown means no."""

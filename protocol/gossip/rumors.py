@@ -24,7 +24,6 @@ from protocol.gossip.members import Membership
 from protocol.gossip.removed_nodes import SIGNATURE, is_administrative
 from protocol.gossip.routine_rows import RoutineRows
 from protocol.gossip.subscriptions import Subscriptions
-from protocol.names import publishable
 from protocol.values import (
     SPACE_MARK,
     STREAMED_MARK,
@@ -251,7 +250,7 @@ class Rumors:
         row = self.members.row(tombstone.origin)
         if row is not None and not row.ephemeral and row.node not in self.ctx.fleet.hosts:
             return True  # a persistent node that has been removed from the hosts file
-        own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)
+        own = kind is not None and kind.namespace == "node" and self.ctx.fleet.owns(tombstone.origin, tombstone.name)
         return own or not self.members.is_ephemeral(tombstone.origin)
 
     def _is_new_holding(self, holding: Holding) -> bool:

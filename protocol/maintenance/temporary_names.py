@@ -96,7 +96,7 @@ class TemporaryNames:
     def _recover_rename(self, first: Record) -> None:
         """Note a rename if the manifest lists the file of a first version only under a later name."""
         ctx = self.ctx
-        if not publishable(first.name, ctx.node, is_per_node_file(ctx, first.name)):
+        if not publishable(first.name, is_per_node_file(ctx, first.name)):
             return  # its kind has changed
         oldest = standing(ctx.versions(first.name))[-1]  # an empty version may precede it
         if first.name in self.acknowledged or oldest.hlc <= self.acknowledged[ALL_NAMES]:

@@ -24,6 +24,7 @@ from protocol.names import (
 )
 from protocol.replication import found_files, protected_copies, withholding
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
+from protocol.replication.group import marked_for_group
 from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
 from protocol.replication.pending import PendingReplication, ReplicationBacklog, Wait
 from protocol.replication.removals import recorded_again, standing
@@ -102,6 +103,7 @@ class Acceptance:
             self._hold_again(put, existing)
             return
         redirected = withholding.redirected(self.ctx, put)
+        withholding.report_undelivered(self.ctx, redirected)
         if refusal := self.ctx.scope_refusal(redirected.name):
             self._refuse(put.request, refusal)
         else:
@@ -158,7 +160,7 @@ class Acceptance:
             self._refuse(event.request, refusal)
             return
         source, hlc, meta = event.source, self.ctx.clock.stamp(self.ctx.now_ms), tuple(sorted(event.meta))
-        record = replace(source, name=event.name, hlc=hlc, origin=self.ctx.node, meta=meta)
+        record = marked_for_group(self.ctx, replace(source, name=event.name, hlc=hlc, origin=self.ctx.node, meta=meta))
         rows = Rows((record,))
 
         def done() -> None:
@@ -176,9 +178,12 @@ class Acceptance:
         try:
             check_name(put.name)
             if kind is not None:
-                check_publishable(put.name, self.ctx.node, kind.namespace == "node")
+                check_publishable(put.name, kind.namespace == "node")
         except InvalidNameError as refused:
             return reason_of(refused)
+        if kind is not None and kind.namespace == "node" and not self.ctx.fleet.owns(self.ctx.node, put.name):
+            why = f"name {put.name[:80]!r} is not usable: it must carry the node that wrote it"
+            return Reason(Code.INVALID_NAME, f"{why}, as in game/{self.ctx.node}/first.db")
         if put.name.startswith(RESERVED_KIND + "/") or kind is None:
             kinds = ", ".join(kind.name for kind in self.ctx.fleet.kinds)
             why = f"{put.name}: there is no such kind; use one of {kinds}, or add it to the hosts file"
@@ -335,7 +340,7 @@ class Acceptance:
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
         if not is_composite(put.name):
             record = with_save_time(self.ctx, record)
-        record = self.lineages.marked(record, versions)
+        record = marked_for_group(self.ctx, self.lineages.marked(record, versions))
         self.keep_predecessors(record)
         places = _places(put)
         replaced = self._replaced(put)
@@ -556,7 +561,7 @@ class Acceptance:
 
     def _may_delete(self, record: Record) -> bool:
         kind = self.ctx.kind(record.name)
-        own = kind is not None and kind.namespace == "node" and record.origin == self.ctx.node
+        own = kind is not None and kind.namespace == "node" and self.ctx.fleet.owns(self.ctx.node, record.name)
         return own or not self.ctx.host.ephemeral
 
     def declare(self, event: Declare) -> None:

@@ -313,6 +313,8 @@ class Lineages:
         return is_later and text_in(version.meta, LINEAGE) in self._written
 
     def _intervals(self, record: Record, before: Record | None) -> list[tuple[Hlc, Hlc]]:
+        if self.ctx.host.nfs_group and is_per_node_file(self.ctx, record.name):
+            return []  # the file on the shared root succeeds another member's states, even if their records are late
         inherited = _unseen(before) if before else []
         if before is not None and self._is_recent(before):
             return inherited

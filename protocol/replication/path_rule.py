@@ -47,7 +47,7 @@ def files_of(ctx: Context, name: str) -> list[Place]:
         return []
     per_node = kind.namespace == "node"
     origin = called(name).split("/")[1] if per_node else ctx.node
-    if not publishable(name, origin, per_node):
+    if not publishable(name, per_node):
         return []
     names = [name]
     readers = [ANOTHER_NODE]
@@ -55,7 +55,7 @@ def files_of(ctx: Context, name: str) -> list[Place]:
         names += [plain_name(name, name[:index]) for index, character in enumerate(name) if character == "~"]
     if per_node and ctx.writer(origin) == ctx.writer(ctx.node):
         readers.append(origin)
-    valid = [each for each in names if publishable(each, origin, per_node)]
+    valid = [each for each in names if publishable(each, per_node)]
     paths = [ctx.fleet.path_of(each, origin, reader) for each in valid for reader in readers]
     distinct = dict.fromkeys(filter(None, [*paths, beside_path(name)]))
     return list(filter(None, map(ctx.place, distinct)))

@@ -23,6 +23,7 @@ from protocol.replication.cleanups import Cleanups
 from protocol.replication.conflicts import continues, is_delivered
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import is_root_peers_file
+from protocol.replication.group import may_have_written
 from protocol.replication.lineage import Lineages, is_database, is_per_node_file
 from protocol.replication.path_rule import ANOTHER_NODE
 from protocol.replication.pending import ReplicationBacklog
@@ -108,11 +109,16 @@ class Policy:
             return Reason(Code.EXCLUDED, f"{node} does not receive the kind {record.kind}")
         if record.state is not State.LIVE or self.ctx.deleted(record) or self.retirements.covers(record):
             return Reason(Code.DELETED, "it was deleted")
-        if not publishable(record.name, record.origin, kind.namespace == "node"):
+        if not self.has_valid_name(kind, record):
             return Reason(Code.INVALID_NAME, f"the name {record.name} does not belong to {record.origin}")
         if self.series.expired(record) and self.members.policies_agree() and not self.ctx.holds(record.digest):
             return Reason(Code.DELETED, f"it is older than expire_after of the kind {record.kind} on {node}")
         return NO_REASON
+
+    def has_valid_name(self, kind: Kind, record: Record) -> bool:
+        """Whether every node can store a file under a record's name, and its origin may use that name."""
+        is_per_node = kind.namespace == "node"
+        return publishable(record.name, is_per_node) and (not is_per_node or may_have_written(self.members, record))
 
     def wants(self, record: Record) -> bool:
         """Whether this node should hold a version because of its role, a pin or a broadcast.
@@ -167,7 +173,7 @@ class Policy:
             return False
         if not self.wants(record) and not self._completes(kind, record):
             return False
-        if not publishable(record.name, record.origin, kind.namespace == "node"):
+        if not self.has_valid_name(kind, record):
             return False
         return not self._beyond_retention(kind, record)
 
@@ -232,7 +238,8 @@ class Policy:
             return None
         kind = self.ctx.kind(record.name)
         versions = self.ctx.versions(record.name)
-        if withholding.is_passed_over(record, versions):
+        is_cut_replica = withholding.is_cut_off(record) and not self.was_written_here(record)
+        if is_cut_replica or withholding.is_passed_over(record, versions):
             return None
         eligible = (version for version in versions if not withholding.is_passed_over(version, versions))
         newest = next((v for v in eligible if v.state is State.LIVE), None)

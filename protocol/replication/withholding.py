@@ -9,8 +9,8 @@
 The origin decides, so older releases see only ordinary conflict copies. A cut-off file has its own label, because it
 must not succeed its writer's last whole version either.
 
-An origin may not know yet that a whole version exists. Its cut-off file then gets the name, with `CUT_MARK`, and the
-other nodes keep the whole version at the path (`is_passed_over`).
+If the origin knows no whole version, its cut-off file gets the name, with `CUT_MARK`. The other nodes store it, but
+never at the name's path. If a whole version exists after all, they keep that one there (`is_passed_over`).
 """
 
 from __future__ import annotations
@@ -122,6 +122,13 @@ def report_ignored_link(ctx: Context, put: Put) -> None:
         ctx.report("warning", "not_published", f"{why}; to publish the target, replace the symlink with a copy of it")
 
 
+def report_undelivered(ctx: Context, put: Put) -> None:
+    """Tell a writer that a cut-off file gets its name, but reaches no program on another node."""
+    if CUT_MARK in put.meta and WITHHELD_MARK not in put.meta:
+        why = "other nodes store it, but do not put it at its path until it is written to its end"
+        ctx.report("warning", "not_published", f"{called(put.name)} is cut off or damaged; {why}")
+
+
 def describe(ctx: Context, copy: Record) -> str:
     """Return a log message that says why a file was withheld, and where it is kept."""
     why = f"the role {ctx.host.role} is not among the `publishers` of the kind {copy.kind}"
@@ -133,6 +140,11 @@ def describe(ctx: Context, copy: Record) -> str:
 
 
 # --- the file at a name's path ---
+
+
+def is_cut_off(version: Record) -> bool:
+    """Whether a version is known to be cut off, so that no program may find it as a replica."""
+    return CUT_MARK in version.meta
 
 
 def has_whole(versions: Sequence[Record]) -> bool:

@@ -18,7 +18,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Adopt, AdoptRecords
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
-from protocol.names import called, is_composite, publishable
+from protocol.names import called, is_composite
 from protocol.replication.acceptance import Acceptance, write_failure
 from protocol.replication.conflicts import is_void, lacking
 from protocol.replication.pending import ReplicationBacklog
@@ -122,7 +122,7 @@ class Adoption:
         if record.state is not State.LIVE or kind is None:
             why = f"cannot adopt {record.name}: its kind is not in this node's hosts file; add the kind there"
             return Reason(Code.UNKNOWN_KIND, why)
-        if not publishable(record.name, record.origin, kind.namespace == "node"):
+        if not self.publications.policy.has_valid_name(kind, record):
             why = f"the name {record.name} does not belong to {record.origin}; `spore put` its file under another name"
             return Reason(Code.INVALID_NAME, why)
         if any(v.key == record.key and v.digest != record.digest for v in self.ctx.versions(record.name)):

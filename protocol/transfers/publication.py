@@ -186,7 +186,7 @@ class Publications:
         name = record.conflict_of or record.name
         if record.origin != self.ctx.node or is_composite(name) or not is_per_node_file(self.ctx, name):
             return
-        if not publishable(name, record.origin, per_node=True):
+        if not publishable(name, per_node=True):
             return
         path = self.ctx.fleet.path_of(name, record.origin, ANOTHER_NODE)
         places = {place.path: place for place in self.ctx.places(record.digest)}

@@ -54,4 +54,4 @@ def replica_paths(fleet: Fleet, version: Record) -> list[str]:
     if version.conflict_of:
         stem, extension = splitext(written_path(kind, version.conflict_of))
         path = stem + version.name.removeprefix(version.conflict_of) + extension
-    return [f"{kind.replicas or 'peers'}/{version.origin}/{path}", fallback]
+    return [f"{kind.replicas or 'peers'}/{called(version.name).split('/')[1]}/{path}", fallback]

@@ -10,10 +10,12 @@ from dataclasses import dataclass, field, replace
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
+from protocol.core import NodeCore
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
 from protocol.events import Acknowledged, Put, Renamed, ReplicaFoldersKnown, RootKnown, Vacated, Withdrawn
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of, rescued_path
+from protocol.replication.group import name_in_root
 from protocol.replication.removals import standing
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import NO_DIGEST, Digest, Place
@@ -229,6 +231,8 @@ class SimWatcher:
         return known and kind is not None and kind.snapshot is None and not is_reserved(path)
 
     def _name(self, path: str, kind: Kind) -> str:
+        if isinstance(self.node.core, NodeCore):
+            return name_in_root(self.node.core.ctx, self.node.core.capabilities, kind, path)
         name = name_of(kind.name, path.rstrip("/"), self.node.name, kind.namespace == "node")
         return folder_name(name) if is_folder_path(path) else name
 

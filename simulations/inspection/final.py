@@ -524,8 +524,7 @@ class Verdict:
             name
             for name, records in sorted(self.oracle.by_name.items())
             if any(
-                publishable(name, r.origin, self._per_node(name))
-                and self.env.fleet.path_of(name, r.origin, node) == path
+                publishable(name, self._per_node(name)) and self.env.fleet.path_of(name, r.origin, node) == path
                 for r in records.values()
             )
         ]

@@ -44,7 +44,7 @@ class PathComparison:
                     self.at_path.setdefault(path, []).append(version)
 
     def differences(self) -> Iterator[tuple[str, Failure]]:
-        newest = [versions[0] for versions in self.live.values() if versions]
+        newest = [versions[0] for versions in self.live.values() if versions and CUT_MARK not in versions[0].meta]
         indexes = self._newest_snapshots()
         for store, nodes in self.roots.items():
             if self._has_old_agent(store):
@@ -162,7 +162,10 @@ class PathComparison:
     # --- extra files ---
 
     def _is_extra(self, store: StoreDisk, path: str, file: SimFile) -> bool:
-        if self._live_in(path, file) or self._has_missed_deletion(store, path):
+        live = self._live_in(path, file)
+        if live and all(CUT_MARK in each.meta for each in live):
+            return not self._is_users_own(store, path, file)
+        if live or self._has_missed_deletion(store, path):
             return False
         if self._is_users_own(store, path, file):
             return any(self._is_deleted_original(file, each) for each in self._written_here(store, path, file))

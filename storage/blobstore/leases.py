@@ -2,15 +2,19 @@
 
 A read lease is granted only if no process has the file open or mapped for writing. The lease is released immediately.
 If leases are unavailable (another user's file without CAP_LEASE, some file systems, network shares), the caller must
-poll size and mtime instead. On NFS and SMB, `/proc` still shows the writers of this host.
+poll size and mtime instead. On NFS and SMB, `/proc` still shows the writers of this host, and the members of
+an NFS group tell each other theirs.
 """
 
 from __future__ import annotations
 
 import errno
 import fcntl
+import os
 import signal
 import sys
+from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 
 from storage.blobstore.mappings import OVERLAY, is_mapped, is_open_for_writing, protect_pages
@@ -24,6 +28,8 @@ NEEDS_DELEGATION = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})
 # hosts, for example behind sshfs.
 FUSE = 0x65735546
 
+remote_writers: list[Callable[[str], bool]] = []  # each says whether another host is writing the file at a path
+
 
 class OpenState(Enum):
     NONE = "none"  # no process has the file open for writing
@@ -32,6 +38,17 @@ class OpenState(Enum):
 
 
 def writer_of(descriptor: int) -> OpenState:
+    """Return whether a program on this host, or on another member of its NFS group, has a file open for writing."""
+    state = _local_writer_of(descriptor)
+    if state is OpenState.UNKNOWN and remote_writers:
+        with suppress(OSError):
+            path = os.readlink(f"/proc/self/fd/{descriptor}")
+            if any(is_written(path) for is_written in remote_writers):
+                return OpenState.PRESENT
+    return state
+
+
+def _local_writer_of(descriptor: int) -> OpenState:
     """Probe a read-only descriptor for writers by taking and releasing a read lease.
 
     On overlayfs, a mapping can go undetected. The call therefore writes the file back: later writes change its times.

@@ -114,6 +114,16 @@ def is_open_for_writing(fd: int) -> bool:
     return False
 
 
+def paths_open_for_writing() -> set[str]:
+    """Return the files that the other processes which this user may inspect have open for writing."""
+    paths: set[str] = set()
+    with suppress(OSError):
+        for process in filter(str.isdigit, os.listdir("/proc")):
+            if int(process) != os.getpid():
+                paths.update(os.fsdecode(path) for path in _written_by(process) if isinstance(path, bytes))
+    return paths
+
+
 class _ProcessFiles:
     """Caches the result of `files_of` for all processes, because reading it takes milliseconds. Thread-safe."""
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from protocol.errors import reason_of
 from protocol.names import is_folder_path, is_held
 from protocol.values import Digest, Place
+from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.own_links import removing_link
@@ -179,6 +180,8 @@ class Removal:
             stamp = signature_of(status)
             # A held hard link may be deleted even if it was modified, because the user's path has the same bytes.
             if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):
+                if Claims(self.store, self._files).published_by_peer(place.path, stamp.size, stamp.mtime_ns):
+                    return False  # another node of this root has replaced the replica, and now manages the file
                 refusal = LookalikeFileError if looks_like(place, stamp) else StoreError
                 raise refusal(f"{place.path} was modified by a user, so it is not removed")
             self._places.note_removal(place.path)

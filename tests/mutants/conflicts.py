@@ -90,9 +90,9 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "opens a live database that a process on another host has open",
         "node/capture/root/databases/shared_root.py",
-        "return opened_here(source)",
-        "return True",
-        "-x tests/node/capture/root/test_databases.py -k 'shared_root_is or changes_that_a'",
+        "or self.is_written_here(source)",
+        "or True",
+        "-x tests/node/capture/root/test_turns.py -k without_opening",
     ),
     Mutant(
         LOSING,

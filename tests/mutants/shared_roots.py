@@ -1,10 +1,11 @@
-"""Mutants for the takeover of a dead node's copies in a shared root."""
+"""Mutants for the takeover of a dead node's copies in a shared root, and for the rules of a group."""
 
 from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
 _TAKEOVER, _TESTS = "protocol/maintenance/takeover.py", "tests/protocol/maintenance/test_takeover.py"
+_GROUP, _GROUP_TESTS = "protocol/replication/group.py", "tests/protocol/replication/test_group.py"
 
 SHARED_ROOT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -20,4 +21,8 @@ SHARED_ROOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(LOSING, "hands back a promised copy", _TAKEOVER, " and not self._is_needed(held.digest):", ":", _TESTS),
     Mutant(CORRUPTING, "trusts a hard link to a user's file", _TAKEOVER, " or is_held(place.path)", "", _TESTS),
+    Mutant(LOSING, "trusts a turn whose record is unknown", _GROUP, " or turn.hlc > newest_hlc", "", _GROUP_TESTS),
+    Mutant(LOSING, "trusts a stamp within its tick", _GROUP, "return turn.is_settled", "return True", _GROUP_TESTS),
+    Mutant(LOSING, "trusts the turn of a replaced file", _GROUP, " <= present_ns", "", _GROUP_TESTS),
+    Mutant(LOSING, "writes names that a node refuses", _GROUP, " or capabilities.any_lacks(GROUPS)", "", _GROUP_TESTS),
 )

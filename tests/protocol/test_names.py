@@ -173,23 +173,22 @@ def test_a_file_in_a_reserved_directory_gets_no_name(path: str, per_node: bool) 
 @pytest.mark.parametrize(
     "name",
     [
-        "game/beta/x.db",
+        "game/No Node/x.db",
         "game/alpha",
         "game/x.db",
         f"game/alpha/{OWN_FOLDER}/store",
         f"game/alpha/{PEERS_FOLDER}/beta/x",
     ],
 )
-def test_a_per_node_name_that_is_not_its_origins_own_is_not_publishable(name: str) -> None:
-    """A received record may not write into another node's namespace or into a reserved directory."""
-    assert not publishable(name, "alpha", per_node=True)
+def test_a_per_node_name_without_a_node_and_a_usable_path_is_not_publishable(name: str) -> None:
+    assert not publishable(name, per_node=True)
     with pytest.raises(InvalidNameError):
         publication_path(name, "alpha", "gamma", per_node=True)
 
 
 @pytest.mark.parametrize("name", [f"model/{PEERS_FOLDER}/beta/x", f"model/{OWN_FOLDER}/store"])
 def test_a_cluster_wide_name_in_a_reserved_directory_is_not_publishable(name: str) -> None:
-    assert not publishable(name, "alpha", per_node=False)
+    assert not publishable(name, per_node=False)
 
 
 @pytest.mark.parametrize("path", ["live.db-wal", "games/live.db-shm", "games/live.db-journal", "a/LIVE.DB-WAL", "-wal"])
@@ -198,7 +197,7 @@ def test_the_name_of_an_sqlite_sidecar_is_refused(path: str, per_node: bool) -> 
     with pytest.raises(InvalidNameError, match="a different ending"):
         name_of("game", path, "alpha", per_node)
     name = f"game/alpha/{path}" if per_node else f"game/{path}"
-    assert not publishable(name, "alpha", per_node)
+    assert not publishable(name, per_node)
     with pytest.raises(InvalidNameError):
         publication_path(name, "alpha", "beta", per_node)
 
@@ -214,7 +213,7 @@ def test_a_per_node_name_leaves_space_for_its_origins_directory() -> None:
     assert check_name(f"game/alpha/{longest}")
     with pytest.raises(InvalidNameError, match="shorten"):
         name_of("game", longest, "alpha", per_node=True)
-    assert not publishable(f"game/alpha/{longest}", "alpha", per_node=True)
+    assert not publishable(f"game/alpha/{longest}", per_node=True)
     assert publication_path(name_of("game", longest[:-1], "alpha", True), "alpha", "beta", True)
 
 
@@ -244,7 +243,7 @@ def test_every_received_name_is_published_below_the_root_or_refused(
         name = check_name(f"game/{rest}")
     except InvalidNameError:
         return
-    if publishable(name, origin, per_node):
+    if publishable(name, per_node):
         published = publication_path(name, origin, own_node, per_node)
         assert is_below(published)
         assert published.split("/")[0] != OWN_FOLDER

@@ -25,7 +25,7 @@ from node.capture.watch.threads import in_thread
 from node.saves.names import stays_open
 from protocol import shell
 from protocol.errors import Code, Reason
-from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
+from protocol.names import InvalidNameError
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
 from protocol.verdict import EVERYTHING
 
@@ -225,7 +225,7 @@ class FileCheck:
             for version in self._versions_at(place):
                 if version.state is not State.LIVE:
                     break
-                if version.origin == self._agent.node:
+                if version.origin in self._agent.ingestor.group.members():
                     digests.append(version.digest)
                     break
         return digests
@@ -329,13 +329,9 @@ class FileCheck:
     def _versions_at(self, place: Place) -> list[Record]:
         """Return the versions of the artifact that is stored at this path, newest first."""
         agent = self._agent
-        path = place.path.removesuffix("/")
         for kind in agent.fleet.kinds:
             with suppress(InvalidNameError):
-                name = name_of(kind.name, path, agent.node, kind.namespace == "node")
-                if is_folder_path(place.path):
-                    name = folder_name(name)
-                if versions := agent.core.ctx.versions(name):
+                if versions := agent.core.ctx.versions(agent.ingestor.group.name_of(kind.name, place.path)):
                     return versions
         return []
 

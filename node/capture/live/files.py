@@ -24,7 +24,7 @@ from node.sqlite.copies import Opener
 from protocol.errors import Code, Reason
 from protocol.fleet import Kind
 from protocol.gossip.capabilities import STREAMS
-from protocol.names import InvalidNameError, called
+from protocol.names import InvalidNameError, called, is_composite
 from protocol.replication import found_files
 from protocol.replication.conflicts import are_kept, awaits_next_state
 from protocol.replication.withholding import may_publish
@@ -266,6 +266,15 @@ class LiveFiles(LiveStreams):
         if snapshots and marks.is_paged(snapshots[0]):
             return [snapshots[0]]
         return []
+
+    def records_of(self, state: Record) -> list[Record]:
+        if not is_composite(state.name):
+            return [state]
+        return self._context.core.streams.whole(state) or []
+
+    def saved(self, path: str) -> tuple[float, Record | None]:
+        follower = self._followers[path]
+        return follower.saved_at, follower.head
 
     def is_predecessors(self, version: Record) -> bool:
         core = self._context.core

@@ -116,6 +116,7 @@ class Follower:
         self._pruner = Pruner(self._context, name, self._resets)
 
         self.head: Record | None = None  # the index of the newest snapshot
+        self.saved_at = -1.0  # when the last attempt began whose state `head` has
         self.trouble = NO_REASON  # why the last attempt failed
         self.has_ended = False
         self._wake = asyncio.Event()
@@ -222,14 +223,14 @@ class Follower:
             await self._recover_from(error)
 
     async def _recover_from(self, error: Exception) -> None:
-        """After a failure, end if the file is no longer ours to follow. Otherwise report the failure and retry.
+        """After a failure, end if the file was deleted. Otherwise report the failure and retry.
 
         A busy file leaves the tracker usable. After any other error its state is unknown, so a new epoch starts from
         the newest snapshot.
         """
         if self._is_stopping():
             return
-        if await self._is_no_longer_ours(error):
+        if await self._was_deleted(error):
             self.has_ended = True
             return
         is_busy = isinstance(error, SourceBusyError | InUseElsewhereError)
@@ -245,10 +246,7 @@ class Follower:
         if not is_routine:
             self._report_failure(error)
 
-    async def _is_no_longer_ours(self, error: Exception) -> bool:
-        """Whether an error means that the file was deleted, or that another host uses it and is responsible for it."""
-        if isinstance(error, InUseElsewhereError):
-            return not self._context.ingestor.databases.is_responsible_for(self.path)
+    async def _was_deleted(self, error: Exception) -> bool:
         if isinstance(error, FileNotFoundError | FileGoneError):
             return not await self._in_thread(self._shared.quick, os.path.exists, self._context.store.root / self.path)
         return False
@@ -267,6 +265,7 @@ class Follower:
         """
         if self._tracker is None and await self._stays_deleted():
             self.lag.caught_up(began, None)
+            self.saved_at = began
             return
         tracker = self._tracker or await self._begin_epoch()
         source = tracker.source
@@ -277,7 +276,7 @@ class Follower:
             self._scan_log_if_due(source, began)
         frames_before = source.wal.total_frames if isinstance(source, DatabaseSource) else 0
 
-        if await self._in_thread(self._shared.quick, tracker.may_have_changes):
+        if await self._in_thread(self._shared.quick, tracker.may_have_changes, is_requested):
             self.pacing.changed_at = began
             self.lag.changed()
             if is_requested or self.pacing.is_snapshot_due(began, tracker.needs_scan):
@@ -338,6 +337,7 @@ class Follower:
         else:
             self._report_failure(tracker.damage)
         self.lag.caught_up(began, new_index)
+        self.saved_at = began
         tracker.capture.note_commit()
         if isinstance(tracker.source, LogSource):
             _, file_bytes, _ = tracker.source.stat
@@ -388,7 +388,9 @@ class Follower:
             folder=context.directory,
             on_part=self._add_part,
             stop=self._is_stopping,
-            may_open=context.ingestor.databases.hosts.may_open,
+            is_shared=context.ingestor.databases.writers.is_shared,
+            may_open=partial(context.ingestor.databases.may_open, self.path),
+            is_writer_down=partial(context.ingestor.databases.is_writer_down, self.path),
             on_lock=self._warn_of_locks,
         )
         tracker = Tracker(self.path, self.is_log, services)

@@ -21,13 +21,14 @@ from node.capture.root.log_source import LogSource
 from node.sqlite.header import SCHEMA_COOKIE, pages_in_use, used_meta
 from node.sqlite.offline_copy import (
     LOCAL_QUIET_SECONDS,
-    QUIET_SECONDS,
     InUseElsewhereError,
+    copy_from_other_host,
     copy_in_use,
     copy_quiet,
 )
 from node.sqlite.pages import Outcome, PageReader
 from node.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
+from node.sqlite.revalidation import revalidate_database
 from node.sqlite.row_sample import continues
 from node.sqlite.scan_lock import ScanLock
 from node.sqlite.snapshot import (
@@ -84,6 +85,8 @@ class TrackerServices:
     stop: Callable[[], bool]
     may_open: Callable[[Path], bool]  # whether no other host can be writing this database
     on_lock: Callable[[], None]  # called before the last resort, a scan under a lock
+    is_shared: Callable[[Path], bool] = lambda path: False  # whether other hosts may see this database
+    is_writer_down: Callable[[], bool] = lambda: False  # whether the host that wrote it is dead
 
 
 class Tracker:
@@ -110,6 +113,8 @@ class Tracker:
         self._scanned_at = -math.inf
         self._next_verified_page = 0
         self._local_writer_seen_at = -math.inf
+        self._is_shared = not is_log and services.is_shared(self._path)
+        self._local_stamp_ns = 0  # the last modification time that this host's own writes explain
 
     def close(self) -> None:
         self.source.close()
@@ -120,12 +125,22 @@ class Tracker:
         """Whether the next snapshot must read the whole file, because some changed pages may be unknown."""
         return self._reader.needs_scan
 
-    def may_have_changes(self) -> bool:
+    def may_have_changes(self, is_requested: bool = False) -> bool:
         """Poll the file. Return False only if the last snapshot certainly has its state, and has lost no segment."""
+        if self._is_shared and is_requested:
+            revalidate_database(self._path)
         if self._whole_copy is not None and self._whole_copy.unchanged_since(self._path):
             return self.capture.has_lost  # a poll would only find the lock that made the whole copy necessary
+        if self._is_shared and self._was_written_elsewhere():
+            return True  # this host's view of the wal-index may lack those commits
         is_stable = self.source.poll()
         return not is_stable or self.needs_scan or bool(self.source.changed) or self.capture.has_lost
+
+    def _was_written_elsewhere(self) -> bool:
+        stamp_ns = last_commit_ns(self._path)
+        if stamp_ns != self._local_stamp_ns and self._is_written_here(time.monotonic()):
+            self._local_stamp_ns = stamp_ns
+        return stamp_ns != self._local_stamp_ns
 
     def take(self, is_requested: bool, is_last_chance: bool) -> Snapshot | None:
         """Read the newest commit into a snapshot. Return None if it equals the last one.
@@ -197,7 +212,8 @@ class Tracker:
         stop = self._services.stop
         is_database = isinstance(self.source, DatabaseSource)
         if is_database and not self._is_written_here(now):
-            return self._read_whole_copy(partial(copy_quiet, quiet_seconds=QUIET_SECONDS, stop=stop))
+            is_writer_down = self._services.is_writer_down()
+            return self._read_whole_copy(partial(copy_from_other_host, is_writer_down=is_writer_down, stop=stop))
         self._whole_copy = None
         self.capture.prepare(self.source)
         outcome = self._reader.read(ATTEMPT_SECONDS if is_requested else UNASKED_SECONDS, stop)
@@ -388,7 +404,8 @@ class Tracker:
             if self._whole_copy is None:
                 copy_unlocked(self._path, blobstore.temp_file(), destination, stop=self._services.stop)
             else:
-                copy_quiet(self._path, blobstore.temp_file(), destination, quiet_seconds=LOCAL_QUIET_SECONDS)
+                copy = partial(copy_quiet, quiet_seconds=LOCAL_QUIET_SECONDS)
+                copy(self._path, blobstore.temp_file(), destination, ignores_locks=self._services.is_writer_down())
             return query(destination)
         finally:
             remove_database(destination)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from node.capture.root.found import Found
+from node.capture.root.group import Group
 from node.capture.root.live import LiveStreams
 from node.capture.root.overwrites import Overwrites
 from node.capture.root.preexisting import PreexistingFiles
@@ -47,6 +48,7 @@ class IngestContext(Protocol):
     threads: Executor
     watcher: Watcher | None
     live: LiveStreams
+    group: Group
     overwrites: Overwrites
     preexisting: PreexistingFiles
     sources: SourceSync

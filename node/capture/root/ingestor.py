@@ -28,8 +28,10 @@ from node.capture.root.context import Ingested
 from node.capture.root.cut_files import cut_meta
 from node.capture.root.cut_replicas import cut_file_meta
 from node.capture.root.databases.scheduler import SnapshotScheduler
+from node.capture.root.databases.turns import Turns
 from node.capture.root.failures import Failures
 from node.capture.root.found import Found
+from node.capture.root.group import Group
 from node.capture.root.inotify import FileEvent
 from node.capture.root.inventory import InventoryTask
 from node.capture.root.live import LiveStreams
@@ -45,9 +47,10 @@ from node.saves.names import is_log
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 from protocol.events import Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
-from protocol.fleet import Fleet
+from protocol.fleet import Fleet, Kind
 from protocol.log_events import LogEvent
-from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
+from protocol.names import InvalidNameError, is_folder_path, is_held
+from protocol.replication.group import name_under
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import APPENDED_MARK, LINK_MARK, Digest, NodeId, Place, Record
 from storage.archive.tree import TIME_NS_MAX
@@ -120,6 +123,7 @@ class Ingestor:
     watcher: Watcher | None = None
     queue: dict[str, Found] = field(default_factory=dict)
     live: LiveStreams = field(default_factory=LiveStreams)  # replaced by the agent
+    group: Group = field(init=False)
     databases: SnapshotScheduler = field(init=False)
     folders: CheckpointIngestor = field(init=False)
     overwrites: Overwrites = field(init=False)
@@ -145,6 +149,7 @@ class Ingestor:
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
     def __post_init__(self) -> None:
+        self.group = Group(self.blobstore.store, self.fleet)
         self.databases = SnapshotScheduler(self)
         self.folders = CheckpointIngestor(self)
         self.overwrites = Overwrites(self.root, self.blobstore.revalidator.places)
@@ -166,6 +171,9 @@ class Ingestor:
             self.tasks.append(asyncio.create_task(self._work(), name=f"ingestor {worker}"))
         self.tasks.append(asyncio.create_task(self.databases.run(), name="snapshots"))
         self.tasks.append(asyncio.create_task(self.folders.run(), name="folders"))
+        if self.group.exists:  # a change of the groups needs a restart
+            self.tasks.append(asyncio.create_task(self.group.share_open_files(), name="open files"))
+            self.tasks.append(asyncio.create_task(Turns(self, self.databases).run(), name="turns"))
         await self.watch()
 
     async def watch(self, released: str = "") -> None:
@@ -222,13 +230,18 @@ class Ingestor:
         self.watcher.renames.on_renamed = self._renamed
         self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
         self.watcher.needs_scans = lambda: bool(self.troubles or self.links) or self.blobstore.store.shared
-        self.watcher.on_event = self.on_event
+        self.watcher.on_event = self._on_event
+        self.watcher.is_open_elsewhere = self.group.is_open_elsewhere
         self.watcher.observed_replicas = tuple(self.propagating_folders() - {""})
         await self.watcher.start()
 
+    def _on_event(self, event: FileEvent) -> None:
+        self.databases.writers.on_event(event)
+        self.on_event(event)
+
     def _renamed(self, kind: str, path: str, final: str) -> None:
         with contextlib.suppress(InvalidNameError):
-            self.post(Renamed(self.databases.name_of(kind, path), final and self.databases.name_of(kind, final)))
+            self.post(Renamed(self.group.name_of(kind, path), final and self.group.name_of(kind, final)))
 
     async def _recheck(self, path: str) -> None:
         if await reveal_writes(self, path) and self.watcher is not None:
@@ -531,7 +544,7 @@ class Ingestor:
         if kind is None:
             return None
         try:
-            name = name_of(kind.name, found.path, self.node, kind.namespace == "node")
+            name = self.group.name_of(kind.name, found.path)
         except InvalidNameError as refused:
             self._not_accepted(found, refused)
             return None
@@ -699,8 +712,12 @@ class Ingestor:
 
     def _is_unheard_of(self, found: Found, claimer: NodeId) -> bool:
         """Return whether no record has arrived for a file that `claimer`, a node on the same root, began to ingest."""
+        kind = self.fleet().kind(found.kind) or Kind(found.kind)
         with contextlib.suppress(InvalidNameError):  # a corrupt claim has no valid node name
-            return not self.manifest.versions(self.databases.name_of(found.kind, found.path, claimer))
+            names = [name_under(claimer, kind, found.path)]
+            if self.group.exists:
+                names.append(self.group.name_of(found.kind, found.path))
+            return not any(map(self.manifest.versions, names))
         return False
 
     def put(self, name: str, taken: Ingested, known: bool) -> None:

@@ -53,6 +53,14 @@ class LiveStreams:
         """Return the newest snapshot of a name, or nothing."""
         return []
 
+    def records_of(self, state: Record) -> list[Record]:
+        """Return the records with the content of a version or a snapshot, or nothing if one of them is missing."""
+        return [state]
+
+    def saved(self, path: str) -> tuple[float, Record | None]:
+        """Return when a follower's last successful attempt began, and the snapshot that has what it read."""
+        return -1.0, None
+
     def is_predecessors(self, version: Record) -> bool:
         """Whether an earlier machine with this name wrote a version, which is therefore kept whatever its rows are."""
         return False

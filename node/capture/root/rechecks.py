@@ -21,7 +21,7 @@ from node.capture.root.overwrites import FACT, is_users_copy
 from node.capture.root.watcher import Watcher
 from node.sqlite.snapshot import close_between_copies
 from protocol.errors import Code, Reason, SporeError
-from protocol.names import OWN_FOLDER, is_folder_path, name_of
+from protocol.names import OWN_FOLDER, is_folder_path
 from protocol.values import NO_DIGEST, Place
 from storage.archive.tree import read_tree
 from storage.blobstore.blobstore import BlobStore
@@ -133,7 +133,7 @@ def _copy_of_log(ingestor: IngestContext, path: str) -> Place | None:
     kind = ingestor.fleet().kind_of_path(path)
     if place is None or kind is None or place.size > SOON_BYTES or ingestor.live.follows(path):
         return None
-    versions = ingestor.manifest.versions(name_of(kind.name, path, ingestor.node, kind.namespace == "node"))
+    versions = ingestor.manifest.versions(ingestor.group.name_of(kind.name, path))
     copy = next((each for each in versions if each.origin == ingestor.node), None)
     return None if copy is None or copy.size != place.size else replace(place, digest=copy.digest)
 

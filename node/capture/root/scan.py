@@ -9,8 +9,8 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
 from itertools import islice
 
 from node.base.files.stability import FileIdentity, has_log, log_identity, probe_file
@@ -18,6 +18,7 @@ from node.base.host.accounts import permission_denied
 from node.capture.root.checkpoints.matcher import CheckpointMatcher
 from node.capture.root.patterns import KindPatterns, reserved, sidecar_base
 from node.capture.root.unmatched import Count
+from node.sqlite.revalidation import revalidate, revalidate_tree
 from node.sqlite.snapshot import try_exclusive_use
 from protocol.errors import Code, Reason, code_of, reason_of
 from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, InvalidNameError, check_path
@@ -83,6 +84,7 @@ class State:
     log_identity: FileIdentity | None = None
     at_rest: bool = False
     is_replica: bool = False  # an agent updates it in place, and no user has edited it
+    is_left_to_writer: bool = False  # another member of the group has it open, and copies it if it is a log
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,24 @@ def read_folder(
     except OSError as error:
         why = f"folder {folder[:80]!r} cannot be listed ({error.strerror}); nothing below it is protected"
         yield FolderUnread(folder, Reason(code_of(error), why))
+
+
+def revalidated(root: str, folder: str, entries: Generator[Entry, None, None]) -> Generator[Entry, None, None]:
+    """Yield the entries of `read_folder` as the file server has them. The cache may lack another host's writes."""
+    revalidate(os.path.join(root, folder))
+    with closing(entries):
+        for entry in entries:
+            if isinstance(entry, CheckpointSeen):
+                revalidate_tree(os.path.join(root, entry.path))
+            yield _with_fresh_status(root, entry) if isinstance(entry, FileSeen) else entry
+
+
+def _with_fresh_status(root: str, seen: FileSeen) -> FileSeen:
+    full = os.path.join(root, seen.path)
+    revalidate(full)
+    with suppress(OSError):
+        return replace(seen, status=os.stat(full))
+    return seen
 
 
 def subfolders(root: str, folder: str) -> list[str]:

@@ -48,6 +48,7 @@ from node.capture.root.scan import (
     folder_seen,
     next_batch,
     read_folder,
+    revalidated,
     subfolders,
 )
 from node.capture.root.symlinks import KindFiles
@@ -141,6 +142,7 @@ class Watcher:
         # Whether a file is a replica that the agent itself writes.
         self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False
         self.is_replica: Callable[[str, State], bool] = lambda path, state: False  # whatever its stat says; blocks
+        self.is_open_elsewhere: Callable[[str], bool] = lambda path: False  # on another member of the group; blocks
         self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
         self.on_event: Callable[[FileEvent], None] = lambda event: None
         self.needs_scans: Callable[[], bool] = lambda: False  # the caller waits for a scan to report a file again
@@ -339,7 +341,7 @@ class Watcher:
         waiters, self._scan_waiters = self._scan_waiters, []
         self._scan_wanted.clear()
         try:
-            await self._scan()
+            await self._scan(is_awaited=bool(waiters))
         except BaseException:
             self._scan_waiters[:0] = waiters  # the next scan resolves them, or `stop` cancels them
             raise
@@ -348,7 +350,7 @@ class Watcher:
                 waiter.set_result(None)
         await self._until_next_scan()
 
-    async def _scan(self) -> None:
+    async def _scan(self, is_awaited: bool) -> None:
         begun_seconds = self._clock()
         self._entries = 0
         self.awaits_scan = False
@@ -362,7 +364,8 @@ class Watcher:
         self.hides_writes = await self._in_thread(folder_hides_writes, os.path.join(self._root, OWN_FOLDER))
         if self.observed_replicas:
             await self._watch_replicas("")
-        if await self._read_tree("", live=False):
+        distrusts_cache = is_awaited and await self._in_thread(may_be_remote, Path(self._root))
+        if await self._read_tree("", live=False, distrusts_cache=distrusts_cache):
             self._refused.discard("")
             self.provenance.end_scan()
             self.unprotected.scanned()
@@ -390,7 +393,7 @@ class Watcher:
             return False
         return not await self._in_thread(may_be_remote, Path(self._root))
 
-    async def _read_tree(self, top: str, *, live: bool) -> bool:
+    async def _read_tree(self, top: str, *, live: bool, distrusts_cache: bool = False) -> bool:
         """Watch and scan a directory tree. Return False if `top` itself cannot be read."""
         first = await self._in_thread(folder_seen, self._root, top, self.matcher)
         if isinstance(first, CheckpointSeen):
@@ -400,11 +403,13 @@ class Watcher:
         while waiting:
             folder = waiting.pop()
             self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
-            await self._read_folder(folder, waiting, live)
+            await self._read_folder(folder, waiting, live, distrusts_cache)
         return top not in self.provenance.unread
 
-    async def _read_folder(self, folder: str, waiting: list[str], live: bool) -> None:
+    async def _read_folder(self, folder: str, waiting: list[str], live: bool, distrusts_cache: bool) -> None:
         entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.matcher)
+        if distrusts_cache:
+            entries = revalidated(self._root, folder, entries)
         self._listings.add(entries)
         try:
             while True:
@@ -520,14 +525,16 @@ class Watcher:
                         protect_pages(fd)  # it is about to count as closed
                 finally:
                     close_between_copies(fd, status)
-        return list(map(self._marked_if_replica, batch, states))
+        return list(map(self._marked_if_not_ours, batch, states))
 
-    def _marked_if_replica(
+    def _marked_if_not_ours(
         self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint
     ) -> State | Gone | Refused | InCheckpoint:
-        """Mark a replica whose stat or WAL changes although no user edits it. Runs in a thread."""
+        """Mark a replica that changes although no user edits it, or another member's open file. Runs in a thread."""
         if isinstance(state, State) and self.is_replica(candidate.path, state):
             return replace(state, is_replica=True)
+        if isinstance(state, State) and state.writer is OpenState.PRESENT and not state.database:
+            return replace(state, is_left_to_writer=self.is_open_elsewhere(candidate.path))
         return state
 
     def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
@@ -572,6 +579,9 @@ class Watcher:
             case State(_, writer) if candidate.created:  # its writer may still be active, so wait for the close event
                 if writer is OpenState.PRESENT:  # a new hard link to an open file gets no close event
                     self._candidates.again(candidate)
+            case State(is_left_to_writer=True):
+                self.provenance.blocked(candidate.path)
+                self._candidates.again(candidate)
             case State(status, OpenState.PRESENT):
                 self._block_on_writer(candidate, status)
                 self._candidates.again(candidate)

@@ -70,7 +70,7 @@ def test_one_that_was_written_lately_or_while_it_is_read_is_left_alone(
 ) -> None:
     with writing(source, "wal") as writer:
         writer.tell("play")
-        with pytest.raises(InUseElsewhereError, match="snapshot_host"):
+        with pytest.raises(InUseElsewhereError, match="run an agent on the host that writes it"):
             copy_quiet(source, tmp_path / "draft", tmp_path / "copy.db")
         aged(source)
         copy_file = DatabaseFiles._copy_file

@@ -364,7 +364,7 @@ def test_every_name_can_take_a_label(name: str, label: str) -> None:
     apart = name_apart(name, label)
     assert check_name(apart) == apart
     assert f"~{label}" in apart
-    assert publishable(apart, "n", per_node=name.startswith("game/"))
+    assert publishable(apart, per_node=name.startswith("game/"))
     assert name_apart(name + "y", label) != apart
 
 

@@ -42,3 +42,13 @@ def test_a_link_to_a_peers_private_copy_outlives_that_copy(tmp_path: Path) -> No
     assert second.blobstore.of_root_peers(moved.digest) is not None
     (first.root / moved.path).unlink()
     assert second.read(moved.digest) == OLD
+
+
+def test_a_replica_that_a_peer_has_replaced_is_not_reported_as_modified_by_a_user(tmp_path: Path) -> None:
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    [published] = first.blobstore.trees.places.of(record_of(OLD).digest)
+    listed = second.blobstore.root_peers.index(record_of(OLD), published.path)
+    first.publish(first.arrive(NEW))
+    assert second.blobstore.unlink([listed]) == ()
+    assert (first.root / published.path).read_bytes() == NEW

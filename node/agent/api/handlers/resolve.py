@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from difflib import SequenceMatcher
 from glob import escape
@@ -19,7 +20,7 @@ from node.agent.api.put_source import source_meta
 from node.agent.api.snapshots import is_folder_snapshot, is_plain, newest_record, newest_snapshot, stream_names
 from node.base.ipc.folder_names import record_name
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
-from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, called, folder_name, kept_name
+from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, InvalidNameError, called, folder_name, kept_name
 from protocol.values import Record
 
 NAMED_MAX = 5  # names in an error message
@@ -71,6 +72,13 @@ class ResolveHandler:
     def _name_in(self, kind: Kind, path: str) -> str:
         return f"{kind.name}/{self.agent.node}/{path}" if kind.namespace == "node" else f"{kind.name}/{path}"
 
+    def _name_in_root(self, kind: Kind, path: str) -> str:
+        with suppress(InvalidNameError):
+            group = self.agent.ingestor.group
+            folder = group.name_of(kind.name, f"{path}/")
+            return called(folder) if self._newest(called(folder)) else group.name_of(kind.name, path)
+        return self._name_in(kind, path)
+
     # --- paths ---
 
     async def _at_path(self, path: str, exists: bool) -> str:
@@ -88,7 +96,7 @@ class ResolveHandler:
 
     async def _in_root(self, below: str, exists: bool) -> str:
         """Return the name of a path in the root. That of a directory with several artifacts ends in a slash."""
-        names = [self._name_in(kind, below) for kind in self._kinds()]
+        names = [self._name_in_root(kind, below) for kind in self._kinds()]
         watched = self.agent.fleet.kind_of_path(below)
         if below.startswith(f"{PEERS_FOLDER}/"):
             rest = below.removeprefix(f"{PEERS_FOLDER}/")
@@ -97,7 +105,7 @@ class ResolveHandler:
             if kind.replicas and below.startswith(f"{kind.replicas}/"):
                 names.append(kind.name + below.removeprefix(kind.replicas))
         names += [kept for name in names if (kept := kept_name(name)) != name]
-        expected = self._name_in(watched, below) if watched else ""
+        expected = self._name_in_root(watched, below) if watched else ""
         known = [name for name in names if self._newest(name) or self._is_in_folder(name)]
         known = known or [f"{name}/" for name in names if await self._matching(f"{escape(name)}/*", 1)]
         if len(known) == 1 or expected in known:

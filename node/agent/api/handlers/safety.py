@@ -274,8 +274,8 @@ class SafetyHandler:
         """Ingest only this artifact's file, which may just have been written. Returns why it is still pending."""
         fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         kind, path = fleet.kind_of(name), called(name).partition("/")[2]
-        if kind is not None and kind.namespace == "node":
-            path = path.removeprefix(f"{self.agent.node}/")
+        if kind is not None and kind.namespace == "node" and fleet.owns(self.agent.node, name):
+            path = path.partition("/")[2]
         if kind is not None and watcher is not None and watcher.watches(path, kind.name):
             return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
         return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)

@@ -18,7 +18,7 @@ from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.root.barrier import POLL_SECONDS, ingest_barrier
 from node.capture.root.patterns import reserved
 from protocol.fleet import FILE_KIND, Kind
-from protocol.names import InvalidNameError, folder_name, is_folder, name_of
+from protocol.names import InvalidNameError, is_folder
 from protocol.values import OPEN_MARK, Record, State
 from storage.archive.tree import read_tree
 
@@ -88,8 +88,7 @@ class TakeHandler:
 
     async def _in_place(self, kind: Kind, below: str, is_dir: bool, seconds: float) -> r.Taken | None:
         agent = self.agent
-        name = name_of(kind.name, below, agent.node, kind.namespace == "node")
-        name = folder_name(name) if is_dir else name
+        name = agent.ingestor.group.name_of(kind.name, below + "/" * is_dir)
         name = agent.ingestor.recorded_as(name)
         late = await ingest_barrier(agent.ingestor, agent.loop.time() + seconds, below)
         database = below in agent.ingestor.databases

@@ -41,7 +41,7 @@ from protocol.composites import Meta
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
-from protocol.names import INCOMPLETE, InvalidNameError, folder_name, name_apart, name_of
+from protocol.names import INCOMPLETE, InvalidNameError, name_apart
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Place, Record, State
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import RECORD_WAIT_SECONDS
@@ -142,10 +142,10 @@ class CheckpointIngestor:
     def _has_version(self, path: str, kind: str) -> bool:
         """Return whether the cluster has a directory as one artifact. Runs in a thread."""
         try:
-            name = self._name(FolderFound(path, kind, live=False))
+            names = self._ingestor.group.possible_names(kind, f"{path}/")
         except InvalidNameError:
             return False
-        newest = self._ingestor.manifest.thread_catalog.versions(name)[:1]
+        newest = [version for name in names for version in self._ingestor.manifest.thread_catalog.versions(name)[:1]]
         return any(record.state is State.LIVE for record in newest)
 
     def _follow_fleet(self) -> None:
@@ -534,8 +534,7 @@ class CheckpointIngestor:
     def _name(self, found: FolderFound) -> str:
         """Return the artifact name, or "" if no kind matches."""
         kind = self._ingestor.fleet().kind(found.kind)
-        per_node = kind is not None and kind.namespace == "node"
-        return folder_name(name_of(kind.name, found.path, self._ingestor.node, per_node)) if kind is not None else ""
+        return self._ingestor.group.name_of(kind.name, f"{found.path}/") if kind is not None else ""
 
     async def _accept(self, found: FolderFound, inspection: Inspection, take_over: bool) -> None:
         ingestor, path = self._ingestor, f"{found.path}/"
@@ -552,6 +551,8 @@ class CheckpointIngestor:
         began = time.monotonic()
         accepted = await self._in_thread(accept, path, inspection.tree)
         ingestor.overwrites.note_read(path, began)
+        entries = [path + entry.path for entry in inspection.tree.listing.entries]
+        await self._in_thread(ingestor.sources.sync, ingestor.root, entries)
         if inspection.tree.left_out:
             why = Reason(Code.UNSUPPORTED_FILE, f"{found.path} {left_out_of(inspection.tree.left_out)}")
             ingestor.report_once(found.path, "warning", "left_out", why)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from dataclasses import dataclass, field
 
 from node.capture.root.found import Found
 from node.sqlite.snapshot import SnapshotFacts
 from protocol.errors import NO_REASON, Reason
-from protocol.values import Digest
+from protocol.replication.group import Turn
+from protocol.values import Digest, RecordKey
 
 SLOW_SECONDS = 1.0  # a database whose copy takes longer must not delay the quick ones
 SHARE_MAX = 0.1  # the share of time spent on snapshots of one database; the interval is stretched to keep it
@@ -44,6 +46,7 @@ class Schedule:
     due_at: float = 0.0
     requested_at: float = 0.0  # when a caller last asked for all earlier commits to be saved
     attempted_at: float = -1.0  # when the last finished attempt began; negative before the first
+    saved_at: float = -1.0  # when the last successful one began
     cost_seconds: float = 0.0  # the duration of the last attempt, without the time spent waiting for writers
 
     def begin_attempt(self) -> None:
@@ -79,7 +82,33 @@ class Failures:
         self.outpaced_since = None
 
 
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """One check of a database in the root of an NFS group. Times are those of the event loop."""
+
+    turn: Turn | None
+    stamp_ns: int
+    has_wal: bool
+    is_writing: bool  # a program on this host has just written it
+    may_claim: bool  # that was recent enough to take the turn
+    began: float
+    unchanged_since: float  # when a check first returned this stamp
+
+
 @dataclass(slots=True)
+class Sharing:
+    """What `turns` remembers about a database."""
+
+    due_at: float = 0.0
+    changed_at: float = -math.inf  # when a check last found a new stamp
+    last: Observation | None = None
+    pending: Observation | None = None  # the oldest one whose stamp the records may not have reached
+    is_writer_down: bool = False
+    name: str = ""  # under which this member copies it
+    predecessor: RecordKey | None = None  # the newest state when this member began to copy it
+
+
+@dataclass(slots=True, eq=False)
 class Database:
     """One watched database. `path` is relative to the root."""
 
@@ -90,7 +119,9 @@ class Database:
     last: LastSnapshot = field(default_factory=LastSnapshot)
     schedule: Schedule = field(default_factory=Schedule)
     failures: Failures = field(default_factory=Failures)
-    is_copied_elsewhere: bool = False  # another host must copy it; this node keeps checking that it does
+    sharing: Sharing = field(default_factory=Sharing)
+    is_copied_elsewhere: bool = False  # it is not this member's turn
+    report: Found | None = None  # the watcher's last one
     changed_at: float | None = None  # the loop time of the first report of a change since the last snapshot
     unoffered: Found | None = None  # the last report, until it is offered to the streams again before a whole copy
     # Held from reading a state until it has its timestamp, so that an older state never becomes the newer version.
@@ -99,10 +130,9 @@ class Database:
     def is_due(self, now: float) -> bool:
         """Whether to begin an attempt: at once for an unanswered request, and otherwise only after the pause."""
         schedule = self.schedule
-        if schedule.attempted_at < schedule.requested_at:
-            return True
-        needs_attempt = schedule.is_wanted or self.is_copied_elsewhere
-        return needs_attempt and schedule.due_at <= now
+        if self.is_copied_elsewhere:
+            return False
+        return schedule.attempted_at < schedule.requested_at or (schedule.is_wanted and schedule.due_at <= now)
 
     @property
     def is_slow(self) -> bool:

@@ -1,6 +1,6 @@
 """Schedules snapshots of the watched SQLite databases and ingests them. A locked database does not delay the others.
 
-On a shared root, only one host copies a database (`shared_root`).
+In an NFS group, one member at a time copies a database (`turns`).
 
 A database that changes gets a stream of its changed pages (`IngestContext.live`), which replaces the whole
 snapshots. The questions that the scheduler answers cover those streams, and the streams of logs.
@@ -21,11 +21,12 @@ from pathlib import Path
 from node.base.files.stability import last_commit_ns, log_identity
 from node.capture.root.context import IngestContext, Ingested
 from node.capture.root.databases.database_state import Database, LastSnapshot
-from node.capture.root.databases.shared_root import RootHosts, require_copied
+from node.capture.root.databases.shared_root import LocalWriters
 from node.capture.root.found import Found
 from node.sqlite.header import HEADER_BYTES, used_meta
-from node.sqlite.offline_copy import copy_in_use, copy_quiet
+from node.sqlite.offline_copy import copy_from_other_host, copy_in_use
 from node.sqlite.reset_detection import ResetCheck, ResetDetector
+from node.sqlite.revalidation import revalidate_database
 from node.sqlite.snapshot import (
     BUSY_SECONDS,
     OUTPACED_SECONDS_MAX,
@@ -38,7 +39,7 @@ from protocol.clock import stamp_ms
 from protocol.effects import PrivateCopy, Report
 from protocol.errors import Code, Reason, code_of
 from protocol.events import Withdrawn
-from protocol.names import InvalidNameError, name_of
+from protocol.names import InvalidNameError
 from protocol.replication import found_files
 from protocol.values import MODIFIED, SNAPSHOT_MARK, STREAMED_MARK, Digest, NodeId, Record, State
 from storage.blobstore.access import umask_meta
@@ -54,10 +55,8 @@ LOCKED_AGAIN_SECONDS = 5.0
 class _Attempt:
     """The facts that a snapshot's thread needs from the event loop."""
 
-    history: Sequence[Record]  # newest first
     to_compare: Sequence[Record]  # the versions for the reset check
     is_last_recorded: bool  # the last snapshot need not be repeated if the database is unchanged
-    responsible_host: NodeId
     may_lock: bool
 
 
@@ -69,7 +68,8 @@ class SnapshotScheduler:
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
-        self.hosts = RootHosts(ingestor)
+        self.writers = LocalWriters(ingestor)
+        self._asked_at = 0.0  # of the last request for all databases, whose scan may find more
         self._databases: dict[str, Database] = {}  # by path
         self._database_added = asyncio.Event()  # lets `run` sleep while there is no database
         self._detectors: dict[str, ResetDetector] = {}  # by path; kept when a database is deleted
@@ -104,14 +104,14 @@ class SnapshotScheduler:
         versions = self._recorded(name)
         if self._stream_heads(name) or self._was_dropped(name, found.mtime_ns):
             return True
-        return bool(versions) and versions[0].origin == self._ingestor.node and SNAPSHOT_MARK in versions[0].meta
+        return bool(versions) and versions[0].origin in self._members() and SNAPSHOT_MARK in versions[0].meta
 
     def found(self, found: Found) -> None:
         """Note that a database is new or has changed: schedule a whole snapshot, and offer it to the streams.
 
         This only marks the database. `run` takes the snapshot after the pause, so that many changes cost one copy.
         """
-        database = self._databases.setdefault(found.path, Database(found.kind, found.path, found.live, found.mtime_ns))
+        database = self._databases.get(found.path) or self._add(found)
         if found.live and found.mtime_ns != database.first_mtime_ns:
             found = replace(found, at_rest=False)  # its program closes it between commits
         self._database_added.set()
@@ -119,8 +119,26 @@ class SnapshotScheduler:
         database.live = database.live or found.live
         if found.live and database.changed_at is None:
             database.changed_at = asyncio.get_running_loop().time()
-        self._ingestor.live.offer(found)
-        database.unoffered = found
+        database.report = found
+        database.sharing.due_at = 0.0
+        if not database.is_copied_elsewhere:
+            self._ingestor.live.offer(found)
+            database.unoffered = found
+
+    def _add(self, found: Found) -> Database:
+        database = Database(found.kind, found.path, found.live, found.mtime_ns)
+        database.is_copied_elsewhere = self._ingestor.group.exists  # until this member has the turn
+        database.schedule.requested_at = self._asked_at
+        self._databases[found.path] = database
+        return database
+
+    def resume(self, database: Database, at_once: bool = False) -> None:
+        """Copy a database of which this member has the turn. The watcher may not see another host's writes for long."""
+        assert database.report is not None, "the watcher has reported the database"
+        database.schedule.is_wanted = True
+        if at_once:
+            database.schedule.due_at = 0.0
+        self._ingestor.live.offer(database.report)
 
     def gone(self, path: str) -> None:
         """Stop taking snapshots of a deleted database, or of all below a deleted directory. Their versions stay."""
@@ -132,7 +150,7 @@ class SnapshotScheduler:
 
     def force_whole_snapshot(self, path: str) -> None:
         """Take a whole snapshot soon, even if the database has not changed since the last one."""
-        for database in self._select(path):
+        for database in self.select(path):
             database.schedule.is_wanted = True
             database.last.facts = None
 
@@ -148,41 +166,45 @@ class SnapshotScheduler:
     async def should_stream(self, path: str, has_stream: bool) -> bool:
         """Return whether this node should follow a database with a stream.
 
-        It must be the host that may read the database. An existing stream then always continues. A new one begins only
-        with a change that was made while the agent was watching: a pre-existing file must not outrank any version.
+        An existing stream always continues. A new one begins only on the host that is meant to read the database, with
+        a change that was made while the agent was watching: a pre-existing file must not outrank any version.
         """
         database = self._databases.get(path)
         if database is None or (not has_stream and await self._stays_deleted(database)):
             return False
-        continues_own_stream = has_stream and self.is_responsible_for(path)
         is_deleted = self._is_deleted_content(database)
 
         def decide_from_disk() -> bool:
             """Make the checks that read the disk, and so must not run on the event loop."""
-            if not continues_own_stream and not self.hosts.may_open((self._ingestor.root / path).resolve()):
-                return False
             if has_stream:
                 return True
+            if not (self._ingestor.group.exists or self.may_open(path, (self._ingestor.root / path).resolve())):
+                return False
             if is_deleted and (self._last_commit_ns(path) or 0) <= database.last.taken_at * 1e9:
                 return False  # the next whole snapshot compares the content, whereas a stream would undo the deletion
             return self.has_changed(path) and (database.live or not self._is_preexisting(path))
 
         return await asyncio.to_thread(decide_from_disk)
 
-    def is_responsible_for(self, path: str) -> bool:
-        """Return whether this host is the one that copies a database while no process on it has the database open."""
-        for database in self._select(path):
-            if self.hosts.responsible_for(self._history(database)) == self._ingestor.node:
-                return True
-        return False
+    def may_open(self, path: str, source: Path) -> bool:
+        """Whether this host may read a database while it is in use. `source` is its resolved path. Blocks."""
+        database = self._databases.get(path)
+        seen = database.sharing.last if database else None
+        return self.writers.may_open(source, seen.turn.writer if seen and seen.turn else "")
+
+    def is_writer_down(self, path: str) -> bool:
+        """Whether the member of the group that last wrote a database is down. Thread-safe."""
+        return any(database.sharing.is_writer_down for database in self.select(path))
 
     # --- safety checks and status ---
 
     def ask(self, path: str = "") -> float:
         """Request an immediate snapshot of all databases, or the one at `path`. Return the time, for `unanswered`."""
         now = asyncio.get_running_loop().time()
-        for database in self._select(path):
+        for database in self.select(path):
             database.schedule.requested_at = now
+        if not path:
+            self._asked_at = now
         self._ingestor.live.ask(path)
         return now
 
@@ -207,7 +229,9 @@ class SnapshotScheduler:
             why = f"it has changed since its snapshot of {database.last.time_of_day}"
             reasons[self._name(database)] = Reason(Code.FILE_CHANGING, why)
         for database in without_stream:
-            if database.schedule.attempted_at < 0 and not self.versions(database.kind, database.path):
+            if database.schedule.attempted_at >= 0 or (database.is_copied_elsewhere and self._history(database)):
+                continue
+            if not self.versions(database.kind, database.path):
                 reasons[self._name(database)] = Reason(Code.QUEUED, "it has had no snapshot yet")
         return reasons | self._ingestor.live.overdue() | self.troubles()
 
@@ -224,13 +248,16 @@ class SnapshotScheduler:
     def snapshots(self) -> list[Digest]:
         """Return the digests that make up each database's latest snapshot, whole or streamed."""
         whole = [database.last.digest for database in self._copied_whole() if database.last.digest]
-        return whole + self._ingestor.live.digests()
+        elsewhere = [database for database in self._databases.values() if database.is_copied_elsewhere]
+        newest = [state for database in elsewhere for state in self.live_history(database)[:1]]
+        by_others = [record.digest for state in newest for record in self._ingestor.live.records_of(state)]
+        return whole + by_others + self._ingestor.live.digests()
 
     async def current_records(self) -> dict[str, list[Record]]:
         """Return, by path, the records of a database's last snapshot, and its newest state, such as a `put`."""
         current = {}
         for database in list(self._databases.values()):
-            states = [state for state in self._history(database) if state.state is State.LIVE]
+            states = self.live_history(database)
             if not database.is_copied_elsewhere:
                 states = [state for state in states if not self._ingestor.live.is_predecessors(state)]
             is_whole = bool(database.last.digest) and not self._ingestor.live.replaces(database.path)
@@ -266,9 +293,9 @@ class SnapshotScheduler:
 
     def _copied_whole(self, path: str = "") -> list[Database]:
         """Return the selected databases that need whole snapshots, because no stream has replaced those."""
-        return [database for database in self._select(path) if not self._ingestor.live.replaces(database.path)]
+        return [database for database in self.select(path) if not self._ingestor.live.replaces(database.path)]
 
-    def _select(self, path: str) -> list[Database]:
+    def select(self, path: str) -> list[Database]:
         """Return the database at a path, nothing if there is none, or all databases for the path ""."""
         if not path:
             return list(self._databases.values())
@@ -315,6 +342,9 @@ class SnapshotScheduler:
         """
         live = self._ingestor.live
         is_still_watched = self._databases.get(database.path) is database
+        if database.is_copied_elsewhere:
+            database.schedule.cancel_attempt()
+            return
         if database.unoffered is not None and live.is_enabled() and is_still_watched:
             live.offer(database.unoffered)  # all members now support streams, or a follower has ended
             database.unoffered = None
@@ -333,6 +363,7 @@ class SnapshotScheduler:
         is_locked = False
         try:
             await self._copy_and_record(database, began)
+            database.schedule.saved_at = began
         except Exception as error:  # one database's failure must not stop the snapshots of the others
             is_locked = isinstance(error, SourceBusyError)
             if isinstance(error, OutpacedError) and database.failures.outpaced_since is None:
@@ -341,13 +372,15 @@ class SnapshotScheduler:
             database.schedule.is_wanted = True
             # The cost stretches the next pause, and waiting for a lock is no work.
             database.schedule.cost_seconds = 0 if is_locked else loop.time() - began
-            self._report_failure(database, error)
+            self.report_failure(database, error)
         finally:
             # An unchanged snapshot may mean an open transaction that will commit soon, so retry early.
             found_nothing_new = not database.failures.reason and database.last.digest == digest_before
             pause_seconds = LOCKED_AGAIN_SECONDS if is_locked or found_nothing_new else self._interval()
             database.schedule.end_attempt(began, loop.time(), pause_seconds)
             database.failures.was_locked = is_locked
+            if database.schedule.is_cancelled:
+                database.schedule.attempted_at = -1.0  # it answers no request
 
     async def _copy_and_record(self, database: Database, began: float) -> None:
         """Copy a database in a thread, and record the copy, if there is one, as a new version.
@@ -363,12 +396,9 @@ class SnapshotScheduler:
             database.changed_at = None
             return
         await self._ingestor.wait_for_space()  # in the agent's own WAL, for the version's record
-        history = self._history(database)
         attempt = _Attempt(
-            history=history,
             to_compare=self.versions_to_compare(database.kind, database.path),
             is_last_recorded=self._is_last_recorded(database),
-            responsible_host=self.hosts.responsible_for(history),
             may_lock=self._may_lock(database, began),
         )
         digest_before = database.last.digest
@@ -425,7 +455,7 @@ class SnapshotScheduler:
                 Withdrawn(plain_file, f"the database {database.path} was opened and changed", is_live=True)
             )
 
-    def _report_failure(self, database: Database, error: Exception) -> None:
+    def report_failure(self, database: Database, error: Exception) -> None:
         """Log a failure and keep it as the reason for unsaved changes, unless it only repeats the last failure.
 
         A failed attempt is retried, so the same failure would otherwise fill the log.
@@ -445,33 +475,28 @@ class SnapshotScheduler:
 
     # --- names and versions ---
 
-    def name_of(self, kind: str, path: str, node: NodeId | None = None) -> str:
-        """Return the artifact name that a node, by default this one, gives to the file at a path."""
-        settings = self._ingestor.fleet().kind(kind)
-        is_per_node = settings is not None and settings.namespace == "node"
-        return name_of(kind, path, node or self._ingestor.node, is_per_node)
+    def name_of(self, kind: str, path: str) -> str:
+        return self._ingestor.group.name_of(kind, path)
+
+    def _members(self) -> tuple[NodeId, ...]:
+        return self._ingestor.group.members()
 
     def _name(self, database: Database) -> str:
         """Return the artifact name under which this node records a database."""
         return self.name_of(database.kind, database.path)
 
-    def _names_on_root(self, kind: str, path: str) -> list[str]:
-        """Return the distinct artifact names that the hosts which share this root give to one file."""
-        names = (self.name_of(kind, path, member) for member in self.hosts.members())
-        return list(dict.fromkeys(names))
-
     def versions(self, kind: str, path: str) -> list[Record]:
         """Return the whole versions of a database from all hosts that share this root, newest first."""
-        members = self.hosts.members()
+        members = self._members()
         versions: list[Record] = []
-        for name in self._names_on_root(kind, path):
+        for name in self._ingestor.group.possible_names(kind, path):
             versions += [version for version in self._recorded(name) if version.origin in members]
         return sorted(versions, key=lambda version: version.hlc, reverse=True)
 
     def live_states(self, kind: str, path: str) -> list[Record]:
         """Return a file's live versions and its newest snapshots, by any writer."""
         states: list[Record] = []
-        for name in self._names_on_root(kind, path):
+        for name in self._ingestor.group.possible_names(kind, path):
             states += [*self._recorded(name), *self._ingestor.live.newest(name)]
         return [state for state in states if state.state is State.LIVE]
 
@@ -484,15 +509,18 @@ class SnapshotScheduler:
 
     def _stream_heads(self, name: str) -> list[Record]:
         """Return the newest snapshot of a name's stream if a host on this root wrote it, or else nothing."""
-        return [index for index in self._ingestor.live.newest(name) if index.origin in self.hosts.members()]
+        return [index for index in self._ingestor.live.newest(name) if index.origin in self._members()]
 
     def _history(self, database: Database) -> list[Record]:
         """Return a database's whole versions and the newest snapshot of each host's stream, newest first."""
         heads: list[Record] = []
-        for name in self._names_on_root(database.kind, database.path):
+        for name in self._ingestor.group.possible_names(database.kind, database.path):
             heads += self._stream_heads(name)
         history = self.versions(database.kind, database.path) + heads
         return sorted(history, key=lambda record: record.hlc, reverse=True)
+
+    def live_history(self, database: Database) -> list[Record]:
+        return [state for state in self._history(database) if state.state is State.LIVE]
 
     def _is_last_recorded(self, database: Database) -> bool:
         """Return whether the last snapshot became a version. If a disk failure lost it, it must be taken again.
@@ -542,21 +570,19 @@ class SnapshotScheduler:
         return self._detectors.setdefault(path, ResetDetector(lambda digest: store.root / store.private_path(digest)))
 
     def _copy_if_changed(self, database: Database, attempt: _Attempt) -> Ingested | None:
-        """Take a snapshot and store it. Return None if none is needed: nothing changed, or another host copies it.
+        """Take a snapshot and store it. Return None if nothing has changed.
 
         Each copy is compared with the earlier versions before it is recorded, so that a recreated database cannot
         displace them.
         """
         source = (self._ingestor.root / database.path).resolve()  # the WAL is next to the file, not its symlink
         database.schedule.cost_seconds = 0.0
+        if self.writers.is_shared(source):
+            revalidate_database(source)
         last_facts = database.last.facts
         if attempt.is_last_recorded and last_facts is not None and last_facts.unchanged_since(source):
             return None
-        may_open = self.hosts.may_open(source)
-        database.is_copied_elsewhere = not may_open and attempt.responsible_host != self._ingestor.node
-        if database.is_copied_elsewhere:
-            require_copied(source, attempt.responsible_host, attempt.history)
-            return None
+        may_open = self.may_open(database.path, source)
 
         began_at = time.time()
         mode = source.stat().st_mode
@@ -589,7 +615,9 @@ class SnapshotScheduler:
         scratch = blobstore.temp_file()
         copy = blobstore.temp_file(source.stat().st_size)
         if not may_open:
-            facts = copy_quiet(source, scratch, copy, stop=stop)
+            facts = copy_from_other_host(
+                source, scratch, copy, is_writer_down=database.sharing.is_writer_down, stop=stop
+            )
         elif may_lock:
             busy_seconds = LOCKED_BUSY_SECONDS if database.failures.was_locked else BUSY_SECONDS
             facts = copy_in_use(source, scratch, copy, busy_seconds=busy_seconds, stop=stop)

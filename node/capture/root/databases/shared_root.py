@@ -1,88 +1,68 @@
-"""Decides which host copies a database on a root that several hosts share.
+"""Decides whether this host may read a database that other hosts can see, while that database is in use.
 
-SQLite cannot share a database between hosts. A live database is therefore opened only on the host where its program
-runs (`node.sqlite.openers`) or on the configured `snapshot_host`. Otherwise its files are copied once they stop
-changing, by the host that copied them last or else by the first host of the group.
+A WAL's index is shared memory, and a client of a network file system delays its writes and caches its reads. Only the
+host that writes a database can therefore follow it. The evidence is inotify, which reports the writes of this host and
+never those of another (inotify(7), "Limitations and caveats"). Any other host copies the files while they are idle.
 """
 
 from __future__ import annotations
 
+import math
+import os
 import time
-from collections.abc import Sequence
 from pathlib import Path
 
-from node.base.files.stability import log_identity
 from node.capture.root.context import IngestContext
+from node.capture.root.inotify import Change, FileEvent
 from node.sqlite.openers import opened_here
-from node.sqlite.snapshot import SnapshotError
-from protocol.clock import SCANNED_MAX, stamp_ms
-from protocol.values import NodeId, Record
+from protocol.values import NodeId
 from storage.mounts import may_be_remote
 
-UNCOPIED_SECONDS_MAX = 600.0  # a host that has not copied a change for this long may be dead
+WRITER_SECONDS = 10.0  # a host counts as a database's writer for so long after its last write
+WRITES_MAX = 10_000  # remembered files; the least recently written one is forgotten
 
 
-class RootHosts:
-    """The hosts that see this node's root. Thread-safe."""
+class LocalWriters:
+    """Remembers which files of the root the programs of this host have written. The questions block."""
 
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
+        self._root = os.path.realpath(ingestor.root)
+        self._written_at: dict[str, float] = {}  # by path, on the monotonic clock
 
-    def members(self) -> tuple[NodeId, ...]:
-        """Return the nodes that share this root, or only this node if the root is its own."""
-        node = self._ingestor.node
-        return self._ingestor.fleet().nfs_members(node) or (node,)
+    def on_event(self, event: FileEvent) -> None:
+        if event.change is not Change.MODIFIED:
+            return
+        path = event.path.removesuffix("-wal")
+        self._written_at[path] = time.monotonic()
+        if len(self._written_at) > WRITES_MAX:
+            del self._written_at[min(self._written_at, key=self._written_at.__getitem__)]
 
-    def _snapshot_host(self) -> NodeId | None:
+    def snapshot_host(self) -> NodeId | None:
         """Return the configured `snapshot_host`, unless it does not share this root and so could not copy anything."""
         configured = self._ingestor.fleet().routing_for(self._ingestor.node).snapshot_host
-        return configured if configured in self.members() else None
-
-    def responsible_for(self, history: Sequence[Record]) -> NodeId:
-        """Return the one host that copies a database which no local process has open. `history` is newest first.
-
-        That is the configured host, or else the one that copied it last, or else the first of the group. All hosts of a
-        root see the same file, and each would otherwise upload its own copy.
-        """
-        if configured := self._snapshot_host():
-            return configured
-        if history:
-            return history[0].origin
-        return self.members()[0]
+        return configured if configured in self._ingestor.group.members() else None
 
     def is_shared(self, source: Path) -> bool:
         """Whether other hosts may see a database."""
-        group = self._ingestor.fleet().nfs_members(self._ingestor.node)
-        return bool(self._ingestor.blobstore.store.shared or group or may_be_remote(source))
+        return self._ingestor.blobstore.store.shared or self._ingestor.group.exists or may_be_remote(source)
 
-    def may_open(self, source: Path) -> bool:
-        """Whether this host may read a database while it is in use, which requires that no other host writes it.
+    def is_written_here(self, source: Path, seconds: float = WRITER_SECONDS) -> bool:
+        """Whether a program on this host has just written a database. `source` has no symlinks.
 
-        That holds on a local root. On a shared one it holds for the configured `snapshot_host` or, if there is none,
-        for the host on which a process has the database open.
+        An open descriptor may be a reader's. In a group, it therefore counts only where inotify is unavailable.
         """
-        if not self.is_shared(source):
+        path = os.path.relpath(source, self._root)
+        if time.monotonic() - self._written_at.get(path, -math.inf) < seconds:
             return True
-        configured = self._snapshot_host()
-        if configured is not None:
-            return configured == self._ingestor.node
-        return opened_here(source)
+        watcher = self._ingestor.watcher
+        is_watched = watcher is not None and watcher.is_watched(os.path.dirname(path))
+        return not (is_watched and self._ingestor.group.exists) and opened_here(source)
 
+    def is_declared_writer(self, known_writer: NodeId) -> bool:
+        """Whether this is the `snapshot_host`, and no other member has seen its own programs write a database."""
+        return self.snapshot_host() == self._ingestor.node and known_writer in ("", self._ingestor.node)
 
-def require_copied(source: Path, responsible: NodeId, history: Sequence[Record]) -> None:
-    """Raise SnapshotError if the WAL has old changes that the responsible host has not copied.
-
-    That host may be dead, and then nobody else would report the unsaved changes. The main file's mtime proves nothing,
-    because closing a database changes it. `history` is newest first.
-    """
-    wal = log_identity(str(source))
-    if wal is None or time.time() - wal.mtime_ns / 1e9 < UNCOPIED_SECONDS_MAX:
-        return
-    newest_hlc = history[0].hlc if history else SCANNED_MAX
-    if newest_hlc < SCANNED_MAX:
-        return  # the version of a pre-existing file has no timestamp to compare with
-    if stamp_ms(newest_hlc) < wal.mtime_ns // 1_000_000:
-        raise SnapshotError(
-            f"{source} has changes that the responsible host {responsible} has not copied; start the agent there, "
-            "or, if that host is lost, set snapshot_host to another one in the hosts file"
-        )
+    def may_open(self, source: Path, known_writer: NodeId) -> bool:
+        """Whether this host may read a database while it is in use, which requires that no other host writes it."""
+        return not self.is_shared(source) or self.is_declared_writer(known_writer) or self.is_written_here(source)

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import sqlite3
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from node.capture.root.databases import scheduler, shared_root
+from node.capture.root.databases import scheduler
 from node.capture.root.databases.database_state import Database, Failures
 from node.capture.root.databases.scheduler import Ingested
 from node.capture.root.live import LiveStreams
@@ -23,16 +21,15 @@ from node.sqlite import offline_copy
 from node.sqlite.snapshot import SnapshotFacts
 from protocol.clock import COUNTER_BITS
 from protocol.effects import Inline
-from protocol.fleet import Host, Kind
-from protocol.values import DELETED_BYTES, SNAPSHOT_MARK, STREAMED_MARK, Record, State
+from protocol.fleet import Kind
+from protocol.values import DELETED_BYTES, SNAPSHOT_MARK, STREAMED_MARK, State
 from storage.blobstore.ingest import Accepted
-from tests.support.components.ingestors import FLEET, LONG_AGO, Node
+from tests.support.components.ingestors import FLEET, Node
 from tests.support.disks.blobstores import Bench
 from tests.support.disks.plain_files import PlainFiles
 from tests.support.programs.databases import folder_state, games_in, writing
 
 STUDY, NAME = "runs/study", "run/runs/study"
-GROUP = replace(FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
 
 
 @pytest.fixture
@@ -221,110 +218,6 @@ def test_no_snapshot_begins_while_all_threads_have_slow_databases() -> None:
     slow = [Database("game", f"{number}.db", True, failures=Failures(was_locked=True)) for number in range(5)]
     assert scheduler.fill_threads(due=slow[2:], running=slow[:2]) == []
     assert scheduler.fill_threads(due=slow, running=[]) == slow[:1]
-
-
-def _must_not_open(*_: object, **__: object) -> None:
-    raise AssertionError("SQLite was let into a database that another host may have open")
-
-
-@pytest.fixture
-def _opened_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process that has a database open is on another host."""
-    monkeypatch.setattr(shared_root, "opened_here", lambda _path: False)
-    monkeypatch.setattr(scheduler, "copy_in_use", _must_not_open)
-
-
-@pytest.mark.usefixtures("_opened_elsewhere")
-def test_a_live_database_of_a_shared_root_is_left_to_the_host_that_has_it_open(tmp_path: Path) -> None:
-    first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
-    (first.root / "runs").mkdir()
-    with writing(first.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        first.live(trouble=NAME)
-        assert "snapshot_host" in first.troubles[NAME]  # only the first host of the group reports it
-        second.live()
-        assert (first.puts, second.puts, second.troubles) == ({}, {}, {})
-
-
-@pytest.mark.costly
-@pytest.mark.usefixtures("_opened_elsewhere")
-def test_a_closed_database_on_a_shared_root_is_copied_by_one_host_without_opening_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(scheduler, "copy_quiet", partial(offline_copy.copy_quiet, quiet_seconds=0.1))
-    first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
-    (first.root / "runs").mkdir()
-    with writing(first.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        writer.end("die")
-    second.live()
-    assert second.puts == {}
-    first.live(NAME)
-    assert games_put(first, tmp_path) == 1
-    second.memory.records[NAME] = [replace(first.memory.records[NAME][0], hlc=9, origin="c")]
-    with writing(first.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        writer.end("die")
-    second.live(NAME)  # it copied the last version, so it stays responsible
-    assert games_put(second, tmp_path) == 2
-
-
-@pytest.mark.parametrize("named", ["b", "c"])
-def test_only_the_configured_snapshot_host_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str) -> None:
-    monkeypatch.setattr(shared_root, "opened_here", lambda _path: named == "b")
-    fleet = replace(GROUP, routing=replace(GROUP.routing, snapshot_host=named))
-    nodes = {name: Node(tmp_path, name, fleet, shared=True) for name in ("b", "c")}
-    (nodes["b"].root / "runs").mkdir()
-    with writing(nodes["b"].root / STUDY, "wal") as writer:
-        writer.tell("play")
-        nodes[named].live(NAME)
-        assert games_put(nodes[named], tmp_path) == 1
-        (other,) = nodes.keys() - {named}
-        nodes[other].live()
-        assert nodes[other].puts == nodes[other].troubles == {}
-
-
-def test_a_snapshot_host_of_another_root_is_ignored(tmp_path: Path) -> None:
-    fleet = replace(GROUP, hosts=GROUP.hosts | {"a": Host("a")}, routing=replace(GROUP.routing, snapshot_host="a"))
-    node = Node(tmp_path, "b", fleet, shared=True)
-    (node.root / "runs").mkdir()
-    with writing(node.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        node.live(NAME)
-        assert games_put(node, tmp_path) == 1
-
-
-@pytest.mark.usefixtures("_opened_elsewhere")
-def test_changes_that_a_dead_host_did_not_copy_are_reported_by_the_others(tmp_path: Path) -> None:
-    survivor = Node(tmp_path, "c", GROUP, shared=True)
-    (survivor.root / "runs").mkdir()
-    with writing(survivor.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        writer.end("die")
-    os.utime(survivor.root / f"{STUDY}-wal", (LONG_AGO, LONG_AGO))
-    survivor.live(trouble=NAME)
-    assert "that the responsible host b has not copied" in survivor.troubles[NAME]
-    copied = Record(NAME, int(LONG_AGO + 1) * 1000 << 16, "b", b"d" * 32, b"b" * 32, 1, 0o644)
-    shared_root.require_copied(survivor.root / STUDY, "b", [copied])
-
-
-@pytest.mark.costly
-@pytest.mark.usefixtures("_opened_elsewhere")
-def test_a_dead_snapshot_host_is_reported_without_further_changes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(shared_root, "UNCOPIED_SECONDS_MAX", 2.5)
-    survivor = Node(tmp_path, "c", GROUP, shared=True)
-    (survivor.root / "runs").mkdir()
-    with writing(survivor.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        writer.end("leave")
-    survivor.live(NAME)  # its file is known from now on, and reported only when the log changes
-    survivor.memory.records[NAME] = [replace(survivor.memory.records[NAME][0], origin="b", hlc=1 << 40)]
-    with writing(survivor.root / STUDY, "wal") as writer:
-        writer.tell("play")
-        writer.end("die")
-    survivor.live(trouble=NAME)
 
 
 def test_commits_that_cannot_be_copied_before_a_shutdown_are_reported(node: Node) -> None:

@@ -1,0 +1,40 @@
+"""Makes the client of a network file system ask its server about files, instead of answering from its cache. Blocks.
+
+An NFS client caches attributes and missing names for up to a minute. It checks them whenever a program opens the file
+or its directory (nfs(5), "Close-to-open cache consistency" and "Directory entry caching"). Any of these files may be a
+database that the agent has locked, so closing it needs the same care.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from node.sqlite.snapshot import close_between_copies
+from storage.portable.sqlite_files import SQLITE_LOGS
+
+
+def revalidate(path: str | Path) -> None:
+    """Renew the cached attributes of a file or a directory. The caller's next access reports any error."""
+    with suppress(OSError):
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            status = os.fstat(fd)
+        except OSError:
+            os.close(fd)
+            raise
+        close_between_copies(fd, status)
+
+
+def revalidate_database(path: Path) -> None:
+    """Renew the attributes of a database and its logs, including those that another host has just created."""
+    revalidate(path.parent)
+    for suffix in ("", *SQLITE_LOGS):
+        revalidate(f"{path}{suffix}")
+
+
+def revalidate_tree(top: str) -> None:
+    for folder, _, names in os.walk(top):
+        for name in names:
+            revalidate(os.path.join(folder, name))

@@ -1,0 +1,194 @@
+"""Tests which member of an NFS group copies a database, and how the others check it. One member runs at a time."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from node.capture.root import group, inotify
+from node.capture.root.databases import scheduler, shared_root, turns
+from node.capture.root.inotify import Change, FileEvent
+from node.sqlite import offline_copy
+from protocol.effects import Inline
+from protocol.fleet import Fleet, Host
+from storage.portable.sqlite_files import remove_database
+from tests.support.components.ingestors import FLEET, Node
+from tests.support.programs.databases import games_in, writing
+
+STUDY, NAME = "runs/study", "run/runs/study"
+GROUP = replace(FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+
+
+@pytest.fixture(autouse=True)
+def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group, "FIRST_CONTACT_SECONDS", 0.0)
+    monkeypatch.setattr(offline_copy, "REVALIDATED_QUIET_SECONDS", 0.05)
+    for name in ("POLL", "READER", "MEMBER", "TAKEOVER", "FLUSH"):
+        monkeypatch.setattr(turns, f"{name}_SECONDS", 0.05)
+    monkeypatch.setattr(turns, "LATE_SECONDS", 0.5)
+
+
+def members(folder: Path, fleet: Fleet = GROUP) -> tuple[Node, Node]:
+    first, second = (Node(folder, name, fleet, shared=True) for name in ("b", "c"))
+    second.memory.records = first.memory.records
+    (first.root / "runs").mkdir()
+    return first, second
+
+
+def play_elsewhere(node: Node) -> None:
+    """Commit a game while no agent runs, so that none sees the write. It stays in the WAL."""
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+
+
+def games_put(node: Node, folder: Path) -> int:
+    source = node.puts[NAME].source
+    assert isinstance(source, Inline)
+    (folder / "put").write_bytes(source.content)
+    return games_in(folder / "put")
+
+
+def has_settled(node: Node) -> Callable[[], bool]:
+    def condition() -> bool:
+        assert node.ingestor is not None
+        seen = [database.sharing.last for database in node.ingestor.databases.select(STUDY)]
+        return any(each and each.turn and each.turn.is_settled and each.turn.stamp_ns == each.stamp_ns for each in seen)
+
+    return condition
+
+
+def has_answered(node: Node) -> Callable[[], bool]:
+    """Ask as a safety check does, once the database is known."""
+    asked_at: list[float] = []
+
+    def condition() -> bool:
+        assert node.ingestor is not None
+        databases = node.ingestor.databases
+        if not asked_at and STUDY in databases:
+            asked_at.append(databases.ask())
+        return bool(asked_at) and not databases.unanswered(asked_at[0])
+
+    return condition
+
+
+def test_the_first_member_copies_an_idle_database_without_opening_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(scheduler, "copy_in_use")
+    first, second = members(tmp_path)
+    play_elsewhere(first)
+    first.live(NAME, until_then=has_settled(first))
+    assert games_put(first, tmp_path) == 1
+    second.live(until_then=has_answered(second))
+    assert (second.puts, second.troubles) == ({}, {})
+
+
+def test_a_safety_check_copies_the_commits_that_the_reader_has_not_noticed(tmp_path: Path) -> None:
+    first, second = members(tmp_path)
+    play_elsewhere(first)
+    first.live(NAME, until_then=has_settled(first))
+    play_elsewhere(first)
+    second.live(until_then=has_answered(second))
+    assert games_put(second, tmp_path) == 2
+
+
+def test_a_database_that_another_host_has_deleted_needs_no_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inotify, "_open_inotify", lambda: None)
+    _, second = members(tmp_path)
+    play_elsewhere(second)
+
+    def is_forgotten() -> bool:
+        assert second.ingestor is not None
+        if second.ingestor.databases.troubles():
+            remove_database(second.root / STUDY)
+        return STUDY not in second.ingestor.databases
+
+    second.live(trouble=NAME, until_then=is_forgotten)
+    assert not second.troubles
+
+
+def test_commits_that_a_live_reader_does_not_copy_are_reported(tmp_path: Path) -> None:
+    _, second = members(tmp_path)
+    play_elsewhere(second)
+    second.live(trouble=NAME)
+    assert "has not copied" in second.troubles[NAME]
+    assert not second.puts
+
+
+def test_a_member_copies_the_last_commits_of_a_dead_reader(tmp_path: Path) -> None:
+    first, second = members(tmp_path)
+    play_elsewhere(first)
+    first.live(NAME, until_then=has_settled(first))
+    play_elsewhere(first)
+
+    def has_taken_over() -> bool:
+        assert second.ingestor is not None
+        second.ingestor.group.is_alive = lambda node: node == "c"
+        return NAME in second.puts
+
+    second.live(until_then=has_taken_over)
+    assert games_put(second, tmp_path) == 2
+
+
+@pytest.mark.parametrize("configured", [None, "b"])
+def test_the_host_that_writes_a_database_takes_the_turn(tmp_path: Path, configured: str | None) -> None:
+    first, second = members(tmp_path, replace(GROUP, routing=replace(GROUP.routing, snapshot_host=configured)))
+    play_elsewhere(first)
+    first.live(NAME, until_then=has_settled(first))
+    play_elsewhere(first)
+
+    def has_copied() -> bool:
+        assert second.ingestor is not None
+        second.ingestor.databases.writers.on_event(FileEvent(Change.MODIFIED, f"{STUDY}-wal"))
+        return NAME in second.puts
+
+    second.live(until_then=has_copied)
+    assert games_put(second, tmp_path) == 2
+
+
+def test_a_program_that_only_has_a_database_open_does_not_make_its_host_the_writer(tmp_path: Path) -> None:
+    _, second = members(tmp_path)
+    with writing(second.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        second.live(trouble=NAME)
+    assert not second.puts
+
+
+@pytest.mark.parametrize(("configured", "copying"), [("c", "c"), ("a", "b")])
+def test_the_snapshot_host_copies_unless_it_has_another_root(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, configured: str, copying: str
+) -> None:
+    monkeypatch.setattr(shared_root, "opened_here", lambda _path: False)
+    routing = replace(GROUP.routing, snapshot_host=configured)
+    nodes = members(tmp_path, replace(GROUP, hosts={**GROUP.hosts, "a": Host("a")}, routing=routing))
+    (node,) = (each for each in nodes if each.name == copying)
+    play_elsewhere(node)
+    node.live(NAME)
+    assert games_put(node, tmp_path) == 1
+
+
+def test_a_member_sees_the_files_that_a_live_member_has_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group, "LIST_SECONDS", 0.05)
+    first, second = members(tmp_path)
+    monkeypatch.setattr(group, "paths_open_for_writing", lambda: {os.path.realpath(first.root / "runs/half")})
+    first.live(until_then=(first.root / ".spore/claims/open-b").exists)
+
+    def is_listed() -> bool:
+        assert second.ingestor is not None
+        return second.ingestor.group.is_open_elsewhere("runs/half")
+
+    def ends_with_its_member() -> bool:
+        assert second.ingestor is not None
+        if is_listed():
+            second.ingestor.group.is_alive = lambda node: node == "c"
+        return not (second.ingestor.group.is_alive("b") or is_listed())
+
+    second.live(until_then=ends_with_its_member)
+    assert not second.puts

@@ -1,0 +1,104 @@
+"""The names of the files in an NFS group's root, and the comparison of a database with its reader's turn."""
+
+from dataclasses import replace
+
+import pytest
+
+from protocol import effects as f
+from protocol.fleet import Host, Kind
+from protocol.gossip.capabilities import FEATURES, GROUPS, folders_name
+from protocol.replication.group import GROUP_MARK, Turn, covers, name_in_root
+from protocol.replication.lineage import UNSEEN
+from protocol.values import State
+from tests.support.core.cores import NOW, Bench, fleet, member, only, record, store_of
+
+LOG = Kind("log", namespace="node", strategy="broadcast")
+FLEET = fleet(*(Host(name, nfs_group="alpha") for name in ("alpha", "beta", "delta")), kinds=(LOG,))
+
+
+def in_group(node: str = "beta") -> Bench:
+    bench = Bench(node, FLEET, store_of("alpha")).boot()
+    return bench.connect(*{"alpha", "beta", "delta"} - {node}, store=store_of("alpha")).connect("gamma")
+
+
+def name_on(bench: Bench, path: str = "a.log") -> str:
+    return name_in_root(bench.core.ctx, bench.core.capabilities, LOG, path)
+
+
+@pytest.mark.parametrize("node", ["alpha", "beta", "delta"])
+def test_every_member_names_a_new_file_after_the_first_one(node: str) -> None:
+    bench = in_group(node)
+    assert name_on(bench) == "log/alpha/a.log"
+    assert name_on(bench, "step/") == "spore-folder/log/alpha/step"
+    made = bench.accepted("log/alpha/a.log", 5)
+    assert made.origin == node
+    assert UNSEEN not in dict(made.meta)  # or a late record of another member would be kept as a second file
+
+
+def test_a_file_keeps_the_name_that_has_its_newest_version() -> None:
+    bench = in_group()
+    bench.told("delta", record("log/delta/a.log", 5, "delta"), record("log/alpha/a.log", 4, "alpha", NOW - 9))
+    assert name_on(bench) == "log/delta/a.log"
+
+
+def test_a_deleted_file_keeps_its_name() -> None:
+    bench = in_group()
+    bench.told("delta", record("log/delta/a.log", 5, "delta", state=State.DELETED))
+    assert name_on(bench) == "log/delta/a.log"
+
+
+def test_a_member_whose_mount_has_failed_uses_its_own_name() -> None:
+    bench = Bench("beta", FLEET).boot().connect("alpha", store=store_of("alpha"))
+    bench.told("alpha", record("log/alpha/a.log", 5, "alpha"))
+    assert name_on(bench) == "log/beta/a.log"
+
+
+def test_members_use_their_own_names_while_any_node_runs_an_older_release() -> None:
+    bench = in_group()
+    older = " ".join(feature for feature in FEATURES if feature != GROUPS)
+    bench.told("gamma", record(folders_name("gamma"), 0, "gamma", meta=(("features", older),)))
+    assert name_on(bench) == "log/beta/a.log"
+
+
+def test_a_consumer_puts_another_members_version_at_the_path_of_the_name() -> None:
+    gamma = Bench("gamma", FLEET).boot().connect("beta")
+    (publish,) = only(gamma.arrives("beta", record("log/alpha/a.log", 5, "beta")), f.Publish)
+    assert publish.items[0].path == "peers/alpha/a.log"
+
+
+def test_a_node_outside_the_group_cannot_use_its_names() -> None:
+    gamma = Bench("gamma", FLEET).boot().connect("alpha")
+    assert not only(gamma.done(gamma.put("log/alpha/a.log", 5)), f.Log)
+    gamma.told("alpha", member("rental", ephemeral=True))
+    assert gamma.core.policy.refusal(record("log/alpha/a.log", 5, "rental", meta=(GROUP_MARK,)))
+    assert not gamma.core.policy.refusal(record("log/rental/a.log", 5, "rental"))
+
+
+def test_a_members_records_stay_valid_after_the_group_is_dissolved() -> None:
+    made = in_group().accepted("log/alpha/a.log", 5)
+    gamma = Bench("gamma", fleet(kinds=(LOG,))).boot().connect("alpha", "beta")
+    assert not gamma.core.policy.refusal(made)
+    assert gamma.core.policy.refusal(replace(made, meta=()))
+
+
+SETTLED = Turn("alpha", stamp_ns=20, hlc=7, is_settled=True)
+
+
+@pytest.mark.parametrize(
+    ("turn", "asked_ns", "present_ns", "is_covered"),
+    [
+        (SETTLED, 20, 20, True),
+        (SETTLED, 21, 21, False),
+        (replace(SETTLED, is_settled=False), 20, 20, False),  # a write in the same tick may be missing
+        (replace(SETTLED, is_settled=False), 19, 25, True),  # the reader began after a later write
+        (SETTLED, 19, 19, False),  # an older file has taken the path
+        (replace(SETTLED, hlc=8), 20, 20, False),  # the record has not arrived
+        (replace(SETTLED, hlc=0), 20, 20, False),  # the reader knew no record
+        (Turn("alpha", 20), 19, 20, False),
+        (None, 20, 20, False),
+    ],
+)
+def test_a_turn_covers_only_the_commits_that_its_record_has(
+    turn: Turn | None, asked_ns: int, present_ns: int, is_covered: bool
+) -> None:
+    assert covers(turn, asked_ns, present_ns, newest_hlc=7) is is_covered
