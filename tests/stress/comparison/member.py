@@ -23,7 +23,7 @@ class Member(BaseManager):
     """Creates objects in the virtual machine, and returns their proxies."""
 
 
-Member.register("fleet_of_one", fleet_of_one)
+Member.register("fleet_of_one", fleet_of_one, exposed=("start", "kill", "terminate", "ask", "rows", "spore"))
 Member.register("site", Site)
 
 if __name__ == "__main__":
