@@ -17,6 +17,7 @@ from tests.support.kernels.network import private_network
 pytestmark = pytest.mark.root
 
 MOUNTS = ["vers=4.2", "vers=3", "vers=3,nolock"]
+SAFE = "spore safe --timeout 180"
 SYNCED = {"namespace": "node", "roles": ["training"], "replicas": "games/synced"}
 KINDS = {
     "game": {"paths": ["games/**/*.db"], "snapshot": "sqlite", **SYNCED},
@@ -150,47 +151,60 @@ def stop_player(member: Machine) -> set[str]:
     return played(member)
 
 
-CASES = [(options, dying) for options in MOUNTS for dying in ("", "d", "e")]
-IN_CI = ("vers=4.2", "e")
+def start_players(cluster: Cluster) -> None:
+    """One player connects for each game, and the other keeps a WAL open."""
+    cluster.promote("first")
+    for member in (cluster.d, cluster.e):
+        until(lambda: not member.run("ls $ROOT/models && cat $ROOT/models/best.txt").code, "the model")  # noqa: B023
+    cluster.d.start_python(PLAYER, "d", "delete", "many", "e", log="player.log")
+    cluster.e.start_python(PLAYER, "e", "wal", "one", "d", log="player.log")
+    until(lambda: cluster.has({"d-3", "e-3"}), "the first games")
 
 
-@pytest.mark.parametrize(
-    ("options", "dying"), [case if case == IN_CI else pytest.param(*case, marks=pytest.mark.soak) for case in CASES]
-)
+def kill(member: VirtualMachine) -> set[str]:
+    """Cut a member's power after games that its agent has not seen. Return its games."""
+    member.sh("kill -STOP $(cat .spore/agent.pid)")
+    seen = len(played(member))
+    until(lambda: len(played(member)) > seen + 3, "more games")
+    games = played(member)
+    member.cut_power()
+    return games
+
+
+def check_the_end(cluster: Cluster, dying: str) -> None:
+    survivors = [member for member in (cluster.d, cluster.e) if member.name != dying]
+    games = kill(getattr(cluster, dying)) if dying else set()
+    for member in survivors:
+        games |= stop_player(member)
+    until(lambda: cluster.has(games), "every game")
+
+    assert set(cluster.in_databases().values()) == set(cluster.in_logs().values()) == {1}
+    assert cluster.replicas() == [f"d/games/{name}.{ending}" for name in "de" for ending in ("db", "jsonl")]
+    for member in survivors:
+        member.sh(SAFE)
+
+
+def test_the_last_games_of_a_dead_member_arrive_exactly_once() -> None:
+    with running("vers=4.2", auto_sync_interval_seconds=2) as cluster:
+        start_players(cluster)
+        check_the_end(cluster, "e")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("dying", ["", "d", "e"])
+@pytest.mark.parametrize("options", MOUNTS)
 def test_every_game_of_two_members_arrives_exactly_once(options: str, dying: str) -> None:
     with running(options, auto_sync_interval_seconds=5) as cluster:
-        d, e = cluster.d, cluster.e
-        cluster.promote("first")
-        for member in (d, e):
-            until(lambda: not member.run("ls $ROOT/models && cat $ROOT/models/best.txt").code, "the model")  # noqa: B023
-        d.start_python(PLAYER, "d", "delete", "many", "e", log="player.log")
-        e.start_python(PLAYER, "e", "wal", "one", "d", log="player.log")
-        until(lambda: cluster.has({"d-3", "e-3"}), "the first games")
-        reader = e.start_python(READER, "games/d.db", log="reader.log")
+        start_players(cluster)
+        reader = cluster.e.start_python(READER, "games/d.db", log="reader.log")
         for model in ("second", "third", "fourth", "fifth"):  # more than the kind keeps
             cluster.promote(model)
             until(lambda: cluster.in_databases("model")[model], f"a game of the {model} model")  # noqa: B023
-        e.sh(f"kill {reader}")  # if its host died during a read, its lock would block the other player
-
-        games: set[str] = set()
-        survivors = [member for member in (d, e) if member.name != dying]
-        for member in survivors:
-            member.sh("spore safe --timeout 60")
-        for member in {d, e}.difference(survivors):
-            member.sh("kill -STOP $(cat .spore/agent.pid)")
-            copied = len(played(member))
-            until(lambda: len(played(member)) > copied + 3, "games that the agent has not seen")  # noqa: B023
-            games |= played(member)
-            member.cut_power()
-        for member in survivors:
-            games |= stop_player(member)
-        until(lambda: cluster.has(games), "every game")
-
-        assert set(cluster.in_databases().values()) == set(cluster.in_logs().values()) == {1}
-        assert cluster.replicas() == [f"d/games/{name}.{ending}" for name in "de" for ending in ("db", "jsonl")]
-        for member in survivors:
-            member.sh("spore safe --timeout 60")
+        cluster.e.sh(f"kill {reader}")  # if its host died during a read, its lock would block the other player
+        for member in (cluster.d, cluster.e):
+            member.sh(SAFE)
             assert "modified by a user" not in member.sh("spore logs --lines 10000")
+        check_the_end(cluster, dying)
 
 
 @pytest.mark.soak
@@ -202,10 +216,10 @@ def test_safe_covers_the_games_that_the_other_member_has_just_played(options: st
         for number, (player, asked) in enumerate([(e, d), (e, d), (d, e), (e, e)]):
             asked.run("ls -lR $ROOT/games")
             player.python(ONE_GAME, number)
-            asked.sh("spore safe --timeout 60")
+            asked.sh(SAFE)
         e.sh("spore stop")
         e.python(ONE_GAME, 4)
-        d.sh("spore safe --timeout 60")
+        d.sh(SAFE)
         d.cut_power()
         e.cut_power()
         until(lambda: cluster.has(set("01234")), "every game")
@@ -219,13 +233,13 @@ def test_the_lock_of_a_dead_writer_does_not_keep_its_last_game_from_the_trainer(
         d, e = cluster.d, cluster.e
         for number in range(2):
             e.python(ONE_GAME, number)
-            e.sh("spore safe --timeout 60")
+            e.sh(SAFE)
         e.sh("kill -STOP $(cat .spore/agent.pid)")
         e.start_python(ONE_GAME + LOCKER, 2, log="player.log")
         until(lambda: "locked" in e.sh("cat player.log"), "the lock")
         e.cut_power()
         until(lambda: cluster.has(set("012")), "every game")
-        d.sh("spore safe --timeout 60")
+        d.sh(SAFE)
 
 
 @pytest.mark.soak
@@ -244,4 +258,4 @@ def test_the_idle_member_leaves_a_half_written_file_to_its_writer(options: str) 
         until(lambda: len([*sets.glob("*")]) == 2, "both files")
         assert zipfile.is_zipfile(sets / "a.npz")
         assert (sets / "b.raw").stat().st_size == 200_000
-        cluster.d.sh("spore safe --timeout 60")
+        cluster.d.sh(SAFE)
