@@ -128,6 +128,7 @@ class Turns:
         history = self._scheduler.live_history(database)
         is_reader = self._reader(seen, history) == self._node
         is_idle = seen.began - sharing.changed_at > IDLE_SECONDS and not (seen.has_wal and is_reader)
+        turn: Turn | None
         if is_reader:
             turn = self._progress(database, seen, history)
             is_done = turn.is_settled and turn.stamp_ns == seen.stamp_ns
