@@ -23,7 +23,6 @@ PAGE_ROWS = 10_000  # about 500 KiB compressed, and 10 MB while it is parsed
 PAGE_BYTES_MAX = 256 << 20  # uncompressed; 10,000 of the longest paths with every byte escaped take 180 MB
 MERGE_RATIO = 4
 REWRITTEN_MAX = 1_000  # enough to tell whether more than a few logs have changed
-TOUCHED_MAX = 1_000  # enough to tell whether to sync single files or their file system
 GZIP = 31  # zlib's `wbits` for the gzip container
 
 
@@ -146,8 +145,7 @@ class Listing:
             self.rewritten.add(path)
 
     def _note(self, path: str) -> None:
-        if len(self.touched) < TOUCHED_MAX:
-            self.touched.add(path)
+        self.touched.add(path)
         if self._recent is not None:
             self._recent.add(path)
             if len(self._recent) > max(INDEX_ROWS_MAX, self._lowest_rows // MERGE_RATIO):

@@ -7,6 +7,10 @@ if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null 2>&1; then
     echo "unpacking User-Mode Linux needs root and apt; its tests will be skipped"
     exit 0
 fi
+if [ "$(uname -m)" != x86_64 ]; then
+    echo "User-Mode Linux runs only on x86; its tests will be skipped"
+    exit 0
+fi
 target=$(realpath -m "$1")
 work=$target.partial
 rm -rf "$work"

@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import chain, count
 
 from node.agent.enrollment.membership import Membership
-from node.agent.recovery.leftovers import DEPARTURES, append_note
+from node.agent.recovery.leftovers import DEPARTURES, append_note, remove_note
 from node.base.files.budget import Budget
 from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.reader import catalog
@@ -36,6 +36,7 @@ STREAM_RECORDS = (f"{INDEX_KIND}/", f"{PART_KIND}/", f"{RETIRED}/", f"{HELD}/", 
 PAGE_ROWS = 200  # encoded at once on the event loop: a few milliseconds
 APPEND_SECONDS_MAX = 0.25  # that a commit waits for its lines
 ANNOUNCE_SECONDS_MAX = 0.25  # that a commit waits for the sync of its removals, before it notes them elsewhere
+NOTE_SECONDS_MAX = 2.0  # that it then waits for that note
 SYNC_SECONDS = 1.0  # between syncs; the manifest has the same rows on disk meanwhile
 GROWTH_BYTES_MIN = 1 << 20  # a journal is rewritten once it has doubled, and has grown by this much
 LINES_PER_FILE_MAX = 3  # a stored file needs two lines, so up to this many, a rewrite would save little
@@ -55,6 +56,7 @@ class CatalogKeeper:
         self._context = context
         self._files = FileLayer()
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="catalog")  # an append does not wait for a sync
+        self._note_thread = ThreadPoolExecutor(1, thread_name_prefix="departures")  # the others may hang on the root
         self._covered: set[str] = set()
         self._uncovered: list[str] = []
         self._prefix = ""  # of the journals that this node has written since it last joined
@@ -126,11 +128,14 @@ class CatalogKeeper:
         departures = self._context.directory / DEPARTURES
         if self._synced < self._announced:
             self._has_departures = True
-            await self._context.in_thread(append_note, departures, paths, True)
+            await self._change_note(append_note, departures, paths, True)
         elif self._has_departures and self._is_whole and not self._is_stale:
             self._has_departures = False
-            with suppress(OSError):
-                await self._context.in_thread(departures.unlink)
+            await self._change_note(remove_note, departures)
+
+    async def _change_note(self, change: Callable[..., None], *arguments: object) -> None:
+        changing = self._context.loop.run_in_executor(self._note_thread, change, *arguments)
+        await asyncio.wait([changing], timeout=NOTE_SECONDS_MAX)
 
     async def describe(self, batches: Sequence[Batch]) -> None:
         """Append committed batches before the core acknowledges them."""
@@ -256,6 +261,7 @@ class CatalogKeeper:
         if self._append_task is not None:
             self._append_task.cancel()
         self._threads.shutdown(wait=False)
+        self._note_thread.shutdown(wait=False)
 
     async def _in_thread(self, work: Callable[..., None], *arguments: object) -> None:
         await self._context.loop.run_in_executor(self._threads, work, *arguments)

@@ -53,6 +53,11 @@ def append_note(note: Path, paths: Collection[str], is_durable: bool) -> None:
             fsync_folder(note.parent)
 
 
+def remove_note(note: Path) -> None:
+    with suppress(OSError):
+        note.unlink()
+
+
 def _read_note(note: Path) -> list[str]:
     with suppress(OSError):
         return note.read_text(errors="replace").splitlines()
@@ -95,9 +100,8 @@ class Leftovers:
                     )
             elif not (is_recorded or is_held(path)):
                 unknown += 1
-        for note in (self._arrivals, self._departures):
-            with suppress(OSError):
-                note.unlink()
+        remove_note(self._arrivals)
+        remove_note(self._departures)
         if unknown:
             adopt = shell.command("spore", "adopt", context.store.root)
             message = (

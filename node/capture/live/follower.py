@@ -486,21 +486,18 @@ class Follower:
         is_long = tracker.needs_scan and tracker.source.size > SMALL_BYTES_MAX
         threads = self._shared.slow if is_long else self._shared.quick
         self.pacing.snapshot_due_at = began + self._batch_seconds()
-
-        def take() -> Snapshot | None:
-            snapshot = tracker.take(is_requested, is_last_chance)
-            # Also without a snapshot, because a checkpoint moves confirmed commits out of the synced WAL.
-            self._context.ingestor.sources.sync_resolved(self._context.store.root, [self.path])
-            return snapshot
-
         try:
-            return await self._in_thread(threads, take)
+            snapshot = await self._in_thread(threads, tracker.take, is_requested, is_last_chance)
         finally:
             if tracker.scan_seconds is not None:
                 now = self._now()
                 self.pacing.scanned_at = now
                 self.pacing.delay_next_scan(began, tracker.scan_seconds, self._shared.scanning_files(now))
                 self._resets.check_soon()  # a recreated database is one cause of a full scan
+        # Also without a snapshot, because a checkpoint moves confirmed commits out of the synced WAL. A slow sync must
+        # not occupy the threads that poll the other files.
+        await asyncio.to_thread(self._context.ingestor.sources.sync_resolved, self._context.store.root, [self.path])
+        return snapshot
 
     async def _check_for_reset(self, tracker: Tracker, snapshot: Snapshot, began: float) -> Meta:
         """Check whether a database was recreated, if that is due. Return the fields that retention needs.

@@ -186,7 +186,8 @@ class ResetGuard:
 
     async def repeat_failed_check(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
         """Repeat a check that had no result, because an unchanged database gets no snapshot that would do so."""
-        self._before_crash = None  # the file equals that snapshot
+        if not self._has_failed:
+            self._before_crash = None  # the file equals that snapshot
         if not self._has_failed or head is None:
             return
         if note := await self.check_if_due(tracker, threads, self._context.loop.time()):
@@ -210,7 +211,10 @@ class ResetGuard:
         check = await loop.run_in_executor(threads, tracker.check_reset, detector, sampled)
         self._check_due_at = now + _seconds_until_next_check(check)
         self._has_failed = check is None
-        await self._preserve_after_crash(tracker)
+        if not await self._preserve_after_crash(tracker):
+            self._has_failed = True  # the candidates stay, and the check is repeated
+            self.check_soon()
+            return ()
         if check is None:
             return ()
         if check.is_last:
@@ -226,15 +230,16 @@ class ResetGuard:
         self._candidates = _Candidates()
         return check.note
 
-    async def _preserve_after_crash(self, tracker: Tracker) -> None:
-        """Keep the last snapshot before a crash of the machine, if the database is now damaged or has fewer rows."""
+    async def _preserve_after_crash(self, tracker: Tracker) -> bool:
+        """Keep the last snapshot before a crash if the database is now damaged or smaller. False if that fails."""
         before = self._before_crash
-        if before is None:
-            return
+        if before is None or not self._context.core.streams.whole(before):
+            return True
         has_lost_rows = _cells_in_use(tracker) < (number_in(before.meta, rewrites.CELLS) or 0)
         is_intact = tracker.damage is None and not has_lost_rows
         if is_intact or await self._preserve(before, "has lost data in a crash"):
             self._before_crash = None
+        return self._before_crash is None
 
     def _unchecked(self) -> list[Record]:
         """Return the sampled snapshot and the candidates, except those that a user has deleted."""

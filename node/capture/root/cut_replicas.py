@@ -7,6 +7,7 @@ and is withheld like any cut-off file (`protocol.replication.withholding`).
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
@@ -36,7 +37,7 @@ FETCH_BYTES_MAX = 256 << 20  # a larger version would not arrive in that time
 async def cut_file_meta(ingestor: IngestContext, name: str, path: str, accepted: Accepted) -> Meta:
     """Return `CUT_MARK` if a file has only the beginning of the replica that it was, or a power cut has hit it."""
     replica = ingestor.blobstore.revalidator.shrunk.pop(path, None)
-    if _is_short_after_power_cut(ingestor, name, accepted):
+    if _is_short_after_power_cut(ingestor, name, accepted) and await asyncio.to_thread(_predates_agent, ingestor, path):
         return (CUT_MARK,)
     if replica is None or accepted.size >= replica.size:
         return ()
@@ -60,6 +61,14 @@ def _is_short_after_power_cut(ingestor: IngestContext, name: str, accepted: Acce
     if not has_crashed_since(ingestor.manifest, accepted.place.mtime_ns):
         return False
     return any(accepted.size < newest.size for newest in standing(ingestor.manifest.versions(name))[:1])
+
+
+def _predates_agent(ingestor: IngestContext, path: str) -> bool:
+    """Whether a file is unchanged since the agent's start. A user who moves an old file back changes its ctime."""
+    started_at = time.time() - (time.monotonic() - ingestor.began_seconds)
+    with suppress(OSError):
+        return (ingestor.root / path).stat().st_ctime < started_at
+    return False
 
 
 async def cut_folder_meta(ingestor: IngestContext, name: str, path: str, tree: Tree) -> Meta:

@@ -25,6 +25,8 @@ from storage.portable.no_follow import FILE_FLAGS, open_folder
 from storage.portable.sqlite_files import SQLITE_LOGS
 
 SYNC_EACH_MAX = 32  # more files share one syncfs(2), which also waits for the disk's unrelated writes
+THREADS = 8  # so that a slow sync of a large file does not delay those of the databases
+FLUSH_CHECK_SECONDS = 0.02
 FOLDERS_MAX = 10_000  # of those that are known to be synced; forgetting one costs only a sync
 
 
@@ -34,24 +36,27 @@ class SourceSync:
     def __init__(self, files: FileLayer, is_final_flush: Callable[[], bool]) -> None:
         self._files = files
         self._is_final_flush = is_final_flush
-        self._background = ThreadPoolExecutor(1, thread_name_prefix="source-sync")
+        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="source-sync")
         self._synced_ctimes_ns: dict[tuple[int, int], int] = {}  # of directories, by device and inode
 
     def close(self) -> None:
-        self._background.shutdown(wait=False)
+        self._threads.shutdown(wait=False)
 
-    def sync(self, top: Path | str, paths: Collection[str], *, is_last: bool = False) -> None:
+    def sync(self, top: Path | str, paths: Collection[str], is_last_flush: Callable[[], bool] = bool) -> None:
         """Make the state of these paths below `top` durable, with their SQLite logs. A path may have been deleted.
 
-        This blocks, except in a final flush: the agent's, or a run's if `is_last`. The upload then starts at once.
+        This blocks until the sync ends or a final flush begins: the agent's, or the caller's `is_last_flush`. The sync
+        then continues beside the upload.
         """
         if not paths:
             return
-        if is_last or self._is_final_flush():
-            with suppress(RuntimeError):  # the agent has stopped
-                self._background.submit(self._sync, Path(top), list(paths))
-        else:
-            self._sync(Path(top), paths)
+        try:
+            syncing = self._threads.submit(self._sync, Path(top), list(paths))
+        except RuntimeError:
+            return  # the agent has stopped
+        while not (self._is_final_flush() or is_last_flush()):
+            with suppress(TimeoutError):
+                return syncing.result(FLUSH_CHECK_SECONDS)
 
     def sync_resolved(self, root: Path, paths: Collection[str]) -> None:
         """Like `sync`, for paths that may be symlinks. A target outside the root is synced with its own directory."""
@@ -71,8 +76,7 @@ class SourceSync:
             folder, _, name = path.rpartition("/")
             names_by_folder[folder].append(name)
         with suppress(OSError), opened(self._files, top, os.O_RDONLY | os.O_DIRECTORY) as top_fd:
-            if len(paths) > SYNC_EACH_MAX:
-                self._sync_file_systems(top_fd, names_by_folder)
+            if len(paths) > SYNC_EACH_MAX and self._sync_file_systems(top_fd, names_by_folder):
                 return
             # The content comes first. A durable name without it would replace a confirmed file with an empty one.
             for folder, names in names_by_folder.items():
@@ -82,18 +86,24 @@ class SourceSync:
                 with suppress(OSError):
                     os.close(open_folder(top_fd, folder.split("/"), check=self._sync_folder))
 
-    def _sync_file_systems(self, top_fd: int, folders: Collection[str]) -> None:
+    def _sync_file_systems(self, top_fd: int, folders: Collection[str]) -> bool:
+        """Sync the file systems of these directories. Return False if each file still needs a sync of its own."""
         devices = set()
         for folder in ("", *folders):
-            with suppress(OSError):
+            try:
                 fd = _open_below(top_fd, folder)
-                try:
-                    device = os.fstat(fd).st_dev
-                    if device not in devices:
-                        devices.add(device)
-                        self._files.syncfs(fd)
-                finally:
-                    os.close(fd)
+            except OSError:
+                continue  # it was deleted
+            try:
+                device = os.fstat(fd).st_dev
+                if device not in devices and not self._files.syncfs(fd):
+                    return False
+                devices.add(device)
+            except OSError:
+                return False
+            finally:
+                os.close(fd)
+        return True
 
     def _sync_files(self, top_fd: int, folder: str, names: list[str]) -> None:
         with suppress(OSError):

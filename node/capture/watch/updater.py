@@ -67,8 +67,7 @@ class Updater:
         """Update the listing, and sync the paths that it has changed. A run's last flush does not wait for that."""
         listing = self.snapshotter.listing
         update = self.snapshotter.update(hints, settings, only_for_checkpoints)
-        has_command_ended = settings.is_attempt and not settings.is_supervised
-        self.sources.sync(self.access.root, listing.touched, is_last=has_command_ended and settings.urgent)
+        self.sources.sync(self.access.root, listing.touched, settings.is_last_flush)
         update.opened |= listing.touched - listing.folders.keys()
         listing.touched.clear()
         return update

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters.agents import GENEROUS_SECONDS, holds, logged, running, started, written
+from tests.support.known_faults import known_fault
 from tests.support.programs.self_play import create, marks_in
 
 pytestmark = pytest.mark.processes
@@ -43,10 +44,35 @@ def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_
         if has_crashed:
             logged(fleet, "gpu", "best.sha256", "is cut off")
         holds(fleet, "trainer", "models/best.sha256", b"confirmed" if has_crashed else b"")
+        if has_crashed:  # a user's later rollback to an old file is no damage
+            older = written(fleet, "gpu", "older.sha256", bytes(4096))
+            backdate(older, 1)
+            written(fleet, "gpu", "models/best.sha256", bytes(8192))
+            holds(fleet, "trainer", "models/best.sha256", bytes(8192))
+            older.rename(checksum)
+            holds(fleet, "trainer", "models/best.sha256", bytes(4096))
 
 
-@pytest.mark.parametrize("has_lost_rows", [True, False], ids=["older", "intact"])
-def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_trainer(tmp_path, has_lost_rows):
+def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tmp_path):
+    checksum = tmp_path / "outputs/best.sha256"
+    checksum.parent.mkdir()
+    checksum.write_bytes(b"confirmed")
+    with running(HOSTS) as fleet:
+        fleet.spore("gpu", "watch", str(checksum.parent), "--name", "outputs")
+        fleet.ask("gpu", "snapshot", name="outputs", timeout_seconds=GENEROUS_SECONDS)
+        fleet.kill("gpu")
+        checksum.write_bytes(b"")
+        backdate(checksum, 0)
+        started(fleet, "gpu")
+        fleet.ask("gpu", "snapshot", name="outputs", timeout_seconds=GENEROUS_SECONDS)
+        fleet.spore("trainer", "restore", "outputs", str(tmp_path / "restored"))
+    with known_fault("Emptied file in a snapshot"):
+        assert (tmp_path / "restored/best.sha256").read_bytes() == b"confirmed"
+
+
+@pytest.mark.parametrize("state", ["older", "refilled", "intact"])
+def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_trainer(tmp_path, state):
+    has_lost_rows = state != "intact"
     with running(HOSTS, {"kinds": KINDS}) as fleet:
         path = fleet.nodes["gpu"].root / "games/play.db"
 
@@ -80,7 +106,14 @@ def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_tra
         fleet.kill("gpu")
         if has_lost_rows:
             path.write_bytes(older)
-        play()
+        for _ in range(3 if state == "refilled" else 1):
+            play()
         started(fleet, "gpu")
-        deliver(confirmed | marks_in(path))
-        assert len(replicas()) == 1 + has_lost_rows
+        if state == "refilled":
+            deliver(marks_in(path))
+            fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+            with known_fault("Undone rows refilled"):
+                assert confirmed <= delivered()
+        else:
+            deliver(confirmed | marks_in(path))
+            assert len(replicas()) == 1 + has_lost_rows

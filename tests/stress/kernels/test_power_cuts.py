@@ -107,8 +107,9 @@ def test_power_cuts_at_random_moments(seed):
 
             victim.boot()
             victim.sh("spore start")
-            # A consumer that has this round has also received whatever the power cut has done to the files.
-            last = first + ROUNDS_PER_START
+            # A consumer that has this round has also received whatever the power cut has done to the files. The round
+            # only appends, so it repairs no file.
+            last = first + ROUNDS_PER_START + 1
             for machine in (victim, peer):
                 print(machine.python(PROGRAM, last, 1))
             peers_data = data_in(peer, OWN_FILES)

@@ -20,6 +20,7 @@ class Disk(FileLayer):
         self.top = top
         self.synced: list[str] = []
         self.failing = ""
+        self.is_syncfs_reliable = True
         self.is_ready = threading.Event()
         self.is_ready.set()
         self.has_synced_top = threading.Event()
@@ -35,7 +36,7 @@ class Disk(FileLayer):
 
     def syncfs(self, fd: int) -> bool:
         self.synced.append("all")
-        return True
+        return self.is_syncfs_reliable
 
 
 @pytest.fixture
@@ -95,9 +96,26 @@ def test_a_final_flush_does_not_wait_for_the_sync(disk: Disk, flush: str) -> Non
     write_folder(disk.top, {"save": b""})
     disk.is_ready.clear()
     sources = SourceSync(disk, lambda: flush == "agent")
-    sources.sync(disk.top, ["save"], is_last=flush == "run")
+    sources.sync(disk.top, ["save"], lambda: flush == "run")
     sources.close()
     assert disk.synced == []
     disk.is_ready.set()
     assert disk.has_synced_top.wait(60)
     assert disk.synced == ["save", "."]
+
+
+def test_each_file_is_synced_where_syncfs_guarantees_nothing(disk: Disk) -> None:
+    files = {f"{number}": b"" for number in range(SYNC_EACH_MAX + 1)}
+    disk.is_syncfs_reliable = False
+    SourceSync(disk, lambda: False).sync(write_folder(disk.top, files), files)
+    assert disk.synced == ["all", *files, "."]
+
+
+def test_a_final_flush_ends_the_wait_for_a_sync_that_has_begun(disk: Disk) -> None:
+    write_folder(disk.top, {"save": b""})
+    disk.is_ready.clear()
+    answers = [False, False, True]
+    SourceSync(disk, lambda: answers.pop(0)).sync(disk.top, ["save"])
+    assert (answers, disk.synced) == ([], [])
+    disk.is_ready.set()
+    assert disk.has_synced_top.wait(60)
