@@ -28,6 +28,7 @@ def backdate(path: Path, seconds_later: int) -> None:
     os.utime(path, (BEFORE_BOOT_SECONDS + seconds_later,) * 2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_crashed", [True, False], ids=["crash", "clean-stop"])
 def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_a_clean_stop(has_crashed):
     with running(HOSTS, {"kinds": KINDS}) as fleet:
@@ -53,6 +54,7 @@ def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_
             holds(fleet, "trainer", "models/best.sha256", bytes(4096))
 
 
+@pytest.mark.ci
 def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tmp_path):
     checksum = tmp_path / "outputs/best.sha256"
     checksum.parent.mkdir()
@@ -70,6 +72,7 @@ def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tm
         assert (tmp_path / "restored/best.sha256").read_bytes() == b"confirmed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("state", ["older", "refilled", "intact"])
 def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_trainer(tmp_path, state):
     has_lost_rows = state != "intact"
