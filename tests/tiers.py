@@ -39,6 +39,7 @@ RELEASE_STEPS = (
     "preemptions",
     "generated",
     "shutdowns",
+    "kernels",
 )
 NO_STEP = "other"
 

@@ -25,6 +25,16 @@ JOBS = 1  # steps at a time; on two cores, the agents of several steps starve ea
 WORKERS = 6  # in all steps together, as in CI
 STEP_WORKERS_MAX = 4  # more trainers than this starve their agents
 
+# Waits, `safe`, a run's flush and the agent's final flush.
+LATE_THREADS_FILES = (
+    "tests/e2e/runs/test_waiting_jobs.py",
+    "tests/e2e/runs/test_shares.py",
+    "tests/e2e/runs/test_run_flush_everything.py",
+    "tests/e2e/safety/test_safe.py",
+    "tests/e2e/safety/test_verifier.py",
+    "tests/e2e/fleet/test_lifecycle.py",
+)
+
 
 def _files_of(step: str) -> str:
     return " ".join(str(path.relative_to(ROOT)) for path in tiers.files_of_step(step))
@@ -57,6 +67,8 @@ def all_steps(workers: int) -> list[Check]:
     for name in tiers.RELEASE_STEPS:
         options = f"--step {name} -n {workers} --dist worksteal --durations 10 -p tests.tools.passed_tests"
         steps.append(_continuable(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
+    late = f".venv/bin/pytest -q --in-ci --late-threads=new -n {workers} {' '.join(LATE_THREADS_FILES)}"
+    steps.append(Check("late-threads", late))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"
     steps.append(Check("self-play-notices", notices, runs_alone=True))

@@ -5,7 +5,7 @@ import pytest
 from tests.support.kernels.machines import VirtualMachine
 from tests.support.kernels.network import private_network
 
-pytestmark = [pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.release("kernels")]
 
 
 @pytest.mark.parametrize("file_system", ["ext4", "xfs"])

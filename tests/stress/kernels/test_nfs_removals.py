@@ -7,7 +7,7 @@ from tests.support.kernels.clusters import start_cluster
 from tests.support.kernels.machines import Machine, VirtualMachine, until
 from tests.support.kernels.network import private_network
 
-pytestmark = [pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.release("kernels")]
 
 KINDS = {
     "game": {"paths": ["games/**/*.db"], "snapshot": "sqlite", "roles": ["storage"]},

@@ -81,7 +81,7 @@ def test_confirmed_data_of_every_form_survives_its_writers_power_cut():
 
 
 @pytest.mark.soak
-@pytest.mark.release("kills")
+@pytest.mark.release("kernels")
 @pytest.mark.parametrize("seed", range(scaled(80, least=2)))
 def test_power_cuts_at_random_moments(seed):
     """Both machines write, and each holds the other's data. Every cut therefore hits a writer and a holder."""

@@ -7,7 +7,7 @@ from tests.support.kernels.machines import NFS_MOUNT, Machine, VirtualMachine, u
 from tests.support.kernels.network import Network, private_network
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.root, pytest.mark.slow]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.release("kernels")]
 
 TRAINER = ROOT / "tests/support/kernels/obedient_trainer.py"
 CGROUP = "/sys/fs/cgroup/limited"
