@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import time
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -25,7 +26,7 @@ REBUILD = "stop the agent and run `spore verify --rebuild`"
 REBUILT = "rebuilt"  # a fact: the manifest may lack records, so unexplained listings and markers stay
 SALVAGE = "salvage"  # a fact: the names of the files that `rebuild` has set aside since the last start
 CATALOG = "catalog"  # a fact: the names of the root's journals that have nothing which this manifest lacks
-CRASHED = "crashed"  # the fact that is "1" if the agent before this one did not close the file
+CRASH_NOTICED = "crash_noticed_ns"  # a fact: when an agent last found that the one before had not closed the file
 STAMP_MAX = (1 << 63) - 1  # SQLite's largest integer; a larger salvaged value is corrupt
 SALVAGED_FACTS = ("boot", "last_hlc")  # peers remember these values, so a rebuild should not lower them
 
@@ -120,9 +121,11 @@ def _claim(connection: sqlite3.Connection, path: Path, cluster: str, node: str) 
 def _count_boot(connection: sqlite3.Connection) -> int:
     """Increment the count of starts and clear the clean-shutdown flag, in one transaction."""
     boot = int(_fact(connection, "boot") or 0) + 1
-    crashed = "1" if _fact(connection, "clean") == "0" else "0"
+    facts = [("boot", str(boot)), ("clean", "0")]
+    if _fact(connection, "clean") == "0":
+        facts.append((CRASH_NOTICED, str(time.time_ns())))
     connection.execute("BEGIN IMMEDIATE")
-    connection.executemany(SET_FACT, [("boot", str(boot)), ("clean", "0"), (CRASHED, crashed)])
+    connection.executemany(SET_FACT, facts)
     connection.execute("COMMIT")
     return boot
 

@@ -52,7 +52,6 @@ class IngestContext(Protocol):
     overwrites: Overwrites
     preexisting: PreexistingFiles
     sources: SourceSync
-    began_seconds: float
     stopping: bool
     writing: asyncio.Event
 

@@ -7,12 +7,12 @@ and is withheld like any cut-off file (`protocol.replication.withholding`).
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
+from pathlib import Path
 
 from node.capture.root.context import IngestContext
-from node.capture.root.power_cut import has_crashed_since
+from node.capture.root.power_cut import crash_noticed_ns, has_crashed_since
 from node.sqlite.snapshot import close_between_copies
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import modified_ns
@@ -37,8 +37,10 @@ FETCH_BYTES_MAX = 256 << 20  # a larger version would not arrive in that time
 async def cut_file_meta(ingestor: IngestContext, name: str, path: str, accepted: Accepted) -> Meta:
     """Return `CUT_MARK` if a file has only the beginning of the replica that it was, or a power cut has hit it."""
     replica = ingestor.blobstore.revalidator.shrunk.pop(path, None)
-    if _is_short_after_power_cut(ingestor, name, accepted) and await asyncio.to_thread(_predates_agent, ingestor, path):
-        return (CUT_MARK,)
+    if _is_short_after_power_cut(ingestor, name, accepted):
+        noticed_ns = crash_noticed_ns(ingestor.manifest)
+        if await asyncio.to_thread(_is_unchanged_since, ingestor.root / path, noticed_ns):
+            return (CUT_MARK,)
     if replica is None or accepted.size >= replica.size:
         return ()
     version = next((each for each in ingestor.manifest.versions(name) if each.digest == replica.digest), None)
@@ -63,11 +65,10 @@ def _is_short_after_power_cut(ingestor: IngestContext, name: str, accepted: Acce
     return any(accepted.size < newest.size for newest in standing(ingestor.manifest.versions(name))[:1])
 
 
-def _predates_agent(ingestor: IngestContext, path: str) -> bool:
-    """Whether a file is unchanged since the agent's start. A user who moves an old file back changes its ctime."""
-    started_at = time.time() - (time.monotonic() - ingestor.began_seconds)
+def _is_unchanged_since(path: Path, time_ns: int) -> bool:
+    """Whether a file is unchanged since this time. A user who moves an old file back changes its ctime."""
     with suppress(OSError):
-        return (ingestor.root / path).stat().st_ctime < started_at
+        return path.stat().st_ctime_ns < time_ns
     return False
 
 

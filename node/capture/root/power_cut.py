@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 
-from storage.manifest.file import CRASHED
+from storage.manifest.file import CRASH_NOTICED
 from storage.manifest.manifest import Manifest
 
 
+def crash_noticed_ns(manifest: Manifest) -> int:
+    """Return the last start that followed an unclean stop, or 0. A clean restart keeps it, for the unread files."""
+    return int(manifest.fact(CRASH_NOTICED) or 0)
+
+
 def has_crashed_since(manifest: Manifest, time_ns: int) -> bool:
-    """Whether the last agent did not stop cleanly, and the machine has booted after this time."""
-    if manifest.fact(CRASHED) != "1":
-        return False
+    """Whether the machine has booted after this time, and an agent has found an unclean stop since that boot."""
     booted_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    return time_ns < booted_ns
+    return time_ns < booted_ns < crash_noticed_ns(manifest)

@@ -3,6 +3,7 @@
 A killed agent and files that are dated before the machine's boot stand for the crash.
 """
 
+import asyncio
 import os
 import sqlite3
 from contextlib import closing
@@ -10,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from node.cli.demo.local_fleet import CLUSTER
+from storage.manifest.manifest import Manifest
 from tests.support.clusters.agents import GENEROUS_SECONDS, holds, logged, running, started, written
 from tests.support.known_faults import known_fault
 from tests.support.programs.self_play import create, marks_in
@@ -28,9 +31,15 @@ def backdate(path: Path, seconds_later: int) -> None:
     os.utime(path, (BEFORE_BOOT_SECONDS + seconds_later,) * 2)
 
 
+async def start_and_stop_without_a_scan(folder: Path) -> None:
+    manifest = await Manifest.open(folder / "manifest.db", cluster=CLUSTER, node=folder.name)
+    await manifest.close()
+
+
 @pytest.mark.ci
-@pytest.mark.parametrize("has_crashed", [True, False], ids=["crash", "clean-stop"])
-def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_a_clean_stop(has_crashed):
+@pytest.mark.parametrize("stop", ["crash", "crash-and-failed-start", "clean"])
+def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_a_clean_stop(stop):
+    has_crashed = stop != "clean"
     with running(HOSTS, {"kinds": KINDS}) as fleet:
         checksum = written(fleet, "gpu", "models/best.sha256", b"confirmed")
         holds(fleet, "trainer", "models/best.sha256", b"confirmed")
@@ -40,6 +49,8 @@ def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_
             fleet.terminate("gpu")
         checksum.write_bytes(b"")
         backdate(checksum, 0)
+        if stop == "crash-and-failed-start":
+            asyncio.run(start_and_stop_without_a_scan(fleet.nodes["gpu"].folder))
         started(fleet, "gpu")
         fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
         if has_crashed:
