@@ -13,6 +13,7 @@ from pathlib import Path
 
 from node.sqlite.snapshot import close_between_copies
 from storage.portable.sqlite_files import SQLITE_LOGS
+from storage.portable.walk import ignore_error, walk
 
 
 def revalidate(path: str | Path) -> None:
@@ -35,6 +36,6 @@ def revalidate_database(path: Path) -> None:
 
 
 def revalidate_tree(top: str) -> None:
-    for folder, _, names in os.walk(top):
-        for name in names:
-            revalidate(os.path.join(folder, name))
+    for path, found in walk(top, ignore_error):
+        if found.is_file(follow_symlinks=False):
+            revalidate(os.path.join(top, path))

@@ -24,6 +24,7 @@ from protocol.values import NodeId
 from storage.blobstore import leases
 from storage.blobstore.mappings import paths_open_for_writing
 from storage.blobstore.store import Store
+from storage.portable.no_follow import FILE_FLAGS
 
 LIST_SECONDS = 1.0  # between searches of /proc; less than `settle_seconds`, so that the list precedes an ingestion
 LIST_PAUSE_FACTOR = 20  # a slow search is repeated less often, so that it takes at most 5% of a core
@@ -78,7 +79,7 @@ class Group:
         if not os.path.lexists(path):
             revalidate(self.store.claims)
         try:
-            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            with open(os.open(path, FILE_FLAGS), "rb") as file:
                 content = file.read(NOTE_BYTES_MAX)
         except OSError:
             return None
