@@ -42,6 +42,10 @@ class Writers:
             if not self._nodes_by_store[store]:
                 del self._nodes_by_store[store]
 
+    def nodes_on(self, store: StoreId) -> list[NodeId]:
+        """Return the nodes whose last reported store is this one, including those that have left."""
+        return list(self._nodes_by_store.get(store, ()))
+
     def writer_of(self, node: NodeId, fleet: Fleet) -> NodeId:
         """Return the name that a node's writes count under. Nodes that share a store all get the same name."""
         store = self._store_by_node.get(node, b"")

@@ -89,7 +89,7 @@ from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
 from protocol.gossip.capabilities import GROUPS
 from protocol.replication.exposure import Exposure
-from protocol.replication.group import name_in_root
+from protocol.replication.group import name_in_root, shares_our_root
 from protocol.replication.withholding import recorded_as
 from protocol.streams.durability import Demand, is_durable
 from protocol.values import Batch, Digest, Place, Record
@@ -429,7 +429,7 @@ class Agent(Examined):
         self.ingestor.on_event = self.vacancies.on_event
         group = self.ingestor.group
         group.name_in_root = partial(name_in_root, self.core.ctx, self.core.capabilities)
-        group.is_alive = self.core.members.is_alive
+        group.is_alive = lambda node: self.core.members.is_alive(node) and shares_our_root(self.core.ctx, node)
         group.is_older = lambda node: node != self.node and self.core.capabilities.lacks(node, GROUPS)
         self.ingestor.propagating_folders = lambda: {folder for folder, _ in propagation.prefixes()}
         await self.ingestor.start()

@@ -18,6 +18,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from node.base.files.stability import last_commit_ns
 from node.sqlite import journal, locks
 from node.sqlite.checks import execute
 from node.sqlite.header import HEADER_BYTES, is_wal_mode
@@ -39,6 +40,7 @@ from storage.portable.sqlite_files import DatabaseFiles, remove_database
 
 QUIET_SECONDS = 120.0  # for a client that caches attributes even when a file is opened, as sshfs does for 20 s
 REVALIDATED_QUIET_SECONDS = 2.0  # twice the resolution of the coarsest file servers
+ABANDONED_SECONDS = 600.0  # no running program keeps a half-written transaction idle for so long
 LOCAL_QUIET_SECONDS = 1.0  # well above the resolution of file timestamps
 
 
@@ -107,11 +109,13 @@ def copy_from_other_host(
 ) -> SnapshotFacts:
     """Call `copy_quiet` with the shortest pause that the file system allows.
 
-    A dead host's locks mean nothing, and NFS 3 keeps them until that host has rebooted (nfs(5), "Using file locks").
+    NFS 3 keeps a dead host's locks until that host has rebooted (nfs(5), "Using file locks"). But a program may outlive
+    its agent, and its lock may be the only sign of half a transaction, so that lock is ignored only after a long time.
     """
+    is_abandoned = is_writer_down and time.time() - last_commit_ns(source) / 1e9 > ABANDONED_SECONDS
     quiet_seconds = QUIET_SECONDS if is_on_fuse(source) else REVALIDATED_QUIET_SECONDS
     return copy_quiet(
-        source, temp_file, destination, quiet_seconds=quiet_seconds, ignores_locks=is_writer_down, stop=stop
+        source, temp_file, destination, quiet_seconds=quiet_seconds, ignores_locks=is_abandoned, stop=stop
     )
 
 
@@ -160,7 +164,7 @@ def _has_own_log(files: DatabaseFiles, found: dict[str, os.stat_result]) -> bool
     only if it was written no earlier than the database, and a process may still have it open for writing.
     """
     with open(files.open(""), "rb") as database:
-        if "-wal" in found and is_wal_mode(database.read(HEADER_BYTES)):
+        if is_wal_mode(database.read(HEADER_BYTES)):  # only a checkpoint writes the file, and its WAL is deleted last
             return True
     with suppress(FileNotFoundError), open(files.open("-journal"), "rb") as file:
         journal_fd = file.fileno()

@@ -105,9 +105,9 @@ class Capabilities:
             return feature not in features
         return self._recorded_support(node) is not FolderSupport.UNKNOWN
 
-    def any_lacks(self, feature: str) -> bool:
-        """Whether a listed host, or a node that is around, is known to run a release without a feature."""
-        return any(self.lacks(node, feature) for node in self.lacking(feature))
+    def known_to_lack(self, feature: str) -> list[NodeId]:
+        """Return the listed hosts, and the nodes that are around, that are known to run a release without a feature."""
+        return [node for node in self.lacking(feature) if self.lacks(node, feature)]
 
     def lacks_streams(self, node: NodeId) -> bool:
         """Whether a record says that a peer runs a release without streams. Unlike in `lacking`, unknown means no."""

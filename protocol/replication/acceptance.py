@@ -24,7 +24,7 @@ from protocol.names import (
 )
 from protocol.replication import found_files, protected_copies, withholding
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
-from protocol.replication.group import marked_for_group
+from protocol.replication.group import marked_for_group, may_use_name
 from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
 from protocol.replication.pending import PendingReplication, ReplicationBacklog, Wait
 from protocol.replication.removals import recorded_again, standing
@@ -181,7 +181,7 @@ class Acceptance:
                 check_publishable(put.name, kind.namespace == "node")
         except InvalidNameError as refused:
             return reason_of(refused)
-        if kind is not None and kind.namespace == "node" and not self.ctx.fleet.owns(self.ctx.node, put.name):
+        if kind is not None and kind.namespace == "node" and not may_use_name(self.ctx, put.name):
             why = f"name {put.name[:80]!r} is not usable: it must carry the node that wrote it"
             return Reason(Code.INVALID_NAME, f"{why}, as in game/{self.ctx.node}/first.db")
         if put.name.startswith(RESERVED_KIND + "/") or kind is None:

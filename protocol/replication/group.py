@@ -8,16 +8,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from protocol.clock import modified_ns
 from protocol.composites import RETIRED
 from protocol.context import Context
 from protocol.fleet import Kind
 from protocol.gossip.capabilities import GROUPS, Capabilities
 from protocol.gossip.members import Membership
 from protocol.names import INDEX_KIND, folder_name, is_folder_path, name_of, node_in
+from protocol.placement.ranking import wanted_by_role
 from protocol.replication.lineage import is_from_store, states_of
 from protocol.values import Hlc, NodeId, Record
 
 GROUP_MARK = ("group", 1)  # in a record's meta: its origin and the node in its name were in one group
+TAKEOVER_SECONDS = 3.0  # the host that writes a database takes the turn, and a reader notices a change, within this
+SECOND_NAME_SECONDS = 600.0  # longer than a member is down for its upgrade
 
 # --- names ---
 
@@ -25,23 +29,48 @@ GROUP_MARK = ("group", 1)  # in a record's meta: its origin and the node in its 
 def name_in_root(ctx: Context, capabilities: Capabilities, kind: Kind, path: str) -> str:
     """Return the name under which this node records a path of its root. A directory's path ends in "/".
 
-    In a group, a per-node file keeps the name that it has, and a new one is named after the first member. Older
-    releases refuse a record whose origin is not the node in its name, so each member uses its own name while one runs.
+    In a group, a per-node file keeps the name that it has, also after that member has left. A new one is named after
+    the first member. Older releases refuse a record whose origin is not the node in its name. While one runs, a member
+    therefore begins to use no other name than its own, and returns to its own if that node wants the kind.
     Raises InvalidNameError.
     """
-    members = ctx.fleet.nfs_members(ctx.node) if kind.namespace == "node" else ()
-    if not members or capabilities.any_lacks(GROUPS):
-        return name_under(ctx.node, kind, path)
-    names = [name_under(member, kind, path) for member in members]
+    own = name_under(ctx.node, kind, path)
+    if kind.namespace != "node" or ctx.node not in ctx.fleet.hosts:
+        return own
+    members = ctx.fleet.nfs_members(ctx.node)
+    nodes = dict.fromkeys([*members, *ctx.writers.nodes_on(ctx.store)])
+    if not nodes.keys() - {ctx.node}:
+        return own
+    older = capabilities.known_to_lack(GROUPS)
+    if any(wanted_by_role(kind, _role_of(capabilities.members, node)) for node in older):
+        return own
+    names = [name_under(node, kind, path) for node in nodes]
     used = [name for name in names if _has_records(ctx, name)]
     newest = {name: state for name in used for state in states_of(ctx, name)[:1]}
+    if older or not members:  # without a declared group, another node with our store may have a copy of the root
+        ours = [name for name, state in newest.items() if name == own or _is_ours_to_continue(ctx, state)]
+        return max(ours, key=lambda name: newest[name].order, default=own)
     ours = [name for name, state in newest.items() if _is_from_our_root(ctx, state)]
     if ours:  # older releases gave a file one name for each member that recorded it
         return max(ours, key=lambda name: newest[name].order)
-    deleted = [name for name in used if name not in newest and _shares_our_root(ctx, node_in(name))]
-    if deleted:  # under another name, the file would escape its deletion
-        return deleted[0]
-    return next(name for name in names if _shares_our_root(ctx, node_in(name)))
+    deleted = [name for name in used if name not in newest]  # under another name, the file would escape its deletion
+    return next(name for name in (*deleted, *names) if shares_our_root(ctx, node_in(name)))
+
+
+def _role_of(members: Membership, node: NodeId) -> str:
+    row = members.row(node)
+    return row.role if row else members.ctx.fleet.host(node).role
+
+
+def _is_ours_to_continue(ctx: Context, state: Record) -> bool:
+    """Whether a member has already written a state of this root under the name of another."""
+    return GROUP_MARK in state.meta and _is_from_our_root(ctx, state)
+
+
+def may_use_name(ctx: Context, name: str) -> bool:
+    """Whether this node may record a name of a per-node kind."""
+    is_former_members = ctx.node in ctx.fleet.hosts and shares_our_root(ctx, node_in(name))
+    return ctx.fleet.owns(ctx.node, name) or is_former_members
 
 
 def name_under(node: NodeId, kind: Kind, path: str) -> str:
@@ -53,18 +82,18 @@ def _has_records(ctx: Context, name: str) -> bool:
     return bool(ctx.versions(name)) or any(ctx.catalog.below(f"{form}/{name}", 1) for form in (INDEX_KIND, RETIRED))
 
 
-def _shares_our_root(ctx: Context, node: NodeId) -> bool:
+def shares_our_root(ctx: Context, node: NodeId) -> bool:
     """A member whose mount has failed writes other files, under its own name."""
     return ctx.writer(node) == ctx.writer(ctx.node)
 
 
 def _is_from_our_root(ctx: Context, state: Record) -> bool:
-    return is_from_store(state, ctx.store) or _shares_our_root(ctx, state.origin)
+    return is_from_store(state, ctx.store) or shares_our_root(ctx, state.origin)
 
 
 def marked_for_group(ctx: Context, record: Record) -> Record:
     """Return this node's new record, with `GROUP_MARK` if it has the name of another member."""
-    kind = ctx.kind(record.name) if ctx.host.nfs_group else None
+    kind = ctx.kind(record.name)
     if kind is None or kind.namespace != "node" or node_in(record.name) == ctx.node:
         return record
     return replace(record, meta=tuple(sorted({*record.meta, GROUP_MARK})))
@@ -104,13 +133,64 @@ class Turn:
     is_writing: bool = False  # the reader has seen that just now
 
 
-def covers(turn: Turn | None, asked_ns: int, present_ns: int, newest_hlc: Hlc) -> bool:
-    """Whether the known records have every commit that a database had while its stamp was `asked_ns`.
+def covers(turn: Turn | None, asked_ns: int, present_ns: int, newest: Record | None) -> bool:
+    """Whether a database's newest known state has every commit that the file had while its stamp was `asked_ns`.
 
     `present_ns` is the stamp after the turn was read. A turn beyond that describes a file that has been replaced.
     """
-    if turn is None or turn.hlc is None or turn.hlc > newest_hlc or (newest_hlc and not turn.hlc):
+    if turn is None or not _is_reached(turn, newest):
         return False
     if turn.stamp_ns == asked_ns:
         return turn.is_settled
     return asked_ns < turn.stamp_ns <= present_ns
+
+
+def _is_reached(turn: Turn, newest: Record | None) -> bool:
+    """Only the reader's own later records count. A former reader may have finished an older copy late."""
+    if newest is None or not turn.hlc:
+        return newest is None and turn.hlc == 0
+    return newest.hlc == turn.hlc or (newest.hlc > turn.hlc and newest.origin == turn.reader)
+
+
+def covers_without_turn(asked_ns: int, present_ns: int, newest: Record) -> bool:
+    """Like `covers`, for the state of an older release, which states only the modification time."""
+    return asked_ns <= modified_ns(newest) <= present_ns
+
+
+@dataclass(frozen=True, slots=True)
+class Vacancy:
+    """What a member that does not have a database's turn knows about it."""
+
+    turn: Turn | None
+    stamp_ns: int
+    is_reader_up: bool  # it is alive, in the group and on this root; an older release is a reader without a turn
+    is_writer: bool  # this member's programs have just written the database
+    is_snapshot_host: bool  # and no other member is known to write it
+    is_covered: bool
+    is_next: bool  # this member takes a vacant turn; if all did, each would begin a copy
+    is_requested: bool  # a safety check waits
+    gets_second_name: bool  # because of an older release, this member cannot continue the database's name
+    behind_seconds: float  # since a stamp that the records have not reached
+    quiet_seconds: float  # since the stamp has changed
+
+
+def should_take_turn(facts: Vacancy) -> bool:
+    turn = facts.turn
+    is_readers_file = facts.is_reader_up and turn is not None and turn.is_writing
+    if facts.is_writer:
+        return not is_readers_file
+    if facts.gets_second_name:  # consumers would get each game twice, which only losing games is worse than
+        has_waited = facts.is_snapshot_host or (facts.is_next and facts.quiet_seconds >= SECOND_NAME_SECONDS)
+        return has_waited and not (facts.is_reader_up or facts.is_covered)
+    if facts.is_snapshot_host:
+        return not is_readers_file
+    if facts.is_covered:
+        return False
+    is_quiet = facts.quiet_seconds >= TAKEOVER_SECONDS
+    is_candidate = facts.is_next or facts.is_requested
+    if turn is None:
+        return is_candidate and facts.behind_seconds >= TAKEOVER_SECONDS
+    if not facts.is_reader_up:
+        return is_candidate and is_quiet
+    is_unnoticed = turn.is_settled and turn.stamp_ns != facts.stamp_ns
+    return is_unnoticed and is_quiet and facts.is_requested

@@ -21,8 +21,17 @@ SHARED_ROOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(LOSING, "hands back a promised copy", _TAKEOVER, " and not self._is_needed(held.digest):", ":", _TESTS),
     Mutant(CORRUPTING, "trusts a hard link to a user's file", _TAKEOVER, " or is_held(place.path)", "", _TESTS),
-    Mutant(LOSING, "trusts a turn whose record is unknown", _GROUP, " or turn.hlc > newest_hlc", "", _GROUP_TESTS),
+    Mutant(LOSING, "trusts a former reader", _GROUP, " and newest.origin == turn.reader", "", _GROUP_TESTS),
     Mutant(LOSING, "trusts a stamp within its tick", _GROUP, "return turn.is_settled", "return True", _GROUP_TESTS),
-    Mutant(LOSING, "trusts the turn of a replaced file", _GROUP, " <= present_ns", "", _GROUP_TESTS),
-    Mutant(LOSING, "writes names that a node refuses", _GROUP, " or capabilities.any_lacks(GROUPS)", "", _GROUP_TESTS),
+    Mutant(
+        LOSING,
+        "trusts the turn of a replaced file",
+        _GROUP,
+        "turn.stamp_ns <= present_ns",
+        "turn.stamp_ns",
+        _GROUP_TESTS,
+    ),
+    Mutant(
+        LOSING, "writes names that a node refuses", _GROUP, "capabilities.known_to_lack(GROUPS)", "[]", _GROUP_TESTS
+    ),
 )

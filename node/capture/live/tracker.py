@@ -65,6 +65,7 @@ QUERY_AGAIN_SECONDS = 0.05
 
 T = TypeVar("T")
 CopyMethod = Callable[[Path, Path, Path], SnapshotFacts]  # takes the source, a scratch file and the destination
+_copy_in_pause: CopyMethod = partial(copy_quiet, quiet_seconds=LOCAL_QUIET_SECONDS)
 
 
 class RowComparison(Enum):
@@ -108,6 +109,7 @@ class Tracker:
         self._checked_bytes = 0  # `_all_stored_bytes` at the last check for a reset
         self.damage: SourceDamagedError | None = None  # found by the integrity check of the last local copy
         self._whole_copy: SnapshotFacts | None = None  # set if the last snapshot was read from a whole copy
+        self._copy_again = _copy_in_pause  # for a query after such a copy
         self._failing_since: float | None = None
         self._schema_cookie = b""  # at the last call of `has_new_schema`
         self._scanned_at = -math.inf
@@ -213,7 +215,8 @@ class Tracker:
         is_database = isinstance(self.source, DatabaseSource)
         if is_database and not self._is_written_here(now):
             is_writer_down = self._services.is_writer_down()
-            return self._read_whole_copy(partial(copy_from_other_host, is_writer_down=is_writer_down, stop=stop))
+            copy = partial(copy_from_other_host, is_writer_down=is_writer_down, stop=stop)
+            return self._read_whole_copy(copy, is_repeatable=True)
         self._whole_copy = None
         self.capture.prepare(self.source)
         outcome = self._reader.read(ATTEMPT_SECONDS if is_requested else UNASKED_SECONDS, stop)
@@ -277,7 +280,7 @@ class Tracker:
             why = "stays locked and keeps changing; `spore doctor` has advice"
             raise InUseElsewhereError(f"{self._path} {why}") from None
 
-    def _read_whole_copy(self, copy: CopyMethod) -> int:
+    def _read_whole_copy(self, copy: CopyMethod, is_repeatable: bool = False) -> int:
         """Make a temporary copy of a database that cannot be followed, and store its changed pages. Return its size.
 
         The stream thus continues, and sends only those pages, even while the live file cannot be read directly.
@@ -296,6 +299,7 @@ class Tracker:
         finally:
             remove_database(destination)
         self._whole_copy = facts
+        self._copy_again = copy if is_repeatable else _copy_in_pause
         return reader.size
 
     def _file_meta(self) -> Meta:
@@ -404,8 +408,7 @@ class Tracker:
             if self._whole_copy is None:
                 copy_unlocked(self._path, blobstore.temp_file(), destination, stop=self._services.stop)
             else:
-                copy = partial(copy_quiet, quiet_seconds=LOCAL_QUIET_SECONDS)
-                copy(self._path, blobstore.temp_file(), destination, ignores_locks=self._services.is_writer_down())
+                self._copy_again(self._path, blobstore.temp_file(), destination)
             return query(destination)
         finally:
             remove_database(destination)

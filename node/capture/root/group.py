@@ -45,6 +45,7 @@ class Group:
     _began: float = field(default_factory=time.monotonic)
     _listing_peers: tuple[NodeId, ...] = ()  # a dead member's programs have closed their files
     _lists: dict[NodeId, frozenset[str]] = field(default_factory=dict)
+    _open_here: frozenset[str] = frozenset()
     _read_at: float = -math.inf
     _reading: threading.Lock = field(default_factory=threading.Lock)
 
@@ -56,7 +57,9 @@ class Group:
         return self.fleet().nfs_members(self.store.node) or (self.store.node,)
 
     def is_up(self, node: NodeId) -> bool:
-        return self.is_alive(node) or time.monotonic() < self._began + FIRST_CONTACT_SECONDS
+        """Whether a node is a member, and its agent runs on this root."""
+        is_unknown = time.monotonic() < self._began + FIRST_CONTACT_SECONDS
+        return node in self.members() and (self.is_alive(node) or is_unknown)
 
     def name_of(self, kind_name: str, path: str) -> str:
         """Return the artifact name of a path in the root; a directory's ends in "/". Raises InvalidNameError."""
@@ -126,6 +129,7 @@ class Group:
         began = time.thread_time()
         below = (path.removeprefix(f"{root}/") for path in paths_open_for_writing() if path.startswith(f"{root}/"))
         paths = sorted(path for path in below if not path.startswith(f"{OWN_FOLDER}/"))
+        self._open_here = frozenset(paths)
         if paths != listed:
             with suppress(OSError):  # the next search tries again
                 self.write_note(f"open-{self.store.node}", paths)
@@ -139,6 +143,10 @@ class Group:
                 self._lists = {node: self._read_list(node) for node in self._listing_peers}
                 self._read_at = time.monotonic()
             return any(path in paths for paths in self._lists.values())
+
+    def is_only_open_elsewhere(self, path: str) -> bool:
+        """If programs on two members append to one log, each of those members copies it."""
+        return path not in self._open_here and self.is_open_elsewhere(path)
 
     def _read_list(self, node: NodeId) -> frozenset[str]:
         try:

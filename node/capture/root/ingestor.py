@@ -231,7 +231,7 @@ class Ingestor:
         self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
         self.watcher.needs_scans = lambda: bool(self.troubles or self.links) or self.blobstore.store.shared
         self.watcher.on_event = self._on_event
-        self.watcher.is_open_elsewhere = self.group.is_open_elsewhere
+        self.watcher.is_open_elsewhere = self.group.is_only_open_elsewhere
         self.watcher.observed_replicas = tuple(self.propagating_folders() - {""})
         await self.watcher.start()
 

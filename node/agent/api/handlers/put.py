@@ -216,7 +216,14 @@ class PutHandler:
         if request.origin:
             return kind, request.name
         name = name_of(kind.name, request.name, self.agent.node, kind.namespace == "node")
+        if self.agent.ingestor.group.exists and not request.folder and self._is_in_root(request.name):
+            return kind, self.agent.ingestor.group.name_of(kind.name, request.name)
         return kind, folder_name(name) if request.folder else name
+
+    def _is_in_root(self, path: str) -> bool:
+        """Whether a user's file has a path in the root. Other puts of two members must not share a name."""
+        place = self.agent.manifest.place(path)
+        return path in self.agent.ingestor.databases or (place is not None and not place.published)
 
     async def _ingest(self, request: PutRequest, name: str, content: bytes | AsyncIterator[bytes]) -> Accepted:
         """Write a directory, or a file above 64 KiB, to a private copy while hashing it in a thread."""

@@ -408,7 +408,10 @@ class SnapshotScheduler:
         if copy is None:
             return
         is_new_content = database.live and database.last.digest != digest_before
-        if not is_new_content and self._is_deleted_content(database):  # closing a database changes only its time
+        is_deleted = not is_new_content and self._is_deleted_content(database)  # closing it changes only its time
+        if database.is_copied_elsewhere:  # the next reader may have recorded a later state
+            database.last = LastSnapshot()
+        if is_deleted or database.is_copied_elsewhere:
             if isinstance(copy.accepted.source, PrivateCopy):
                 self._ingestor.blobstore.unpin(copy.accepted.source.place)
             return
@@ -485,18 +488,22 @@ class SnapshotScheduler:
         """Return the artifact name under which this node records a database."""
         return self.name_of(database.kind, database.path)
 
+    def _names_on_root(self, kind: str, path: str) -> list[str]:
+        """Return a file's name, and those that the members may have given to it under an older release."""
+        return list(dict.fromkeys([self.name_of(kind, path), *self._ingestor.group.possible_names(kind, path)]))
+
     def versions(self, kind: str, path: str) -> list[Record]:
         """Return the whole versions of a database from all hosts that share this root, newest first."""
         members = self._members()
         versions: list[Record] = []
-        for name in self._ingestor.group.possible_names(kind, path):
+        for name in self._names_on_root(kind, path):
             versions += [version for version in self._recorded(name) if version.origin in members]
         return sorted(versions, key=lambda version: version.hlc, reverse=True)
 
     def live_states(self, kind: str, path: str) -> list[Record]:
         """Return a file's live versions and its newest snapshots, by any writer."""
         states: list[Record] = []
-        for name in self._ingestor.group.possible_names(kind, path):
+        for name in self._names_on_root(kind, path):
             states += [*self._recorded(name), *self._ingestor.live.newest(name)]
         return [state for state in states if state.state is State.LIVE]
 
@@ -514,7 +521,7 @@ class SnapshotScheduler:
     def _history(self, database: Database) -> list[Record]:
         """Return a database's whole versions and the newest snapshot of each host's stream, newest first."""
         heads: list[Record] = []
-        for name in self._ingestor.group.possible_names(database.kind, database.path):
+        for name in self._names_on_root(database.kind, database.path):
             heads += self._stream_heads(name)
         history = self.versions(database.kind, database.path) + heads
         return sorted(history, key=lambda record: record.hlc, reverse=True)

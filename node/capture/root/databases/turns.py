@@ -26,10 +26,9 @@ from node.capture.root.context import IngestContext
 from node.capture.root.databases.database_state import Database, LastSnapshot, Observation
 from node.capture.root.databases.shared_root import WRITER_SECONDS
 from node.sqlite.revalidation import revalidate_database
-from protocol.clock import modified_ns
 from protocol.errors import Code, Reason
 from protocol.names import node_in, path_key
-from protocol.replication.group import Turn, covers
+from protocol.replication.group import Turn, Vacancy, covers, covers_without_turn, should_take_turn
 from protocol.values import Hlc, NodeId, Record
 from storage.blobstore.mappings import tick_of
 from storage.errors import storage_errors
@@ -41,7 +40,6 @@ POLL_SECONDS = 0.2  # between checks while a caller waits, or while this member 
 READER_SECONDS = 1.0  # between the reader's checks of a database that is in use
 MEMBER_SECONDS = 3.0  # between those of the other members
 IDLE_SECONDS = 60.0  # after this long without a change, only the watcher or a caller causes a check
-TAKEOVER_SECONDS = 3.0  # the host that writes a database takes the turn, and a reader notices a change, within this
 FLUSH_SECONDS = 2.5  # the agent beside a writer examines a changed WAL within this, which sends it to the server
 LATE_SECONDS = 10.0  # commits that no record has for so long are reported
 
@@ -143,8 +141,11 @@ class Turns:
 
     def _reader(self, seen: Observation, history: list[Record]) -> NodeId:
         """Return the member that has the turn, or "". An older release copies a database without taking turns."""
-        if history and self._ingestor.group.is_older(history[0].origin) and not seen.is_writing:
-            return history[0].origin
+        group = self._ingestor.group
+        if history and group.is_older(history[0].origin) and not seen.is_writing:
+            is_replaced = seen.turn is not None and not group.is_up(history[0].origin)
+            if not is_replaced:
+                return history[0].origin
         return seen.turn.reader if seen.turn else ""
 
     # --- the reader ---
@@ -232,13 +233,12 @@ class Turns:
         return self._is_covered(seen, seen, history)
 
     def _is_covered(self, asked: Observation, seen: Observation, history: list[Record]) -> bool:
-        group = self._ingestor.group
-        reader = self._reader(seen, history)
-        if history and not (self._ingestor.live.records_of(history[0]) and self._survives(history[0])):
+        newest = history[0] if history else None
+        if newest is not None and not (self._ingestor.live.records_of(newest) and self._survives(newest)):
             return False
-        if history and group.is_older(reader):
-            return asked.stamp_ns <= modified_ns(history[0]) <= seen.stamp_ns
-        return covers(seen.turn, asked.stamp_ns, seen.stamp_ns, history[0].hlc if history else 0)
+        if newest is not None and self._ingestor.group.is_older(self._reader(seen, history)):
+            return covers_without_turn(asked.stamp_ns, seen.stamp_ns, newest)
+        return covers(seen.turn, asked.stamp_ns, seen.stamp_ns, newest)
 
     def _survives(self, state: Record) -> bool:
         """Whether a state has its copies or can still get them. Small content is on its origin's own disk."""
@@ -248,26 +248,23 @@ class Turns:
 
     def _should_claim(self, database: Database, seen: Observation, history: list[Record], is_covered: bool) -> bool:
         group = self._ingestor.group
-        turn = seen.turn
         reader = self._reader(seen, history)
-        is_readers_file = turn is not None and turn.is_writing and group.is_up(reader)
-        if seen.may_claim:
-            return not is_readers_file
-        if group.is_older(reader) or self._would_get_second_name(database, history):
-            return False
-        if self._scheduler.writers.is_declared_writer(turn.writer if turn else ""):
-            return not is_readers_file
-        pending = database.sharing.pending
-        if is_covered or pending is None:
-            return False
-        is_quiet = seen.began - seen.unchanged_since >= TAKEOVER_SECONDS
-        is_next = self._next_reader(history) == self._node or _is_requested(database)
-        if turn is None:
-            return is_next and seen.began - pending.began >= TAKEOVER_SECONDS
-        if not group.is_up(reader):
-            return is_next and is_quiet
-        is_unnoticed = turn.is_settled and turn.stamp_ns != seen.stamp_ns
-        return is_unnoticed and is_quiet and _is_requested(database)
+        last_reader = history[0].origin if history and not reader else reader
+        pending = database.sharing.pending or seen
+        facts = Vacancy(
+            turn=seen.turn,
+            stamp_ns=seen.stamp_ns,
+            is_reader_up=group.is_up(last_reader),
+            is_writer=seen.may_claim,
+            is_snapshot_host=self._scheduler.writers.is_declared_writer(seen.turn.writer if seen.turn else ""),
+            is_covered=is_covered,
+            is_next=self._next_reader(history) == self._node,
+            is_requested=_is_requested(database),
+            gets_second_name=group.is_older(reader) or self._would_get_second_name(database, history),
+            behind_seconds=seen.began - pending.began,
+            quiet_seconds=seen.began - seen.unchanged_since,
+        )
+        return should_take_turn(facts)
 
     def _would_get_second_name(self, database: Database, history: list[Record]) -> bool:
         """Whether this member may not continue the database's name, because some node runs an older release."""
@@ -277,7 +274,7 @@ class Turns:
         return node_in(history[0].name) != node_in(self._scheduler.name_of(database.kind, database.path))
 
     def _next_reader(self, history: list[Record]) -> NodeId:
-        """Return the member that takes a vacant turn. If all did, each would begin a copy."""
+        """Return the member that takes a vacant turn."""
         group = self._ingestor.group
         last_origin = [state.origin for state in history[:1]]
         return next(member for member in (*last_origin, *group.members()) if group.is_up(member))

@@ -15,6 +15,7 @@ from node.capture.root.inotify import Change, FileEvent
 from node.sqlite import offline_copy
 from protocol.effects import Inline
 from protocol.fleet import Fleet, Host
+from protocol.replication import group as rules
 from storage.portable.sqlite_files import remove_database
 from tests.support.components.ingestors import FLEET, Node
 from tests.support.programs.databases import games_in, writing
@@ -27,8 +28,9 @@ GROUP = replace(FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", 
 def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group, "FIRST_CONTACT_SECONDS", 0.0)
     monkeypatch.setattr(offline_copy, "REVALIDATED_QUIET_SECONDS", 0.05)
-    for name in ("POLL", "READER", "MEMBER", "TAKEOVER", "FLUSH"):
+    for name in ("POLL", "READER", "MEMBER", "FLUSH"):
         monkeypatch.setattr(turns, f"{name}_SECONDS", 0.05)
+    monkeypatch.setattr(rules, "TAKEOVER_SECONDS", 0.05)
     monkeypatch.setattr(turns, "LATE_SECONDS", 0.5)
 
 
@@ -112,6 +114,15 @@ def test_a_database_that_another_host_has_deleted_needs_no_copy(
 
     second.live(trouble=NAME, until_then=is_forgotten)
     assert not second.troubles
+
+
+def test_the_turn_of_a_node_that_has_left_the_group_is_taken(tmp_path: Path) -> None:
+    first, second = members(tmp_path)
+    play_elsewhere(first)
+    first.live(NAME, until_then=has_settled(first))
+    second.fleet = replace(FLEET, hosts={name: Host(name, nfs_group="c") for name in ("c", "d")})
+    second.live(NAME)
+    assert games_put(second, tmp_path) == 1
 
 
 def test_commits_that_a_live_reader_does_not_copy_are_reported(tmp_path: Path) -> None:
