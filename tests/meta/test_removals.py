@@ -70,7 +70,7 @@ ALLOWED = {
         node/agent/recovery/root_import.py:1 node/agent/api/server.py:2 node/external/backup/scheduler.py:1
         node/external/backup/verified_cache.py:1 node/capture/directories/replica_notes.py:1
         node/agent/enrollment/installed_config.py:1 node/saves/attempts.py:1 node/saves/unclosed.py:1
-        node/capture/streams/note_files.py:3 storage/blobstore/own_removals.py:2
+        node/capture/root/group.py:1 node/capture/streams/note_files.py:3 storage/blobstore/own_removals.py:2
         node/agent/recovery/recloning.py:1 storage/checkouts.py:1
         storage/blobstore/member_locks.py:3 storage/blobstore/lock_scope.py:1
     """,

@@ -139,8 +139,7 @@ class Watcher:
         self.logs = GrowingLogs()
         self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
         self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
-        # Whether a file is a replica that the agent itself writes.
-        self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False
+        self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False  # by the agent itself
         self.is_replica: Callable[[str, State], bool] = lambda path, state: False  # whatever its stat says; blocks
         self.is_open_elsewhere: Callable[[str], bool] = lambda path: False  # on another member of the group; blocks
         self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
