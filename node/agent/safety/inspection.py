@@ -17,6 +17,8 @@ from node.capture.root.unprotected import Group
 from node.capture.watch.threads import in_thread
 from protocol.errors import Code, Reason
 from protocol.events import Audit
+from protocol.names import called
+from protocol.values import Record
 from protocol.verdict import STORE_UNCHECKED, Evidence, FileGroup, FileReport, Verdict, decide
 
 if TYPE_CHECKING:
@@ -32,6 +34,7 @@ LAST_COPY = Reason(
     Code.UNCONFIRMED,
     "may have the last copy of a run's files, which their holders have lost; move it to another machine",
 )
+SUPERSEDED = Reason(Code.UNCONFIRMED, "another member replaced its snapshot before the copies were confirmed")
 
 
 class Inspection:
@@ -122,10 +125,17 @@ class Inspection:
         while True:
             resender.directories = [*agent.watches.stored(), *self.files.stored]
             parts = (record.digest for each in resender.directories for record in each.records)
+            by_others = list(filter(self._is_kept, agent.ingestor.databases.records_by_others()))
             represented = (*self.files.represented, *self.files.inputs, *parts)
+            represented += tuple(each.digest for each in by_others)
             question = replace(self._question, drain=drain, copies=copies, represented=represented)
             self._copies = CopyCheck(agent, question, hurried)
             if await resender.audit(self._copies, until):
+                # The audit skips a snapshot that another member has retired meanwhile, and knows no successor.
+                retired = [each for each in by_others if not self._is_kept(each)]
+                if retired and time.monotonic() < until:
+                    continue
+                self.files.pending |= {called(each.name): SUPERSEDED for each in retired}
                 break
             self._copies = CopyCheck(agent, question)  # its answers were about the snapshots before the repair
             await self.verify(until, everywhere=False)
@@ -133,6 +143,10 @@ class Inspection:
         for path, records, watch in resender.directories:
             if path and not watch and lost_among(agent, [each for each in records if each.digest in unconfirmed]):
                 self.files.pending[path] = LAST_COPY
+
+    def _is_kept(self, record: Record) -> bool:
+        core = self._agent.core
+        return core.ctx.knows_record(record) and not core.retention.beyond(record)
 
 
 async def within(agent: Agent, until: float, work: Callable[[], Awaitable[object]]) -> None:

@@ -248,10 +248,13 @@ class SnapshotScheduler:
     def snapshots(self) -> list[Digest]:
         """Return the digests that make up each database's latest snapshot, whole or streamed."""
         whole = [database.last.digest for database in self._copied_whole() if database.last.digest]
+        return whole + [record.digest for record in self.records_by_others()] + self._ingestor.live.digests()
+
+    def records_by_others(self) -> list[Record]:
+        """Return the records that make up the newest state of each database that another member copies."""
         elsewhere = [database for database in self._databases.values() if database.is_copied_elsewhere]
         newest = [state for database in elsewhere for state in self.live_history(database)[:1]]
-        by_others = [record.digest for state in newest for record in self._ingestor.live.records_of(state)]
-        return whole + by_others + self._ingestor.live.digests()
+        return [record for state in newest for record in self._ingestor.live.records_of(state)]
 
     async def current_records(self) -> dict[str, list[Record]]:
         """Return, by path, the records of a database's last snapshot, and its newest state, such as a `put`."""
