@@ -159,7 +159,7 @@ def covers_without_turn(asked_ns: int, present_ns: int, newest: Record) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Vacancy:
-    """What a member that does not have a database's turn knows about it."""
+    """The facts from which a member decides whether to take a database's turn."""
 
     turn: Turn | None
     stamp_ns: int

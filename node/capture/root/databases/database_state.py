@@ -97,7 +97,7 @@ class Observation:
 
 @dataclass(slots=True)
 class Sharing:
-    """What `turns` remembers about a database."""
+    """The state of one database in `turns`."""
 
     due_at: float = 0.0
     changed_at: float = -math.inf  # when a check last found a new stamp

@@ -69,7 +69,7 @@ class SnapshotScheduler:
     def __init__(self, ingestor: IngestContext) -> None:
         self._ingestor = ingestor
         self.writers = LocalWriters(ingestor)
-        self._asked_at = 0.0  # of the last request for all databases, whose scan may find more
+        self._asked_at = 0.0  # the time of the last request for all databases, whose scan may find more
         self._databases: dict[str, Database] = {}  # by path
         self._database_added = asyncio.Event()  # lets `run` sleep while there is no database
         self._detectors: dict[str, ResetDetector] = {}  # by path; kept when a database is deleted
