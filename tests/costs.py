@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-# Twice the cost at which a test should get the marker `costly`, so that a slower machine reports few others.
+# Five times the cost at which a test should get the marker `costly`, so that a slower machine reports few others.
 QUICK_CPU_SECONDS_MAX = 0.5
 REPORTED_MAX = 20
 

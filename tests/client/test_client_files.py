@@ -79,6 +79,7 @@ def test_a_random_directory_has_the_agents_archive_and_round_trips(tmp_path: Pat
     assert spore.compare(folder, unpacked(archived(folder), tmp_path / "back", random.randint(1, 5000))).problems == ()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("before", [1, (1 << 20) - 1536, (1 << 20) - 1024], ids=["any", "one block short", "at it"])
 def test_large_files_begin_where_the_agent_expects_them(tmp_path: Path, before: int) -> None:
     folder = write_folder(tmp_path / "folder", {"a": bytes(before), "b": b"\1" * layout.ALIGNED_BYTES, "c": b"c"})
@@ -255,6 +256,7 @@ def test_fits_bytes_is_the_upload_capacity_of_the_notice_minus_the_bytes_at_risk
     assert _fits({"ephemeral": ephemeral, "survival": meter, "notices": {"coming": coming}}) == fits
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("module", ["connection", "ranges", "integrity", "hooks.runs", "aio"])
 def test_any_module_can_be_imported_first(module: str) -> None:
     done = subprocess.run(

@@ -9,8 +9,9 @@ import pytest
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.costly
 
-@pytest.mark.costly
+
 def test_the_page_and_the_tests_name_the_same_faults() -> None:
     page = (ROOT / "docs/known-faults.md").read_text()
     listed = set(re.findall(r"^- \*\*(.+?)\.\*\* ", page, re.MULTILINE))

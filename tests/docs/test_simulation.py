@@ -29,11 +29,13 @@ def run_example(folder: Path, hosts: str, *options: str) -> str:
     return subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False).stdout
 
 
+@pytest.mark.system
 def test_the_example_fleet_passes(tmp_path: Path) -> None:
     output = run_example(tmp_path, HOSTS)
     assert " 2 passed" in output, output
 
 
+@pytest.mark.system
 def test_a_fleet_that_needs_the_lost_provider_fails_with_the_reason(tmp_path: Path) -> None:
     output = run_example(tmp_path, HOSTS.replace("min_copies: 2", "min_copies: 6"), "-k", "loss_of")
     assert " 1 failed" in output, output

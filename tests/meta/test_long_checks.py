@@ -23,6 +23,7 @@ def noting(folder, name, then="true", runs_alone=False):
     return Check(name, f"cd {folder}; echo {name} >>ran; {then}", runs_alone)
 
 
+@pytest.mark.costly
 def test_a_step_runs_again_only_after_a_failure_by_name_or_for_another_version(tmp_path, monkeypatch):
     steps = [noting(tmp_path, "bad", "test -e fixed"), noting(tmp_path, "good")]
     monkeypatch.setattr(release_check, "all_steps", lambda workers: steps)
@@ -42,6 +43,7 @@ def test_a_step_runs_again_only_after_a_failure_by_name_or_for_another_version(t
     assert run("2") == (0, ["bad", "good"])
 
 
+@pytest.mark.costly
 def test_the_summary_names_the_steps_that_passed_only_on_other_product_code(tmp_path, monkeypatch, capsys):
     checkout = tmp_path / "checkout"
     checkout.mkdir()
@@ -112,6 +114,7 @@ def test_a_failed_step_continues_with_the_tests_that_have_not_passed(tmp_path):
     assert run("--keep-passed") == (0, set())
 
 
+@pytest.mark.costly
 def test_the_oldest_check_starts_first_and_none_after_the_budget(tmp_path):
     checks = [noting(tmp_path, name) for name in ("recent", "old", "new")]
     results = Results(tmp_path)
@@ -123,6 +126,7 @@ def test_the_oldest_check_starts_first_and_none_after_the_budget(tmp_path):
     assert (tmp_path / "ran").read_text().split() == ["new", "old", "recent"]
 
 
+@pytest.mark.costly
 def test_nothing_runs_beside_a_check_with_deadlines(tmp_path, capsys):
     run_checks([noting(tmp_path, name, runs_alone=name == "c") for name in "abcd"], Results(tmp_path), jobs=4)
     events = re.findall(r"== \w: (\w+)", capsys.readouterr().out)

@@ -52,6 +52,7 @@ def test_no_other_directory_matches_the_package_patterns() -> None:
     assert {name for name in matching if any(fnmatchcase(name, pattern) for pattern in include)} == {*PACKAGES}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_other_distribution_owns_our_names(package: str) -> None:
     """The package names are generic, and two distributions with the same package would overwrite each other."""

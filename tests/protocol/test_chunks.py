@@ -46,6 +46,7 @@ def test_the_digest_is_the_root_over_the_size_and_the_chunk_digests(size: int) -
     assert digest_of(whole) == (digest, plain)
 
 
+@pytest.mark.costly
 @settings(deadline=None, max_examples=40)
 @given(
     st.integers(0, 3 * CHUNK_BYTES),

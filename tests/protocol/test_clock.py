@@ -44,6 +44,7 @@ def test_stamps_rise_and_are_never_used_again_however_the_wall_clock_jumps(wall:
     assert stamps == sorted(set(stamps))
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.lists(st.tuples(times, st.integers(0, 1 << 62)), min_size=1))
 def test_a_stamp_is_above_the_version_it_replaces_however_far_ahead_that_is(calls: list[tuple[int, int]]) -> None:
@@ -52,6 +53,7 @@ def test_a_stamp_is_above_the_version_it_replaces_however_far_ahead_that_is(call
         assert clock.stamp(now, above=replaced) > replaced
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.lists(times, min_size=2, max_size=20), st.integers(0, 1 << 62))
 def test_the_versions_of_one_name_never_share_a_stamp(wall: list[int], first: int) -> None:
@@ -147,6 +149,7 @@ def test_a_clock_resumes_above_its_last_timestamp() -> None:
 # --- files found without history ---
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.integers(-(1 << 40), 1 << 40), st.integers(0, 1 << 46))
 def test_a_scanned_stamp_is_below_every_written_one(mtime_s: int, now_ms: int) -> None:
@@ -159,6 +162,7 @@ def test_a_file_dated_in_the_far_future_still_ranks_below_a_new_write() -> None:
     assert scanned(1 << 60) < HybridClock().stamp(int(time.time() * 1000))
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.integers(1 << 17, 1 << 33), st.integers(1, 1 << 30))
 def test_scanned_stamps_follow_the_order_of_modification(earlier: int, later_by: int) -> None:

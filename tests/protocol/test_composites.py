@@ -44,6 +44,7 @@ def test_widening_keeps_every_number_and_fits_the_limit(numbers, characters):
     assert len(str(widened)) <= characters
 
 
+@pytest.mark.costly
 @given(st.text("0123456789af- xé", max_size=20))
 def test_any_text_parses_to_canonical_numbers_or_to_nothing(text):
     numbers = parse_numbers(text)

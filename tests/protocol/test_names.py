@@ -217,6 +217,7 @@ def test_a_per_node_name_leaves_space_for_its_origins_directory() -> None:
     assert publication_path(name_of("game", longest[:-1], "alpha", True), "alpha", "beta", True)
 
 
+@pytest.mark.costly
 @UNHURRIED
 @given(st.sampled_from(["game", "a"]), anything, nodes, nodes, st.booleans())
 def test_every_local_name_is_published_below_the_root_and_outside_the_reserved_directory(

@@ -77,6 +77,7 @@ def test_any_step_is_read_back_whatever_the_metric() -> None:
             assert (step_of(path), series_key(path)) == (step, series_key(template.format(1, 0.5, 1))), path
 
 
+@pytest.mark.costly
 def test_any_name_has_a_key_and_a_step_that_fits_64_bits() -> None:
     rng = random.Random(2)
     pieces = ("step", "epoch", "=", "-", "_", ".", "/", "k", "0", "12", "9" * 14, "٣", "İ", "nan", "\n", "\udc80", "e")

@@ -93,6 +93,8 @@ def test_trainers_get_a_game_in_seconds_and_other_hosts_in_few_commits():
     assert fleet.nodes["other0"].meter.commits - commits <= 4
 
 
+@pytest.mark.ci(cases=["2"])
+@pytest.mark.system
 @pytest.mark.parametrize("seed", range(3))
 def test_a_read_on_any_node_sees_what_was_confirmed_before_it(seed):
     fleet = BusyFleet(seed)
@@ -126,6 +128,7 @@ def test_a_guests_first_listing_has_what_was_confirmed_before_it():
     assert guest.disk.catalog.record(game.key) == game
 
 
+@pytest.mark.system
 def test_the_games_of_a_guest_are_batched_like_those_of_a_member():
     fleet = BusyFleet(guests=1)
     (guest,) = fleet.world.guests.values()
@@ -198,6 +201,7 @@ def test_no_node_batches_beside_an_older_release(monkeypatch):
     assert all(fleet.sees_durable(node, game) for node in fleet.nodes)
 
 
+@pytest.mark.system
 def test_a_comparison_that_finds_only_batches_leaves_a_node_up_to_date():
     fleet = BusyFleet()
     other = fleet.nodes["other0"]

@@ -12,6 +12,8 @@ from simulations.workloads.options import Options
 from simulations.world import World, gc_disabled
 from tests.support.lengths import sampled
 
+pytestmark = pytest.mark.costly
+
 ISSUERS = ("node-00", "node-01", "node-02")
 HEAL_MS_MAX = 120_000
 
@@ -29,7 +31,6 @@ def wait(world: World, duration_ms: int) -> None:
     world.schedule.run_until(world.schedule.now_ms + duration_ms)
 
 
-@pytest.mark.costly
 @gc_disabled()
 def test_a_configuration_and_a_revocation_reach_sixty_nodes_within_two_virtual_seconds() -> None:
     world, configurations = started(60, seed=1, domains=4)
@@ -89,7 +90,6 @@ def concurrent_applies(seed: int) -> int:
     return len(lost)
 
 
-@pytest.mark.costly
 def test_concurrent_applies_with_partitions_converge() -> None:
     assert sum(map(concurrent_applies, range(5))) > 0
 

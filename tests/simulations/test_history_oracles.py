@@ -8,6 +8,8 @@ from simulations.checks.saves import SaveRules, TrueSave
 from simulations.workloads.run_attempts import End, Plan, Start
 from tests.support.core.scripted_runs import SAVE_BYTES, play, scripted
 
+pytestmark = pytest.mark.costly
+
 
 class Ended:
     """A run after its attempts. The tests change the disks themselves, in place of faults and of a faulty core."""
@@ -88,7 +90,6 @@ def test_a_predecessors_snapshot_with_one_remote_copy_must_be_kept():
     assert run.rules.parts.lacks_copy(run.indexes[0], run.node.disk)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("quota_bytes", [None, 4 * SAVE_BYTES])
 def test_the_start_of_an_attempt_gives_way_only_if_space_is_short(quota_bytes):
     run = Ended(attempts=2)

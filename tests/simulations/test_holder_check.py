@@ -42,12 +42,14 @@ def check(world, node, copies, within_ms=1_000, deadline_ms=0, fresh=False):
     return answers[0]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("node", [A, B])
 def test_live_holders_confirm(node):
     answer = check(replicated(), node, 2)
     assert (answer.durable, answer.copies, answer.unasked) == (True, 2, ())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("after_ms", [1, 20_000])
 def test_a_destroyed_holder_does_not_count(after_ms):
     world = replicated()
@@ -69,6 +71,7 @@ def test_a_holder_that_lacks_its_file_does_not_count(monkeypatch):
     assert check(world, A, 2).error
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("obstacle", "within_ms"), [("behind_nat", 1), ("firewalled", 12_000)])
 def test_a_holder_out_of_reach_is_named_if_it_is_needed(obstacle, within_ms):
     world = replicated(**{obstacle: (B, C)})
@@ -90,6 +93,7 @@ def test_the_oracle_finds_a_check_that_trusts_old_receipts():
     assert "only 1 exist" in "".join(world.oracle.violations)
 
 
+@pytest.mark.costly
 def test_a_known_firewall_does_not_use_up_a_short_timeout():
     world = replicated(firewalled=(B, C))
     run(world, 10_000)

@@ -43,29 +43,34 @@ def found(world: World, node: SimNode | None = None) -> list[str]:
     return [violation.partition(": ")[2] for violation in world.oracle.violations]
 
 
+@pytest.mark.costly
 def test_a_sketch_that_does_not_match_the_rows_is_reported(world: World) -> None:
     world.nodes["node-00"].disk.catalog.sketch().add(12_345)
     assert found(world) == ["the sketch of node-00 is not that of its 5 committed rows"]
 
 
+@pytest.mark.costly
 def test_a_map_beyond_its_bound_is_noticed(world: World) -> None:
     incoming = world.nodes["node-00"].core.inbound.incoming
     incoming.update({("node-01", number): None for number in range(INCOMING_MAX + 1)})  # type: ignore[misc]
     assert found(world) == ["node-00 has 65 incoming transfers, and 64 is the bound"]
 
 
+@pytest.mark.costly
 def test_an_incarnation_that_falls_is_noticed(world: World) -> None:
     assert found(world) == []
     world.nodes["node-00"].core.members.swim.state.incarnation -= 1
     assert "the incarnation of node-00 fell from" in found(world)[0]
 
 
+@pytest.mark.costly
 def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> None:
     view = world.nodes["node-00"].core.members.swim.view
     view.merge(Claim("node-01", Standing.ALIVE, 1 << 40), 0)
     assert found(world) == ["node-00 has an incarnation of node-01 that node-01 never announced"]
 
 
+@pytest.mark.costly
 def test_only_the_kept_copies_of_a_snapshot_may_have_its_stamp(world: World) -> None:
     label = "~20260301T143000Z-5e90cc38"
     world.nodes["node-00"].core.ctx.clock.restate(STAMP)
@@ -81,6 +86,7 @@ def test_only_the_kept_copies_of_a_snapshot_may_have_its_stamp(world: World) -> 
     assert found(world) == [f"node-00 used its stamp {STAMP} for two different rows"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("name", "undone", "blocks"), [("npz/a", 1, True), (DELETION, 0, True), (DELETION, 1, False)])
 def test_a_reused_stamp_is_reported(world: World, name: str, undone: int, blocks: bool) -> None:
     record = replace(RECORD, name=name, meta=Deletion(undone=undone).meta())
@@ -94,6 +100,7 @@ def test_a_reused_stamp_is_reported(world: World, name: str, undone: int, blocks
     assert [failure.blocks for failure in world.oracle.failures] == [blocks]
 
 
+@pytest.mark.costly
 def test_a_request_for_a_row_that_is_not_missing_is_reported(world: World) -> None:
     has = next(iter(world.nodes["node-00"].disk.catalog.tables.prints))
     world.inspection.sending("node-00", "node-01", Lacking((has, 77)))
@@ -103,6 +110,7 @@ def test_a_request_for_a_row_that_is_not_missing_is_reported(world: World) -> No
     ]
 
 
+@pytest.mark.costly
 def test_a_node_with_a_wrong_membership_view_is_reported(world: World) -> None:
     living = list(world.nodes.values())
     assert world.inspection.membership(living) == []
@@ -110,12 +118,14 @@ def test_a_node_with_a_wrong_membership_view_is_reported(world: World) -> None:
     assert world.inspection.membership(living) == ["node-02 is wrong about who is alive: node-04"]
 
 
+@pytest.mark.costly
 def test_traffic_in_an_idle_cluster_is_reported(world: World) -> None:
     assert world.inspection.traffic(5 * 6 * 2_048, 6_000) is None
     assert world.inspection.traffic(5 * 6 * 2_060, 6_000) == "an idle node sends 2060 bytes a second"
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["False"])
+@pytest.mark.system
 @pytest.mark.parametrize("writes_rows", [False, True])
 def test_endless_traffic_is_reported_even_if_nodes_keep_writing_rows(world: World, monkeypatch, writes_rows) -> None:
     def send() -> None:
@@ -128,6 +138,7 @@ def test_endless_traffic_is_reported_even_if_nodes_keep_writing_rows(world: Worl
     assert ["an idle node sends" in violation for violation in found(world)] == [True]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lacks_copies", [False, True])
 def test_lasting_waste_does_not_hide_missing_copies(world: World, monkeypatch, lacks_copies) -> None:
     world.options = replace(world.options, heal_ms_max=10_000)

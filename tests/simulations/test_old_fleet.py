@@ -13,6 +13,7 @@ from simulations.scenarios import build
 pytestmark = pytest.mark.costly
 
 
+@pytest.mark.system
 @pytest.mark.slow(cases=["2", "3", "4"])
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
 def test_every_table_levels_off(seed: int) -> None:
@@ -21,6 +22,7 @@ def test_every_table_levels_off(seed: int) -> None:
     assert {"stream_expired", "replica_deleted", "vanished"} <= dict(report.bites).keys()
 
 
+@pytest.mark.system
 def test_leaks_in_the_manifest_and_in_memory_block_a_release(monkeypatch: pytest.MonkeyPatch) -> None:
     on_record = Retention.on_record
 

@@ -64,6 +64,7 @@ def found(world: World) -> str:
     return "\n".join(world.oracle.violations)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_bug", [False, True])
 @pytest.mark.parametrize(("first", "second"), [(A, A), (A, C), (C, A)])
 def test_a_put_replaces_an_earlier_put_on_its_shared_root(monkeypatch, first, second, has_bug):
@@ -84,6 +85,7 @@ def test_a_put_has_its_path_before_it_is_durable():
         assert world.nodes[A].store.files[PATH].digest == NEW
 
 
+@pytest.mark.costly
 def test_a_wait_that_counts_a_long_destroyed_holder():
     world = start()
     record = put(world, A, OLD)
@@ -114,6 +116,7 @@ def test_giving_up_a_large_file_because_an_equal_one_was_deleted():
     assert "with 0 of 2 required" in found(world)
 
 
+@pytest.mark.costly
 def test_losing_an_older_checkpoint_without_a_fault():
     world = start()
     oldest, *_ = [write(world, A, bytes([step]) * 32, f"checkpoints/step-{step}") for step in range(1, 5)]
@@ -125,6 +128,7 @@ def test_losing_an_older_checkpoint_without_a_fault():
     assert "is lost" in found(world)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("has_bug", "pause_ms"), [(False, REPAIR_MS + 1), (True, REPAIR_MS + 1), (True, 1_000)])
 def test_losing_the_last_holder_after_there_was_time_for_repair(monkeypatch, has_bug, pause_ms):
     world = start(4)
@@ -156,6 +160,7 @@ def test_a_rejoined_writer_keeps_its_deleted_file_only_if_the_deletion_is_forgot
     assert comparison._is_extra(node.store, PATH, original) != is_forgotten
 
 
+@pytest.mark.costly
 def test_an_excluded_origin_keeps_bytes_that_another_name_still_needs():
     world = start(5)
     for name in (C, "node-03"):
@@ -167,6 +172,7 @@ def test_an_excluded_origin_keeps_bytes_that_another_name_still_needs():
     assert found(world) == ""
 
 
+@pytest.mark.costly
 def test_taking_shards_for_a_series(monkeypatch):
     monkeypatch.setattr(series, "_split_at_step", lambda last: ("step", last[-1], ""))
     try:
@@ -240,6 +246,7 @@ def test_deleting_a_rescued_or_a_live_file_as_spare(is_rescued):
     assert "evicted its copy" in found(world)
 
 
+@pytest.mark.costly
 def test_an_excluded_node_that_calls_a_replica_its_users_file():
     world = start(5)
     record = write(world, A, OLD)

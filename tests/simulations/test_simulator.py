@@ -73,7 +73,7 @@ def test_many_more_seeds_break_no_promise(scenario: str, first: int, last: int) 
         assert_kept(run(scenario, seed=seed))
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_without_faults_records_spread_in_logarithmic_hops() -> None:
     report = run("convergence", seed=1)
     assert_kept(report)

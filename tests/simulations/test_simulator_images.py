@@ -47,6 +47,7 @@ def lost(world: World) -> bool:
     return any(f"{NAME} ({OLD.hex()[:12]}) was accepted" in line for line in world.oracle.violations)
 
 
+@pytest.mark.costly
 def test_a_loss_is_excused_if_all_holders_are_restored_at_once(world: World) -> None:
     """Found by `deletes --seed 3939`."""
     for keeper in keepers(world):
@@ -54,6 +55,7 @@ def test_a_loss_is_excused_if_all_holders_are_restored_at_once(world: World) -> 
     assert not lost(world)
 
 
+@pytest.mark.costly
 def test_a_loss_is_not_excused_after_a_restored_node_has_withdrawn_its_copy(world: World) -> None:
     first, second = keepers(world)
     first.set_back()

@@ -70,7 +70,8 @@ def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
     assert point not in finished(SHORT).env.bites
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["cloned_disks-1.0-cloned_disk"])
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("field", "value", "point"),
     [
@@ -154,6 +155,7 @@ def test_a_freeze_stops_the_clock_and_a_stall_does_not() -> None:
     assert stalled.clock_ms() == stalled_ms + 5_000
 
 
+@pytest.mark.costly
 def test_a_long_stall_breaks_sessions_which_then_reconnect() -> None:
     world = started()
     node, peer = world.nodes["node-00"], world.nodes["node-01"]
@@ -175,6 +177,7 @@ def test_a_crash_ends_a_stall() -> None:
     assert not node.stalled
 
 
+@pytest.mark.costly
 def test_a_restored_machine_has_the_files_and_rows_of_its_image() -> None:
     world = started()
     node = world.nodes["node-00"]
@@ -262,6 +265,7 @@ def test_a_cut_separates_only_its_two_sides() -> None:
     assert network.reachable(names[0], names[1])
 
 
+@pytest.mark.costly
 def test_a_node_behind_a_closed_port_fetches_instead_of_receiving_uploads() -> None:
     """The existing session carries the offer, the upload's dial fails, and message 29 reports that."""
     world = started()

@@ -46,7 +46,8 @@ def lag_seconds(world):
     return lag.max_seconds
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["1-2-p1-1"])
+@pytest.mark.system
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 6))])
 @pytest.mark.parametrize(("hubs", "players", "writer"), [(3, 30, "t0"), (3, 10, "p1"), (1, 2, "p1"), (1, 14, "t0")])
 def test_a_small_model_reaches_every_player_within_five_seconds(hubs, players, writer, seed):
@@ -72,7 +73,7 @@ def test_a_player_is_served_if_it_or_a_hub_is_upgraded(older, monkeypatch):
     assert lag_seconds(started(3, 10, GAMES, models("t0"))) <= LAG_SECONDS_MAX
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_a_player_gets_each_row_from_two_hubs_and_few_players_return_it():
     world = started(5, 20, models("t0"))
     world.schedule.run_until(5_000)
@@ -97,6 +98,7 @@ def test_idle_players_keep_their_sessions():
     assert not any(peer.parted_ms for peer in members.peers.values())
 
 
+@pytest.mark.costly
 def test_the_simulator_notices_nodes_that_gossip_skips(monkeypatch):
     monkeypatch.setattr(SwimState, "subscribe", lambda *_: None)
     world = started(3, 4, models("t0"))
@@ -104,6 +106,7 @@ def test_the_simulator_notices_nodes_that_gossip_skips(monkeypatch):
     assert late_gossip(world.verdict.living())
 
 
+@pytest.mark.costly
 def test_most_generated_rentals_are_behind_nat():
     fleets = [build_case(Case("spot-storm", seed)).fleet for seed in range(20)]
     rentals = Counter(bool(host.address) for fleet in fleets for host in fleet.hosts.values() if host.ephemeral)

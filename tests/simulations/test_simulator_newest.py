@@ -17,6 +17,8 @@ from simulations.checks.oracle import Request
 from simulations.scenarios import Case, build_case
 from simulations.workloads.fleets import generate_fleet
 
+pytestmark = pytest.mark.costly
+
 TRAINER, PLAYER = "node-01", "node-03"  # in a fleet of eight, the player is behind NAT and two nodes share a root
 LARGE = 3 << 20
 
@@ -77,7 +79,6 @@ class Loop:
         return sum(any(file.digest == digest for file in store.files.values()) for store in stores.values())
 
 
-@pytest.mark.costly
 def test_older_models_leave_their_paths_and_keep_exactly_their_durable_copies() -> None:
     loop = Loop(newest=2).start()
     loop.publish(8, 9, 10, 1, 2)  # a restarted training is newer
@@ -87,7 +88,6 @@ def test_older_models_leave_their_paths_and_keep_exactly_their_durable_copies() 
     assert all(record.state is State.LIVE for record in loop.world.oracle.records.values())
 
 
-@pytest.mark.costly
 def test_older_models_return_after_a_rollback_even_beyond_those_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(windows, "SPARE", 1)
     loop = Loop(newest=1).start()
@@ -98,7 +98,6 @@ def test_older_models_return_after_a_rollback_even_beyond_those_in_memory(monkey
     loop.expect(2)
 
 
-@pytest.mark.costly
 def test_a_returning_player_fetches_only_the_newest_and_always_has_a_model() -> None:
     loop = Loop(newest=1).start()
     loop.publish(1)
@@ -115,7 +114,6 @@ def test_a_returning_player_fetches_only_the_newest_and_always_has_a_model() -> 
     loop.expect(7)
 
 
-@pytest.mark.costly
 def test_a_player_gets_an_older_model_while_no_live_node_has_the_newest() -> None:
     loop = Loop(newest=1, nodes=4).start()
     loop.player.crash(power=False)
@@ -129,7 +127,6 @@ def test_a_player_gets_an_older_model_while_no_live_node_has_the_newest() -> Non
     loop.expect(2)
 
 
-@pytest.mark.costly
 def test_neither_a_checksum_nor_a_cut_off_file_displaces_a_model() -> None:
     loop = Loop(newest=1, nodes=4).start()
     loop.publish(1)
@@ -142,7 +139,6 @@ def test_neither_a_checksum_nor_a_cut_off_file_displaces_a_model() -> None:
     assert loop.paths() == {path_of(1), path_of(2), path_of(2, "pth.sha256")}
 
 
-@pytest.mark.costly
 def test_a_fixed_name_stays_and_gets_an_older_model_that_is_copied_to_it() -> None:
     loop = Loop(newest=1, nodes=4).start()
     best = "models/best.pth"
@@ -158,7 +154,6 @@ def test_a_fixed_name_stays_and_gets_an_older_model_that_is_copied_to_it() -> No
     assert {loop.world.nodes[node].store.files[best].digest for node in loop.consumers} == {loop.digests[path_of(2)]}
 
 
-@pytest.mark.costly
 def test_a_copy_of_an_older_model_is_the_newest_artifact() -> None:
     loop = Loop(newest=1, nodes=4).start()
     loop.publish(1, 2, 3)
@@ -184,7 +179,6 @@ def test_a_pinned_model_has_its_path_until_it_is_unpinned() -> None:
         assert loop.paths() == set(map(path_of, steps))
 
 
-@pytest.mark.costly
 def test_a_reload_applies_the_setting_and_its_removal() -> None:
     loop = Loop(nodes=4).start()
     loop.publish(*range(1, 7))
@@ -199,7 +193,8 @@ def test_a_reload_applies_the_setting_and_its_removal() -> None:
         loop.expect(*range(7 - (newest or 6), 7))
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["partition-1"])
+@pytest.mark.system
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
 @pytest.mark.parametrize("scenario", ["crash", "partition"])
 def test_faults_change_neither_the_window_nor_a_later_rollback(scenario: str, seed: int) -> None:

@@ -93,6 +93,7 @@ def write(world: World, at_ms: int, node: str, path: str) -> None:
     world.schedule.after(at_ms, world.nodes[node].watcher.user_writes, path, Random(at_ms).randbytes(32), 1_000)
 
 
+@pytest.mark.costly
 def test_a_shared_root_gets_the_files_that_any_of_its_hosts_wants() -> None:
     fleet = generate_fleet(Random(1), 7, Shape(shared_kinds=True))
     hosts = {name: replace(host, role="training") for name, host in fleet.hosts.items()}
@@ -118,6 +119,7 @@ def test_newest_also_limits_what_a_host_fetches_for_another_on_its_root() -> Non
     assert list(world.nodes["node-02"].store.below("rollouts/")) == ["rollouts/b"]
 
 
+@pytest.mark.costly
 def test_a_new_machine_gets_its_predecessors_models_as_replicas() -> None:
     world = quiet_world(generate_fleet(Random(1), 4))
     node = world.nodes["node-00"]
@@ -131,6 +133,7 @@ def test_a_new_machine_gets_its_predecessors_models_as_replicas() -> None:
     assert node.store.files["models/a.pth"].digest == world.nodes["node-01"].store.files["models/a.pth"].digest
 
 
+@pytest.mark.costly
 def test_a_new_machine_gets_the_model_of_a_predecessor_whose_clock_was_ahead() -> None:
     world = quiet_world(generate_fleet(Random(1), 4))
     node = world.nodes["node-00"]
@@ -146,7 +149,8 @@ def test_a_new_machine_gets_the_model_of_a_predecessor_whose_clock_was_ahead() -
     assert "models/a.pth" in node.store.files
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["a predecessor's holding was lost"])
+@pytest.mark.system
 @pytest.mark.parametrize(
     "case",
     [

@@ -28,7 +28,8 @@ def self_play_fleet(random: Random) -> Fleet:
     return replace(fleet, hosts=hosts, kinds=kinds)
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["partition-1"])
+@pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("scenario", ["crash", "partition"])
 def test_players_end_with_the_trainers_last_whole_model(scenario: str, seed: int) -> None:

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.costly
 CASE = Case("checkpoints", seed=1, nodes=4, operations=10)
 
 
+@pytest.mark.system
 def test_origins_evict_rotated_puts_and_nothing_is_lost() -> None:
     world = build_case(CASE)
     world.run()

@@ -99,6 +99,7 @@ def test_a_fleet_that_accepted_nothing_under_faults_accepts_a_put_after_healing(
     assert (report.passed, report.coverage) == (True, 1.0)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("public_rentals")
 def test_a_trainer_does_not_continue_an_older_save_from_a_restored_image() -> None:
     assert run("safety", seed=103259).passed
@@ -125,6 +126,7 @@ def test_a_root_may_vanish_in_the_instant_in_which_a_put_is_answered() -> None:
     assert any("is accepted, and its disk does not have it" in each for each in oracle.violations)
 
 
+@pytest.mark.costly
 def test_an_agent_that_restarts_during_a_handshake_does_not_inherit_the_connection() -> None:
     world = build_case(Case("first-light", seed=1, nodes=3, faults=()))
     world.start()
@@ -157,18 +159,20 @@ def test_a_checkpoint_stays_expired_when_its_writer_is_replaced() -> None:
     assert run("safety", seed=103396).passed
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("public_rentals")
 def test_a_root_may_vanish_while_a_fetched_file_is_committed() -> None:
     assert run("safety", seed=391).passed
 
 
-@pytest.mark.costly
+@pytest.mark.system
 @pytest.mark.usefixtures("public_rentals")
 def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image() -> None:
     assert run("safety", seed=745).passed
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["the lost version had superseded one that safe covered"])
+@pytest.mark.system
 @pytest.mark.slow(cases=["the origin cannot write its file"])
 @pytest.mark.parametrize(
     "seed",

@@ -95,6 +95,7 @@ def holders(world: World, digest: Digest) -> set[str]:
     return {name for name, node in world.nodes.items() if name != "a" and node.store.holds(digest)}
 
 
+@pytest.mark.costly
 def test_after_a_speculative_upload_only_the_header_is_sent_at_close(world: World) -> None:
     grow(world, WEIGHTS)
     ahead = uploaded(world)
@@ -104,6 +105,7 @@ def test_after_a_speculative_upload_only_the_header_is_sent_at_close(world: Worl
     assert uploaded(world) == set()
 
 
+@pytest.mark.costly
 def test_the_origin_withdraws_the_speculative_uploads_of_a_deleted_file(world: World) -> None:
     grow(world, WEIGHTS)
     world.nodes["a"].store.remove(PATH)

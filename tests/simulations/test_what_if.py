@@ -78,6 +78,7 @@ def test_a_scenario_breaks_no_promise_and_has_its_faults(scenario: str) -> None:
     assert knobs[scenario] in struck
 
 
+@pytest.mark.costly
 def test_every_scenario_has_a_description_and_can_be_run_by_name() -> None:
     for scenario, message in SCENARIOS.items():
         assert len(message.split()) > 5
@@ -169,7 +170,7 @@ def test_an_artifact_whose_origin_dies_before_replication_is_reported_as_lost() 
     assert all(loss.why.code is Code.UNDER_REPLICATED for loss in undelivered)
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_a_setting_that_prevents_the_loss_is_found() -> None:
     case = what_if(fleet_of("a", "b", "c", "d", min_copies=1), Request("kill", "[ab]:90"))
     found = remedies(case, run_case(case))
@@ -246,6 +247,7 @@ def test_faults_operations_and_seconds_can_be_overridden() -> None:
         run_case(Case("swarm", faults=("rain",)))
 
 
+@pytest.mark.costly
 def test_a_scenario_of_faults_can_be_run_without_any() -> None:
     report = run_case(Case("crash", faults=(), operations=5, seconds=5))
     assert (report.violations, report.coverage) == ((), 1.0)
@@ -280,6 +282,7 @@ def test_a_failing_case_is_shrunk_to_its_minimum() -> None:
     assert report.violations
 
 
+@pytest.mark.costly
 def test_a_smaller_case_that_breaks_another_rule_is_not_taken() -> None:
     def other(case: Case) -> Report:
         return replace(failing(case), violations=("at 1 ms: something else happened",))
@@ -316,7 +319,7 @@ def test_the_text_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     assert f"--hosts {hosts} --kill '[hv]*:20' --kill 'nebius*:21' --operations 3 --seed 1" in result.stdout
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_the_json_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts.yaml"
     there = ", ".join(f"{name}: {{address: 10.0.0.{at}, domain: {name}}}" for at, name in enumerate("abcd", 1))
@@ -345,13 +348,14 @@ def test_losses_are_printed_before_the_time_limited_search_for_remedies(tmp_path
     assert re.fullmatch(r"FAILED: \d+ artifacts accepted, \d+ would have been lost", result.stdout.splitlines()[-1])
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_a_passing_what_if_run_exits_with_0() -> None:
     result = simulate("--hosts", str(HOSTS), "--fill", "vultr-sp-1")
     assert result.exit_code == 0
     assert re.match(r"PASSED: \d+ artifacts accepted, none lost", result.stdout.splitlines()[-1])
 
 
+@pytest.mark.costly
 def test_a_broken_rule_is_reported_with_the_smallest_run_that_breaks_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulations.run_case", failing)
     result = simulate("crash", "--nodes", "12", "--seed", "3")

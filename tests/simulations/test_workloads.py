@@ -48,6 +48,7 @@ def report_of(folder: Path, line: str, **settings: dict[str, Any]) -> Any:
     return report
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("form", FORMS)
 def test_every_write_is_counted_in_the_lags_the_traffic_and_the_disks(tmp_path: Path, form: str) -> None:
     report = report_of(tmp_path, f"--write role=selfplay:game:1MB:10s:{form} --seconds 32 --converge-within 2m")
@@ -69,6 +70,7 @@ def test_a_partition_shows_in_the_lag_and_is_not_cut_short(tmp_path: Path) -> No
     assert all(lag["max_seconds"] > 20 and not lag["missing"] for lag in report["lags"])
 
 
+@pytest.mark.costly
 def test_hosts_without_an_address_converge_through_a_relay(tmp_path: Path) -> None:
     settings: dict[str, Any] = {name: {"address": None} for name in ("p", "t2", "t3")}
     report = report_of(tmp_path, GAMES, t1={"excluded": True}, **settings)
@@ -91,7 +93,8 @@ def test_a_database_is_compacted_and_pruned(tmp_path: Path) -> None:
     assert (70 << 20) + 84 * 20_000 < trainer["disk_bytes"] < trainer["received_bytes"]
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["--fill t3-settings2-disk_full-t3 wants game"])
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("line", "settings", "code", "says"),
     [
@@ -118,6 +121,7 @@ def test_the_report_explains_why_a_fleet_cannot_converge(
     assert says in report["obstacles"][0]["why"]
 
 
+@pytest.mark.costly
 def test_missing_convergence_is_reported_but_passes_without_the_option(tmp_path: Path) -> None:
     result = simulate(tmp_path, "--kill t[12]:1 --operations 1")
     assert result.exit_code == 0
@@ -135,6 +139,7 @@ def test_late_convergence_fails_and_the_printed_command_repeats_it(tmp_path: Pat
     assert json.loads(again.stdout) == report
 
 
+@pytest.mark.costly
 def test_a_shrunk_workload_is_a_valid_command() -> None:
     case = Case("rehearsal", nodes=3, seconds=8, requests=(Request("kill", "*-01:8"),))
     case = replace(case, writes=(read_write("*:game:1kB:5s"),))
@@ -143,7 +148,7 @@ def test_a_shrunk_workload_is_a_valid_command() -> None:
     assert smallest == replace(case, seconds=4)  # --write excludes --operations
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_a_resend_loop_is_not_blamed_on_the_uplink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     on_arrived = Inbound.on_arrived
 
@@ -156,7 +161,7 @@ def test_a_resend_loop_is_not_blamed_on_the_uplink(tmp_path: Path, monkeypatch: 
     assert "times without a fault" in report["violations"][0]
 
 
-@pytest.mark.costly
+@pytest.mark.system
 def test_an_uplink_that_has_drained_excuses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Policy, "wants", lambda *_: False)
     report = report_of(tmp_path, "--write p:game:16MB:1m:files --seconds 6", p={"bandwidth_limit": "70 kB/s"})

@@ -78,6 +78,7 @@ def test_chunk_lists_are_read_one_at_a_time_and_stay_packed(tmp_path: Path) -> N
     with_manifest(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_stored_chunks_are_reused_beyond_one_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reuse, "WANTED_MAX", 1)
     bench, old = Bench(tmp_path), some_bytes(10 * CHUNK_BYTES)

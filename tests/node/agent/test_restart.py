@@ -37,6 +37,7 @@ async def agent_in(folder: Path) -> AsyncIterator[Agent]:
         await agent.stop()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("problem", "why"),
     [
@@ -69,6 +70,7 @@ def test_a_failed_event_has_no_effects_and_every_request_fails(
     assert "in fail_half_way" in caplog.text
 
 
+@pytest.mark.costly
 def test_an_effect_that_cannot_be_performed_halts_the_core(tmp_path: Path) -> None:
     async def body() -> None:
         async with agent_in(tmp_path) as agent:

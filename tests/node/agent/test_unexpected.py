@@ -234,6 +234,7 @@ def test_a_dead_permanent_task_shows_in_status_metrics_and_the_watchdog(
     run(body)
 
 
+@pytest.mark.costly
 def test_a_task_is_restarted_after_a_transient_disk_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     problems = [
         StorageFailedError("the disk failed"),

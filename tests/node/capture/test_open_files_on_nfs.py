@@ -64,6 +64,7 @@ def test_a_directory_is_served_under_other_names(tmp_path, monkeypatch):
     assert open_below(bench.root / ".spore/open") == []
 
 
+@pytest.mark.costly
 def test_a_live_database_and_a_log_are_followed_under_other_names(tmp_path):
     root = Bench(tmp_path).root
     write(root / "games/a.jsonl", b"{}\n")

@@ -27,6 +27,7 @@ HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", 
 }
 
 
+@pytest.mark.costly
 def test_help_imports_nothing_heavy() -> None:
     script = (
         "import sys, node.cli\n"
@@ -40,6 +41,7 @@ def test_help_imports_nothing_heavy() -> None:
     assert loaded & HEAVY == set()
 
 
+@pytest.mark.costly
 def test_talking_to_the_agent_imports_nothing_heavy(agent: Agent) -> None:
     script = (
         "import sys, node.cli\n"
@@ -173,6 +175,7 @@ def test_agent_errors_keep_their_message_code_and_exit_code(agent: Agent) -> Non
         assert (result.exit_code, result.stderr) == (exit_code, "spore: the moon is in the way; wait [conflict]\n")
 
 
+@pytest.mark.costly
 def test_an_agent_that_dies_during_a_request_is_reported_in_one_line(agent: Agent) -> None:
     put(agent, "a", b"x")
     agent.call(agent.api.gate.clear)

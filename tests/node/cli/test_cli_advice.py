@@ -17,6 +17,7 @@ from tests.support.components.command_line import spore
 from tests.support.core.cores import Bench
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("terms", [("--ephemeral",), ("--guest", "--write", "exp-*")])
 def test_an_invitation_without_a_bundle_says_how_to_train(tmp_path, terms):
     assert spore("init", tmp_path, "--node", "a", "--address", "127.0.0.1").exit_code == 0

@@ -107,6 +107,7 @@ def test_text_from_other_nodes_cannot_inject_terminal_escapes(agent: Agent) -> N
     assert "?[2J[red]??" in told
 
 
+@pytest.mark.costly
 def test_a_closed_pipe_causes_no_traceback(agent: Agent) -> None:
     agent.api.held = {f"model/{number:05}": b"x" for number in range(5000)}
     agent.api.copies = dict.fromkeys(agent.api.held, 1)
@@ -189,6 +190,7 @@ def test_remove_prints_the_next_step(agent: Agent) -> None:
     assert spore("remove", "node-b").stdout.startswith("node-b is removed permanently; delete it from")
 
 
+@pytest.mark.costly
 def test_a_broadcast_is_watched_until_every_node_has_it(agent: Agent) -> None:
     put(agent, "a", b"content")
     shown = spore("broadcast", "model/a").stdout
@@ -230,6 +232,7 @@ def test_a_drain_that_cannot_succeed_says_that_nothing_was_changed(agent: Agent)
     )
 
 
+@pytest.mark.costly
 def test_a_long_drain_logs_its_progress_to_a_pipe(agent: Agent) -> None:
     async def drain(**_: Any) -> JsonObject:
         await asyncio.sleep(2 * POLL_SECONDS)
@@ -280,6 +283,7 @@ def test_sizes_and_times_are_human_readable() -> None:
     assert (plain(None), plain(0), plain("a\tb")) == ("—", "0", "a?b")
 
 
+@pytest.mark.costly
 def test_tables_on_a_terminal_show_names_verbatim(agent: Agent) -> None:
     name = put(agent, "[bold]not markup", b"x")
     shown = on_a_terminal("ls", done=lambda shown: name.encode() in shown, then=lambda: None)

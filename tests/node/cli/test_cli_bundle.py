@@ -17,6 +17,7 @@ from tests.support.disks.trees import write
 from tests.support.error_codes import printed_code
 
 
+@pytest.mark.costly
 def test_the_recorded_source_is_built(directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def build(**origin: object) -> Result:
         installed = SimpleNamespace(read_text=lambda name: json.dumps({"url": source.as_uri(), **origin}))

@@ -107,6 +107,7 @@ def test_doctor_says_why_a_stopped_agent_would_not_start(tmp_path: Path) -> None
     assert "line 2 of" in spore("doctor", tmp_path).stdout
 
 
+@pytest.mark.costly
 def test_du_counts_each_block_once_for_its_purpose(tmp_path: Path) -> None:
     directory, size = create(tmp_path / "my node?"), 1 << 20
     paths = ("models/a.pt", "peers/b/x", ".spore/trash/1", ".spore/versions/old", ".spore/staging/a/y", "../../outside")

@@ -60,6 +60,7 @@ def test_put_of_several_files_prints_a_list_in_their_order(agent: Agent) -> None
     assert spore("put", *names, "--kind", "model").stdout.startswith("300 files, 17.1 MiB, in ")
 
 
+@pytest.mark.costly
 def test_small_and_large_files_go_through_one_connection_unchanged(agent: Agent) -> None:
     contents = {f"{n}": os.urandom(size) for n, size in enumerate([0, 65_536, 65_537, 10, LARGE, 1 << 20, 2 << 20, 5])}
     for name, content in contents.items():
@@ -287,6 +288,7 @@ def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, fau
     assert sorted(os.listdir()) == before
 
 
+@pytest.mark.costly
 def test_an_interrupted_get_leaves_no_partial(agent: Agent) -> None:
     name = put(agent, "a", os.urandom(LARGE))
     before = sorted(os.listdir())
@@ -313,6 +315,7 @@ sys.settrace(trace)
 """
 
 
+@pytest.mark.costly
 def test_an_interrupt_in_generated_code_gives_the_usual_exit_code(agent: Agent, tmp_path: Path) -> None:
     name = put(agent, "a", b"weights")
     (tmp_path / "sitecustomize.py").write_text(INTERRUPT_IN_EXEC)
@@ -360,6 +363,7 @@ def test_progress_shows_rate_remaining_time_and_the_reason_for_a_stall() -> None
     assert ProgressLine("x").describe(Position(3, 10, "files")) == "3 of 10 files"
 
 
+@pytest.mark.costly
 def test_a_put_that_waits_shows_why_on_a_terminal(agent: Agent) -> None:
     Path("a").write_bytes(b"first")
     put(agent, "a", b"first")

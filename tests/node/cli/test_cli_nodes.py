@@ -12,6 +12,7 @@ from node.peers.pki.tokens import parse_token
 from tests.support.components.command_line import HOSTS, Agent, directory_fixture, on_a_terminal, printed, spore  # noqa: F401
 
 
+@pytest.mark.costly
 def test_init_creates_an_identity_and_a_valid_hosts_file(tmp_path: Path) -> None:
     place = tmp_path / "first"
     result = spore("init", place, "--node", "node-a", "--cluster", "my-fleet", "--address", "10.0.0.1:7000")
@@ -105,6 +106,7 @@ def test_check_names_every_error_and_is_exit_2(directory: Path) -> None:
     assert len(json.loads(result.stdout)["errors"]) == 2
 
 
+@pytest.mark.costly
 def test_init_adds_the_other_hosts_to_the_hosts_file(tmp_path: Path) -> None:
     result = spore(
         "init",

@@ -15,6 +15,7 @@ def init(place: Path, *words: str) -> str:
     return result.stdout
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("words", "rate", "said"),
     [
@@ -32,6 +33,7 @@ def test_init_sets_the_limit_of_the_cluster(
     assert [load_fleet(tmp_path).egress_bytes_per_second(node) for node in ("a", "later")] == [rate, rate]
 
 
+@pytest.mark.costly
 def test_init_names_what_overrides_the_chosen_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VAST_CONTAINERLABEL", "C.1")
     said = init(tmp_path / "vast", "--limit", "none")
@@ -48,6 +50,7 @@ def test_init_writes_nothing_for_a_bad_limit_or_over_an_existing_hosts_file(tmp_
     assert (result.exit_code, "omit --limit" in result.stderr) == (2, True)
 
 
+@pytest.mark.costly
 def test_invite_passes_the_limit_on_and_prints_only_the_command_on_stdout(tmp_path: Path) -> None:
     init(tmp_path, "--limit", "30")
     usual = spore("invite", "--dir", tmp_path)

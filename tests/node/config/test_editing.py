@@ -25,6 +25,7 @@ def changed(text: str, key: str, value: str) -> str:
     return with_value(text, keys_of(text, key), value)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_settings_are_set_and_deleted_in_any_layout(layout: str) -> None:
     text = before = LAYOUTS[layout]

@@ -49,6 +49,7 @@ def test_a_torn_append_is_no_damage(changes, cut):
     assert journal.records == journal_of(changes[:-1])[1]
 
 
+@pytest.mark.costly
 @given(st.sampled_from(["record", "dropped", "file", "writer", "later"]), st.text('[]{}",:0a ', max_size=20))
 def test_a_malformed_entry_costs_no_other_line(kind, value):
     journal = catalog.Journal()

@@ -57,6 +57,7 @@ def test_the_switch_leaves_the_environment_alone() -> None:
     assert auto_resume.environment({"SPORE_AUTO_RESUME": "0"}, "run7") == {}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("version", ["9.0.0", "5.0.0"])
 @pytest.mark.parametrize(
     "module", ["transformers.trainer", "pytorch_lightning.trainer.trainer", "stable_baselines3.common.base_class"]
@@ -217,6 +218,7 @@ def test_a_digest_runs_no_code_of_a_container(kind: type, items: object) -> None
     assert data.digest_of(lazy(items)) == data.digest_of(kind(items))
 
 
+@pytest.mark.costly
 def test_only_a_sample_of_a_large_dictionary_is_examined(monkeypatch: pytest.MonkeyPatch) -> None:
     examined = []
     monkeypatch.setattr(data, "ascii", lambda key: examined.append(key) or key, raising=False)
@@ -271,6 +273,7 @@ class BaseAlgorithm:
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("path", "budget"), [("os.environ['SPORE_RESUME_FROM']", 6), ("'best.zip'", 10)])
 def test_an_agent_keeps_its_count_only_if_spore_passed_its_file(tmp_path: Path, path: str, budget: int) -> None:
     write_folder(tmp_path / "site", {"stable_baselines3/common/base_class.py": AGENT})
@@ -303,6 +306,7 @@ def test_only_dates_and_counters_of_a_directory_may_change(
     assert (first == second) is is_same
 
 
+@pytest.mark.costly
 def test_the_variables_of_the_enclosing_loops_identify_a_model(attempts: Attempts) -> None:
     def models(languages: list[str]) -> list[str]:
         found = []
@@ -317,6 +321,7 @@ def test_the_variables_of_the_enclosing_loops_identify_a_model(attempts: Attempt
     assert models(["de"]) == [first]
 
 
+@pytest.mark.costly
 def test_a_call_keeps_its_identity_when_other_lines_of_the_script_change(tmp_path: Path) -> None:
     start = "import types, spore_auto_resume.identity as i\nmodel = types.SimpleNamespace(named_parameters=list)\n"
     call = "print(i.identify('library', model, 'out', {}).settings)\n"

@@ -202,6 +202,7 @@ def test_several_hosts_protect_every_directory() -> None:
         assert {main, *further} == set(given)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "script",
     [

@@ -67,6 +67,7 @@ def test_the_command_line_is_exact_and_a_loop_may_compute(monkeypatch: pytest.Mo
     assert (saved.essentials == label.essentials) == is_same
 
 
+@pytest.mark.costly
 def test_data_with_the_times_of_another_hour_differs() -> None:
     saved, call = (label_of(data.digest_of([start + each / 7 for each in range(9)])) for start in (1.7e9, 1.7e9 + 3600))
     assert call.sketches

@@ -78,6 +78,7 @@ def test_impossible_settings_are_refused(words: str, why: str) -> None:
     assert refusal.value.exit_code == EXIT_USAGE
 
 
+@pytest.mark.costly
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from(["--nnodes", "--node-rank", "--nproc", "--", "-", "2", "0:"]) | st.text(max_size=4)))
 def test_any_arguments_give_a_possible_place_or_an_error(words: list[str]) -> None:

@@ -93,12 +93,14 @@ def recorded(tmp_path: Path, redirection: str, prepare: str = "") -> str:
     return (tmp_path / "record").read_text()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("redirection", [">$LOG 2>&1", ">>$LOG 2>>$LOG", ">>$LOG 2>$LOG.2", "1<>$LOG 2>&1"])
 def test_a_file_stays_a_file_and_only_the_commands_part_is_recorded(tmp_path: Path, redirection: str) -> None:
     (tmp_path / "log").write_text("an earlier job\n" * 10)
     assert recorded(tmp_path, redirection) == "one\ntwo\n"
 
 
+@pytest.mark.costly
 def test_a_file_that_cannot_be_read_is_reported_once(tmp_path: Path) -> None:
     refuse = "real = os.open; os.open = lambda path, *rest: real(str(path).replace('/proc/self/fd', '/missing'), *rest)"
     assert recorded(tmp_path, ">$LOG 2>$LOG.2", refuse) == ""
@@ -149,6 +151,7 @@ def relay_of(process: subprocess.Popen[bytes]) -> psutil.Process:
     return relay
 
 
+@pytest.mark.costly
 def test_the_command_can_print_after_spore_run_was_killed() -> None:
     script = 'trap "sleep 0.2; seq 300000; exit" TERM; echo ready; while :; do sleep 0.05; done'
     with subprocess.Popen([*SUPERVISED, "sh", "-c", script], **PIPES) as process:
@@ -158,6 +161,7 @@ def test_the_command_can_print_after_spore_run_was_killed() -> None:
         assert process.stdout.read().endswith(b"\n300000\n")
 
 
+@pytest.mark.costly
 def test_a_killed_relay_is_replaced() -> None:
     words = [*SUPERVISED, "sh", "-c", "echo ready; read line; seq 300000"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, **PIPES) as process:
@@ -182,6 +186,7 @@ def test_the_supervisor_forwards_if_the_relay_cannot_be_restarted(fault: str) ->
     assert (process.returncode, printed.count(b"\n"), errors) == (0, 500_000, b"last\n")
 
 
+@pytest.mark.costly
 def test_a_command_whose_reader_has_left_gets_sigpipe() -> None:
     with subprocess.Popen([*SUPERVISED, "yes"], **PIPES) as process:
         process.stdout.readline()
@@ -371,6 +376,7 @@ def test_a_damaged_segment_is_refused_and_a_hostile_one_is_harmless() -> None:
         decode(encode(TextSegment(0, "x" * (9 << 20)), ""))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("batch_bytes", [1, 100, 32 << 10, 1 << 20])
 def test_a_long_session_has_few_segments_and_sends_each_byte_a_few_times(batch_bytes: int) -> None:
     shapes: list[output.SegmentShape] = []

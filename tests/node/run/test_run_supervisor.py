@@ -67,6 +67,7 @@ def rest(process: subprocess.Popen[str]) -> list[str]:
     return [line.strip() for line in process.stdout]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("wrapper", "number", "code"),
     [([], signal.SIGTERM, 0), (SHELL, signal.SIGTERM, 143), ([*PYTHON, LAUNCHER], signal.SIGTERM, 143)],
@@ -84,12 +85,14 @@ def test_a_signal_to_the_whole_group_reaches_the_trainer_once_and_its_save_is_aw
 QUICK = "echo ready; sleep 0.12; kill -TERM $PPID; exit {}"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("code", [0, 143])
 def test_a_command_that_exits_at_once_on_a_signal_to_the_whole_job_is_preempted(tmp_path: Path, code: int) -> None:
     with supervised(["sh", "-c", "trap '' TERM; " + QUICK.format(code)], tmp_path / "notice") as process:
         assert rest(process) == [f"ended {code} preempted"]
 
 
+@pytest.mark.costly
 def test_sigint_reaches_a_trainer_whose_shell_would_wait_for_it(tmp_path: Path) -> None:
     with supervised([*SHELL, *trainer("SIGINT")], tmp_path / "notice") as process:
         process.send_signal(signal.SIGINT)
@@ -97,6 +100,7 @@ def test_sigint_reaches_a_trainer_whose_shell_would_wait_for_it(tmp_path: Path) 
         assert (said[:2], said[-1].split()[-1]) == (["got 2", "saved"], "preempted")
 
 
+@pytest.mark.costly
 def test_user_signals_pass_a_launcher_that_they_would_kill(tmp_path: Path) -> None:
     with supervised([*PYTHON, LAUNCHER, *trainer("SIGUSR2", "SIGUSR1")], tmp_path / "notice") as process:
         process.send_signal(signal.SIGUSR2)
@@ -105,6 +109,7 @@ def test_user_signals_pass_a_launcher_that_they_would_kill(tmp_path: Path) -> No
         assert rest(process) == ["got 10", "saved", "ended 0 preempted"]
 
 
+@pytest.mark.costly
 def test_sigusr1_passes_a_script_that_only_traps_its_exit(tmp_path: Path) -> None:
     script = ["bash", "-c", 'true\n#SBATCH --signal=B:USR1\ntrap "echo cleanup" EXIT; "$@"', "-"]
     with supervised([*script, *trainer("SIGUSR1")], tmp_path / "notice") as process:
@@ -112,6 +117,7 @@ def test_sigusr1_passes_a_script_that_only_traps_its_exit(tmp_path: Path) -> Non
         assert rest(process) == ["got 10", "saved", "cleanup", "ended 0 preempted"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_file", [False, True])
 def test_sigusr1_reaches_a_script_that_traps_it_as_well_as_its_exit(tmp_path: Path, is_file: bool) -> None:
     script = 'trap "echo cleanup" EXIT\ntrap \'echo requeue\nkill -10 $!\n\' USR1\n"$@" & wait; wait'
@@ -122,12 +128,14 @@ def test_sigusr1_reaches_a_script_that_traps_it_as_well_as_its_exit(tmp_path: Pa
         assert rest(process) == ["requeue", "got 10", "saved", "cleanup", "ended 0 preempted"]
 
 
+@pytest.mark.costly
 def test_sigusr1_becomes_the_notice_signal_if_nothing_handles_it(tmp_path: Path) -> None:
     with supervised(trainer("SIGTERM"), tmp_path / "notice") as process:
         process.send_signal(signal.SIGUSR1)
         assert rest(process) == ["got 15", "saved", "ended 0 preempted"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("number", "seconds", "said"),
     [(signal.SIGUSR2, 600, ["got 12", "saved", "ended 0 preempted"]), (0, 0, ["ended 137 preempted"])],
@@ -173,6 +181,7 @@ def test_the_notice_signal_waits_for(tmp_path: Path, name: str, saves: int, save
     assert said.splitlines() == ["ready", *saved, "ended 143 preempted"]
 
 
+@pytest.mark.costly
 def test_a_suspended_supervisor_invents_no_signal(tmp_path: Path) -> None:
     with supervised(trainer("SIGUSR2"), tmp_path / "notice") as process:
         process.send_signal(signal.SIGSTOP)
@@ -189,12 +198,14 @@ def test_the_workers_of_a_crashed_launcher_are_stopped(tmp_path: Path) -> None:
         assert rest(process) == ["got 15", "saved", "ended 137"]
 
 
+@pytest.mark.costly
 def test_the_command_does_not_outlive_a_killed_supervisor(tmp_path: Path) -> None:
     with supervised(trainer("SIGTERM"), tmp_path / "notice") as process:
         process.kill()
         assert rest(process) == ["got 15", "saved"]
 
 
+@pytest.mark.costly
 def test_ctrl_c_reaches_the_command_once_and_is_no_preemption(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     words = ["setsid", "--ctty", *PYTHON, SUPERVISE, "15", str(tmp_path / "notice"), *trainer("SIGINT")]

@@ -88,6 +88,7 @@ def test_a_large_pickle_is_checked_by_its_frames_or_its_last_byte(check: Check) 
     assert check(pickle.dumps(state, 2)[:-1]) is State.CUT
 
 
+@pytest.mark.costly
 def test_other_data_may_follow_a_pickle(check: Check) -> None:
     for protocol in (2, 4):
         first = pickle.dumps(DOTS, protocol)
@@ -107,6 +108,7 @@ def test_the_name_counts_only_for_a_file_without_a_signature(check: Check) -> No
     assert check(b"", "DONE") is check(b"text", "model.keras") is check(b"PAR1 is text", "notes") is None
 
 
+@pytest.mark.costly
 def test_damaged_files_raise_nothing(check: Check) -> None:
     chance = Random(1)
     for _ in range(3_000):

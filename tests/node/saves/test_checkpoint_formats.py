@@ -83,6 +83,7 @@ def test_nothing_that_a_pickle_names_runs(tmp_path: Path) -> None:
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("content", "count"),
     [
@@ -143,6 +144,7 @@ def test_a_truncated_safetensors_file_is_damaged(
     assert damage_of(path, length) != ""
 
 
+@pytest.mark.costly
 @quick
 @given(st.integers(0, len(REAL_METADATA) - 1))
 def test_truncated_metadata_is_damaged(length: int) -> None:

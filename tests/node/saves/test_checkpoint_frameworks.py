@@ -110,6 +110,7 @@ def test_a_partial_file_or_an_unfinished_marker_is_named(
 # Framework pitfalls
 
 
+@pytest.mark.costly
 def test_shards_newer_than_their_metadata_are_incomplete(tmp_path: Path) -> None:
     folder = write_checkpoint(tmp_path, "torch.distributed.checkpoint")
     saved_at = time.time() - 60
@@ -142,6 +143,7 @@ def test_verl_names_a_step_when_all_roles_have_saved(tmp_path: Path) -> None:
     assert lacks(folder) == ""
 
 
+@pytest.mark.costly
 def test_each_rank_may_have_its_own_metadata(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "step-5", SHARDS)
     for rank, (name, content) in enumerate(SHARDS.items()):
@@ -150,6 +152,7 @@ def test_each_rank_may_have_its_own_metadata(tmp_path: Path) -> None:
     assert lacks(folder) == ""
 
 
+@pytest.mark.costly
 def test_an_older_iteration_stays_complete_when_the_tracker_moves_on(tmp_path: Path) -> None:
     folder = write_checkpoint(tmp_path, "DeepSpeed")
     (folder.parent / "latest").write_text("global_step200")
@@ -180,6 +183,7 @@ def test_a_checkpoint_is_complete_if_its_run_died_before_updating_the_tracker(tm
     assert lacks(folder).startswith("only 1 of 2 files ")
 
 
+@pytest.mark.costly
 def test_a_missing_deepspeed_model_partition_is_detected(tmp_path: Path) -> None:
     part = saved({"module": {}, "mp_world_size": 2})
     folder = write_folder(tmp_path / "global_step5", {"mp_rank_00_model_states.pt": part})
@@ -247,6 +251,7 @@ def test_a_temporary_file_counts_while_it_is_the_newest(tmp_path: Path) -> None:
     assert lacks(folder) == ""
 
 
+@pytest.mark.costly
 def test_lightning_with_deepspeed_has_no_metadata_of_its_own(tmp_path: Path) -> None:
     folder = write_folder(
         tmp_path / "last.ckpt", {"latest": b"checkpoint", "checkpoint/mp_rank_00_model_states.pt": STATE}
@@ -256,6 +261,7 @@ def test_lightning_with_deepspeed_has_no_metadata_of_its_own(tmp_path: Path) -> 
     assert lacks(folder) == "latest is missing"
 
 
+@pytest.mark.costly
 def test_a_deepspeed_save_that_was_killed_before_its_optimizer_states_stays_incomplete(tmp_path: Path) -> None:
     earlier = write_checkpoint(tmp_path, "DeepSpeed")
     folder = write_folder(earlier.with_name("global_step200"), {"mp_rank_00_model_states.pt": STATE})

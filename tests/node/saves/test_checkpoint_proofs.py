@@ -59,6 +59,7 @@ class Hosts:
         return not balance % SUM_MODULUS
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("told", [True, False], ids=["known ranks", "unknown ranks"])
 @pytest.mark.parametrize("framework", LAYOUTS)
 def test_a_save_is_whole_only_when_every_rank_has_finished(tmp_path: Path, framework: str, told: bool) -> None:

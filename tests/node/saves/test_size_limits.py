@@ -58,6 +58,7 @@ def lower_in_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str)
     monkeypatch.setattr(pickles, "__file__", str(lowered))
 
 
+@pytest.mark.costly
 def test_a_large_pickle_of_deepspeed_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lower_in_reader(tmp_path, monkeypatch, "SAVED_BYTES_MAX")
     state = saved({"mp_world_size": 1, "module": "x" * 10 * LIMIT})
@@ -67,6 +68,7 @@ def test_a_large_pickle_of_deepspeed_is_not_read(tmp_path: Path, monkeypatch: py
     assert not lacks(model.parent)
 
 
+@pytest.mark.costly
 def test_too_many_shards_are_reported_and_not_taken_for_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A multi-host save is whole once the listed shards exist, so an empty list would make any save whole."""
     assert pickles.ANSWER_BYTES_MAX // len('"__99999_99.distcp": 99999999999, ') > 450_000
@@ -110,6 +112,7 @@ def test_a_directory_arrives_with_more_large_files_than_its_record_lists(
     assert read_folder(receiver.root / PATH) == files
 
 
+@pytest.mark.costly
 def test_a_put_sends_the_large_files_that_it_cannot_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sources, "PASSED_FILES_MAX", 1)
     for number in range(10):

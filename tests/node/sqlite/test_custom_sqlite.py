@@ -43,6 +43,7 @@ def database(path: Path, schema: str, afterwards: str = "") -> Path:
     return path
 
 
+@pytest.mark.costly
 @each_schema
 def test_a_healthy_database_is_copied_checked_sampled_and_searched(tmp_path: Path, schema: str) -> None:
     source, copy = database(tmp_path / "games.db", schema), tmp_path / "copy.db"
@@ -58,6 +59,7 @@ def test_a_healthy_database_is_copied_checked_sampled_and_searched(tmp_path: Pat
             assert _answer(connection, RowQuery("games", "name", key)) == expected
 
 
+@pytest.mark.costly
 @each_schema
 def test_a_damaged_page_is_reported(tmp_path: Path, schema: str) -> None:
     source = database(tmp_path / "games.db", schema)
@@ -76,6 +78,7 @@ def test_a_wrong_value_in_an_ordinary_column_is_reported_after_those_of_placehol
     assert quick_check(database(tmp_path / "games.db", schema, wrong)) == "NULL value in games.score"
 
 
+@pytest.mark.costly
 def test_the_client_still_compares_ordinary_indexes_with_their_tables(tmp_path: Path) -> None:
     other = "CREATE TABLE other(a, b); CREATE INDEX by_a ON other(a); INSERT INTO other VALUES (1, 2);"
     wrong = f"{EDIT} UPDATE sqlite_master SET sql = replace(sql, 'other(a)', 'other(b)');"

@@ -241,6 +241,7 @@ def test_an_unsalted_commit_of_a_crashed_writer_is_discarded_as_sqlite_does(benc
     bench.check()
 
 
+@pytest.mark.costly
 def test_unsalted_frames_of_a_rolled_back_transaction_delay_no_snapshot(bench: Bench) -> None:
     bench.start("WAL", before="PRAGMA locking_mode=EXCLUSIVE")
     bench.run(f"PRAGMA cache_size=5; BEGIN; {fill(100)}; UPDATE games SET tag = randomblob(8); {fill(100)}; ROLLBACK")
@@ -249,6 +250,7 @@ def test_unsalted_frames_of_a_rolled_back_transaction_delay_no_snapshot(bench: B
         bench.run(fill(10))
 
 
+@pytest.mark.costly
 def test_a_checkpoint_while_the_agent_is_down_costs_only_the_changed_pages(bench: Bench) -> None:
     """Report 752: a restore failed after a checkpoint during downtime."""
     bench.start("WAL", rows=1_000)
@@ -259,6 +261,7 @@ def test_a_checkpoint_while_the_agent_is_down_costs_only_the_changed_pages(bench
     assert bench.copy.store.written_bytes - before < 10 * 4096
 
 
+@pytest.mark.costly
 def test_checkpoints_during_the_first_copy_do_not_tear_it(bench: Bench) -> None:
     """Reports 1309 and 753: a slow first snapshot of an existing database, raced by checkpoints."""
     bench.run(f"PRAGMA journal_mode=WAL; {CREATE}; {fill(2_000)}; PRAGMA wal_checkpoint(TRUNCATE)")
@@ -328,6 +331,7 @@ def test_half_a_transaction_is_never_read(bench: Bench) -> None:
     bench.check()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
 def test_a_scan_outlasts_commits_whose_logs_it_has_opened(bench: Bench, mode: str) -> None:
     """Each commit reuses free pages, which a journal omits. In WAL mode the program closes the database each time."""
@@ -349,6 +353,7 @@ def test_a_scan_outlasts_commits_whose_logs_it_has_opened(bench: Bench, mode: st
     assert bench.copy.scanned <= bench.path.stat().st_size // (256 << 10) + 1
 
 
+@pytest.mark.costly
 def test_a_log_that_a_scan_has_missed_prolongs_it(bench: Bench) -> None:
     bench.start("DELETE", rows=2_000)
     bench.restart()
@@ -483,6 +488,7 @@ def test_a_commit_that_a_crash_undoes_does_not_explain_the_next_one(bench: Bench
     bench.check()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["TRUNCATE", "PERSIST"])
 @pytest.mark.parametrize("commit_first", [False, True])
 def test_a_rolled_back_journal_does_not_explain_a_commit(bench: Bench, mode: str, commit_first: bool) -> None:
@@ -505,6 +511,7 @@ def test_a_rolled_back_journal_does_not_explain_a_commit(bench: Bench, mode: str
     bench.check()
 
 
+@pytest.mark.costly
 def test_a_journal_that_is_created_during_a_poll_does_not_hide_a_missed_one(bench: Bench, monkeypatch) -> None:
     bench.start("DELETE", 500)
     bench.restart()

@@ -57,6 +57,7 @@ def test_a_scan_outlasts_a_writer_that_begins_its_next_transaction_at_once(bench
     assert bench.copy.scanned <= bench.path.stat().st_size // (256 << 10) + 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["TRUNCATE", "PERSIST"])
 def test_a_journal_that_is_kept_does_not_explain_a_commit(bench: Bench, mode: str) -> None:
     """The reader sees a commit just before it ends. A crash undoes it, and another one gets its change counter."""

@@ -90,6 +90,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_what_a_program_keeps_locked_for_as_long_as_it_runs_is_read_past_its_lock(
     source: Path, tmp_path: Path, journal: str
@@ -106,6 +107,7 @@ def test_what_a_program_keeps_locked_for_as_long_as_it_runs_is_read_past_its_loc
         holder.kill()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_it_is_known_whether_another_process_of_this_host_has_a_database_open(source: Path, journal: str) -> None:
     with writing(source, journal) as writer:

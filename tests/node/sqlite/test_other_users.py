@@ -107,6 +107,7 @@ def test_the_source_leaves_the_locks_of_a_copy_through_sqlite_alone(bench: Bench
     closer.join()
 
 
+@pytest.mark.costly
 def test_an_attempt_that_began_before_a_log_was_closed_answers_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     async def step(self: Follower, began: float, asked: bool) -> None:
         self.log.closed = True

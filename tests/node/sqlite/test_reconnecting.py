@@ -52,6 +52,7 @@ def begin(bench: Bench, sql: str) -> None:
     until(is_caught)
 
 
+@pytest.mark.costly
 @MODES
 @pytest.mark.parametrize("is_watched_directory", [False, True])
 def test_deleted_logs_cost_no_scan(bench: Bench, mode: str, is_watched_directory: bool) -> None:
@@ -68,6 +69,7 @@ def test_deleted_logs_cost_no_scan(bench: Bench, mode: str, is_watched_directory
     bench.check(scans=False)
 
 
+@pytest.mark.costly
 @MODES
 def test_a_missed_log_costs_one_scan(bench: Bench, mode: str) -> None:
     start(bench, mode)
@@ -82,6 +84,7 @@ def test_a_missed_log_costs_one_scan(bench: Bench, mode: str) -> None:
     assert bench.copy.reader.gaps == gaps + 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mode", "rest"),
     [
@@ -146,6 +149,7 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     bench.run(PLAY)  # the lock has ended
 
 
+@pytest.mark.costly
 @MODES
 def test_the_lock_of_the_last_resort_ends_while_the_agent_is_paused(bench: Bench, monkeypatch, mode: str) -> None:
     start(bench, mode)
@@ -189,6 +193,7 @@ def test_a_write_that_bypasses_sqlite_is_found_without_a_full_scan(bench: Bench)
         assert snapshot is not None
 
 
+@pytest.mark.costly
 @MODES
 def test_a_rewrite_in_a_deleted_log_is_noticed_without_a_scan(bench: Bench, mode: str) -> None:
     start(bench, mode)
@@ -217,6 +222,7 @@ def test_the_check_for_a_reset_counts_against_the_budget_for_scans(bench: Bench,
             assert reading.scan_seconds == expected
 
 
+@pytest.mark.costly
 def test_only_frequent_scans_are_postponed() -> None:
     pacing = Pacing(changed_at=0)
     pacing.delay_next_scan(100, 0.75, 1)

@@ -198,6 +198,7 @@ def test_any_remaining_sampled_row_is_found_whatever_its_names_and_values(
     path.unlink()
 
 
+@pytest.mark.costly
 @given(st.text("0123456789abcdef.:,-/", max_size=80))
 def test_a_sample_round_trips_and_invalid_text_is_rejected(text: str) -> None:
     read = Sample.read(text)
@@ -315,6 +316,7 @@ def test_frequent_checks_tell_rewritten_rows_from_a_growing_database(tmp_path: P
     assert kept == copies
 
 
+@pytest.mark.costly
 def test_a_worker_that_recreates_its_database_repeatedly_loses_nothing(story: Story, tmp_path: Path) -> None:
     for seed in range(9):
         for _ in range(2):
@@ -323,6 +325,7 @@ def test_a_worker_that_recreates_its_database_repeatedly_loses_nothing(story: St
     assert story.seconds < RESETS_SECONDS
 
 
+@pytest.mark.costly
 @given(st.integers(2**62, 2**63 - 1))
 def test_a_sample_fits_into_a_record_with_its_other_meta_fields(seed: int) -> None:
     sampled = Sample("f" * 16, 32767, tuple((-(2**63) + n, "f" * 16) for n in range(SAMPLED)))

@@ -21,6 +21,8 @@ from tests.support.components.database_sources import CREATE, PLAY, fill
 from tests.support.components.live_files import Program, Replicator, program
 from tests.support.programs.random_writer import WrittenDatabase
 
+pytestmark = pytest.mark.costly
+
 ROWS = 300
 
 
@@ -72,7 +74,6 @@ def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
             yield made
 
 
-@pytest.mark.costly
 def test_commits_cost_no_scan_and_the_wal_stays_short(bench: Bench, tmp_path: Path) -> None:
     bench.keep_one_game()
     with closing(Replicator(DatabaseSource(str(bench.path)), tmp_path)) as copy:

@@ -63,6 +63,7 @@ def test_fifty_snapshots_under_constant_writes_are_consistent_and_in_order(
         assert counts[-1] > counts[0], "the writer was never let through"
 
 
+@pytest.mark.costly
 def test_wal_writers_continue_during_a_snapshot(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
@@ -97,6 +98,7 @@ def test_a_busy_rollback_journal_writer_is_blocked_only_after_several_restarts(s
         assert writer.tell("play") == "done"
 
 
+@pytest.mark.costly
 def test_a_copy_that_lost_its_locks_is_retried(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
@@ -246,6 +248,7 @@ def test_a_hot_journal_is_left_for_its_own_program(source: Path, destination: Pa
     assert "open it once with the program that writes it" in str(refusal)
 
 
+@pytest.mark.costly
 def test_a_snapshot_succeeds_if_the_program_recovers_its_journal_meanwhile(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         writer.tell("fill")
@@ -331,6 +334,7 @@ def test_a_snapshot_waits_for_a_scan_that_inspects_the_database(
     assert games_in(destination) == 2000
 
 
+@pytest.mark.costly
 def test_an_existing_destination_is_never_overwritten(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         writer.end("leave")
@@ -352,6 +356,7 @@ except SnapshotFailedError as error:
 """
 
 
+@pytest.mark.costly
 def test_a_destination_that_cannot_grow_is_removed_and_reported(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
@@ -376,6 +381,7 @@ def test_uri_characters_in_paths_are_escaped(source: Path, tmp_path: Path) -> No
 # The receiver's check
 
 
+@pytest.mark.costly
 def test_quick_check_finds_damage_and_creates_no_files(source: Path, destination: Path) -> None:
     with writing(source, "wal") as writer:
         writer.tell("fill")
@@ -396,6 +402,7 @@ def test_quick_check_finds_damage_and_creates_no_files(source: Path, destination
         quick_check(destination.with_name("missing.db"))
 
 
+@pytest.mark.costly
 def test_a_long_check_can_be_stopped(source: Path, destination: Path) -> None:
     with writing(source, "delete") as writer:
         for _ in range(10):

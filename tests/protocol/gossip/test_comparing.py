@@ -64,6 +64,7 @@ def test_a_difference_is_ignored_while_rows_are_in_flight() -> None:
     assert alpha.hears("beta", cells(beta)) == []
 
 
+@pytest.mark.costly
 def test_under_constant_load_a_lasting_difference_is_still_exchanged() -> None:
     alpha, beta = ready(), ready(*records(1, 3), node="beta")
     answered = []
@@ -106,6 +107,7 @@ def test_more_differences_take_a_second_round_with_more_cells() -> None:
     assert same(alpha, beta)
 
 
+@pytest.mark.costly
 def test_a_difference_too_large_for_cells_is_compared_page_by_page() -> None:
     """The simulator's sketches hold 512 cells, an agent's 16,384."""
     alpha, beta = ready(*records(1_000, 900)), ready(*records(5_000, 900), node="beta")
@@ -136,6 +138,7 @@ def test_a_new_node_that_starts_a_comparison_gets_the_peers_sketch() -> None:
     assert sent(beta.hears("alpha", cells(alpha)), m.CellsMessage) == [("alpha", cells(beta))]
 
 
+@pytest.mark.costly
 def test_full_exchanges_with_one_peer_are_rate_limited() -> None:
     alpha, beta = ready(*records(1_000, 900)), ready(*records(5_000, 900), node="beta")
     large = cells(beta, 512)
@@ -199,6 +202,7 @@ def test_a_new_node_reports_catching_up_until_it_has_its_peers_rows() -> None:
     assert not beta.core.anti_entropy.is_catching_up()
 
 
+@pytest.mark.costly
 def test_no_other_peer_is_asked_while_a_backlog_arrives() -> None:
     """Each peer compared with meanwhile would send the rest of the backlog again."""
     beta, knowing = newcomer("alpha"), cells(ready(*records(0, 2_000)))
@@ -243,6 +247,7 @@ def test_the_regular_sweep_waits_for_the_end_of_a_backlog_and_then_begins_at_onc
     assert len(only(beta.tick(BACKLOG_GAP_MS), f.Scan)) == 1
 
 
+@pytest.mark.costly
 def test_a_sweep_during_a_backlog_is_followed_by_one_after_it() -> None:
     beta = newcomer("alpha")
     feed(beta, seconds=2)

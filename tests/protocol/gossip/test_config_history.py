@@ -2,6 +2,7 @@
 
 from itertools import permutations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -71,6 +72,7 @@ def test_a_document_needs_all_of_its_pages_and_each_fits_a_record() -> None:
     assert assemble(records[1:]) == []
 
 
+@pytest.mark.costly
 @settings(max_examples=50, derandomize=True)
 @given(st.dictionaries(st.sampled_from(["of", "pages", "text"]), st.text(max_size=3) | st.integers(), min_size=1))
 def test_a_damaged_page_never_yields_another_document(changes: dict[str, str | int]) -> None:

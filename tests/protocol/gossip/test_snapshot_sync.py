@@ -135,7 +135,8 @@ def both_endings(tmp_path: Path, seed: int, kinds: tuple[Kind, ...]) -> list[dic
     return ends
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["8"])
+@pytest.mark.system
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("seed", [1, 2, 6, 8])
 def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path, seed: int) -> None:
@@ -144,7 +145,8 @@ def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path,
     assert by_tables["records"] == by_rows["records"]
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["9"])
+@pytest.mark.system
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize(
     "seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in sampled(range(16, 120)))]
@@ -159,6 +161,7 @@ def test_both_methods_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: 
         assert again.sketch() == ends[0]["sketch"]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_pages")
 def test_plain_rows_bypass_the_rumor_commits_and_are_visible_at_once(tmp_path: Path) -> None:
     records = [record(f"npz/{number}", number, meta=(("mtime", NOW * 1_000_000),)) for number in range(1, 40)]
@@ -172,6 +175,7 @@ def test_plain_rows_bypass_the_rumor_commits_and_are_visible_at_once(tmp_path: P
         assert not any(c.batch.rows.records or c.batch.rows.holdings for c in only(alpha.effects, f.Commit))
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("small_pages")
 def test_some_wanted_records_are_fetched_at_once_and_a_sweep_finds_the_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -245,6 +249,7 @@ def after(number: int) -> m.TableWanted:
 TAKEN = e.RowsTaken(m.TableRows(), m.TableRows())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("ours", "theirs", "away_ms", "expected"),
     [
@@ -283,6 +288,7 @@ def test_with_a_large_difference_only_a_node_that_was_down_uses_snapshot_sync() 
     assert only(alpha.hears("beta", other.cells()), f.StreamPrints) == [f.StreamPrints("beta")]
 
 
+@pytest.mark.costly
 def test_a_new_node_that_supports_snapshot_sync_is_never_sent_all_rows_unasked() -> None:
     alpha = having(100_000)
     meets(alpha, fold=(0, 0))

@@ -272,6 +272,7 @@ def test_every_listed_host_that_has_an_address_is_dialled() -> None:
     assert dials(alpha.tick()) == []  # their outcome is not known yet
 
 
+@pytest.mark.costly
 def test_a_silent_host_is_dialled_forever_with_backoff() -> None:
     alpha = Bench().boot()
     dialled_ms = []

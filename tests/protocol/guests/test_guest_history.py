@@ -54,6 +54,7 @@ def test_members_add_only_the_aged_and_the_first_protected_snapshots_to_what_an_
     assert run.steps() == [11, 10, 9, 8, 60, 50, 40, 30, 10, 1]
 
 
+@pytest.mark.costly
 def test_a_guest_that_prunes_by_count_loses_nothing_by_restarting_and_still_converges() -> None:
     run = Run()
     for step in (700, 800, 1, 2, 3, 4):
@@ -175,6 +176,7 @@ def test_a_regression_after_a_handover_is_still_recorded() -> None:
     assert [hold.cause for hold in active(run)] == [Cause.STEP_FELL]
 
 
+@pytest.mark.costly
 def test_a_guest_cannot_retire_the_multi_host_save_before_a_regression() -> None:
     run = Run()
     saves = [run.shared_save(step) for step in (700, 800, 1, 2)]
@@ -202,6 +204,7 @@ def test_a_guest_cannot_prune_the_epoch_of_a_member_that_is_writing() -> None:
     assert run.steps() == [2, 1]
 
 
+@pytest.mark.costly
 def test_history_gives_way_to_a_full_quota_except_the_best_protected_snapshot() -> None:
     run = Run(replace(SCOPE, quota_bytes=8_000))
     for step in (10, 50, 1, 800, 2, 3, 4):

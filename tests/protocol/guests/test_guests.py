@@ -101,6 +101,7 @@ def test_a_small_scope_is_listed_in_one_round_trip_however_many_prefixes_it_has(
     assert {found for _, message in sent(answer, m.RowsMessage) for found in message.rows.records} == wanted
 
 
+@pytest.mark.costly
 def test_a_listing_comes_in_pages_that_the_guest_asks_for() -> None:
     models = [record(f"model/{number}", number) for number in range(1, 2_400)]
     secret = (record("npz/secret", 9_000), holding("beta", 9_000))

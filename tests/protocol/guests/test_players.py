@@ -71,6 +71,7 @@ def test_a_quota_is_counted_without_reading_the_games_of_other_hosts():
     assert "6000000 are used" in verdict(alpha, game("gpu6", 3, 5 * MB))
 
 
+@pytest.mark.costly
 def test_a_token_can_get_a_quota_later():
     alpha = used_fleet(600)
     visit(alpha, "gpu6", PLAYER)

@@ -72,6 +72,7 @@ def test_a_hold_is_confirmed_once_both_holders_have_it():
     assert place_hold(run, run.train(1), lambda: run.bench.compares("gamma", "delta")) is HoldOutcome.CONFIRMED
 
 
+@pytest.mark.costly
 def test_a_hold_is_not_confirmed_while_a_holder_answers_without_having_it():
     run = Run()
 
@@ -82,6 +83,7 @@ def test_a_hold_is_not_confirmed_while_a_holder_answers_without_having_it():
     assert place_hold(run, run.train(1), answer) is HoldOutcome.UNCONFIRMED
 
 
+@pytest.mark.costly
 def test_a_hold_is_not_confirmed_if_the_holders_deleted_a_part_before_they_had_it():
     run = Run()
     index = run.train(1)
@@ -215,6 +217,7 @@ def test_a_guest_that_waits_for_slow_members_does_not_ask_a_fast_one_again():
     assert guest.listings[NAMES[0]] == 1
 
 
+@pytest.mark.costly
 def test_a_guest_waits_for_a_long_page_while_its_rows_arrive():
     guest = SlowScope([12_000] * 6)
     guest.page_ms, guest.sends_rows = 8_000, True

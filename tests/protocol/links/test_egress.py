@@ -75,6 +75,7 @@ def worst_window(sent: list[tuple[float, Flow, int]]) -> int:
     return worst
 
 
+@pytest.mark.costly
 def test_three_transfers_of_different_priority_share_by_their_weights() -> None:
     run = Run(Egress(Budgets(RATE)), [Sender(LOW), Sender(NORMAL), Sender(HIGH)]).until(4)
     total = sum(size for _, _, size in run.sent)
@@ -110,6 +111,7 @@ def test_transfers_of_one_priority_get_the_same_each() -> None:
     assert max(amounts) - min(amounts) <= 2 * (64 << 10)
 
 
+@pytest.mark.costly
 def test_a_sender_late_by_a_thread_switch_keeps_its_share_and_no_bandwidth_is_lost() -> None:
     run = Run(Egress(Budgets(RATE)), [Sender(CRITICAL, returns_seconds=0.004), Sender(LOW)]).until(4)
     sent = sum(size for _, _, size in run.sent)
@@ -117,6 +119,7 @@ def test_a_sender_late_by_a_thread_switch_keeps_its_share_and_no_bandwidth_is_lo
     assert run.bytes_of(CRITICAL) >= 0.8 * (64 << 10) * 4 / 0.004  # limited only by its own delay
 
 
+@pytest.mark.costly
 def test_a_slow_receiver_of_a_critical_transfer_holds_up_nobody() -> None:
     run = Run(Egress(Budgets(RATE)), [Sender(CRITICAL, returns_seconds=0.1), Sender(LOW)]).until(4)
     assert sum(size for _, _, size in run.sent) >= 0.98 * RATE * 4
@@ -139,6 +142,7 @@ def test_transfers_to_one_provider_share_its_limit() -> None:
     assert Egress(budgets).piece_bytes(Flow("c", "nebius")) == 1 << 20
 
 
+@pytest.mark.costly
 def test_a_reservation_lowers_the_nodes_rate_until_it_expires() -> None:
     egress = Egress(Budgets(RATE))
     assert egress.lend(0.5, int(RATE), 0.0) == RATE / 2  # for two seconds
@@ -188,6 +192,7 @@ def test_no_five_second_window_exceeds_a_limit(
     assert worst_window([entry for entry in run.sent if entry[1].peer == "a"]) <= 1.05 * peer * WINDOW_SECONDS
 
 
+@pytest.mark.costly
 @settings(max_examples=40, deadline=None)
 @given(st.lists(SENDERS, min_size=1, max_size=5), st.randoms(use_true_random=False))
 def test_every_queued_piece_is_eventually_sent(senders: list[Sender], random: Random) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def downloaded(extents: list[Extent]) -> list[Span]:
     return [span for step in steps(extents) for span in step.spans or [step.chunks]]
 
 
+@pytest.mark.costly
 @settings(max_examples=60, derandomize=True)
 @given(st.lists(EXTENTS, max_size=8))
 def test_the_steps_deliver_exactly_the_extents_from_what_they_download(extents: list[Extent]) -> None:

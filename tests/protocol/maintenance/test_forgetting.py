@@ -108,6 +108,7 @@ def test_a_departed_replica_is_retracted_unless_it_is_the_last() -> None:
     assert alpha.core.members.is_ephemeral("spot")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("origin", ["beta", "gamma"], ids=["only its origin has it", "a replica is left"])
 def test_a_file_that_never_changes_loses_the_holdings_of_all_past_rentals(origin: str) -> None:
     names = [f"spot-{number}" for number in range(STATEMENTS_MAX + 10)]

@@ -56,6 +56,7 @@ def test_a_new_record_has_only_its_surroundings_read(alpha):
     assert len(swept(alpha)) <= PAGE
 
 
+@pytest.mark.costly
 def test_a_new_record_does_not_have_a_whole_scan_repeated():
     parts = [part(55, position) for position in range(2, 2 * sweep.PAGE + 4, 2)]
     alpha = Bench().has(*parts, holding("gamma", 55), holding("delta", 55)).boot().connect("beta", "gamma", "delta")

@@ -9,6 +9,8 @@ from protocol.fleet import Host, Kind
 from protocol.maintenance import settled_pages, sweep
 from tests.support.core.cores import Bench, fleet, holding, only, private, record, sent
 
+pytestmark = pytest.mark.costly
+
 PAGE = 10
 BUDGET = 40
 INTERVAL_MS = 60_000
@@ -55,14 +57,12 @@ def alpha(monkeypatch):
     return bench
 
 
-@pytest.mark.costly
 def test_settled_records_take_turns_within_the_budget(alpha):
     reads = [regular(alpha) for _ in range(len(GAMES) // BUDGET + 1)]
     assert max(map(len, reads)) <= FEW
     assert not set(GAMES).difference(*reads)
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("is_ephemeral", [True, False])
 def test_a_host_without_copies_comes_and_goes_for_free(alpha, is_ephemeral):
     alpha.connect("visitor", ephemeral=is_ephemeral)
@@ -70,7 +70,6 @@ def test_a_host_without_copies_comes_and_goes_for_free(alpha, is_ephemeral):
     assert len(leaves(alpha, "visitor")) <= FEW
 
 
-@pytest.mark.costly
 def test_a_departure_starts_the_repair_of_its_copies_in_the_next_tick(alpha):
     alpha.effects.clear()
     assert len(leaves(alpha, "spot")) <= FEW
@@ -101,7 +100,6 @@ def test_a_burst_has_only_its_own_pages_read(alpha, monkeypatch):
     assert len(read) <= FEW
 
 
-@pytest.mark.costly
 def test_the_pages_of_expired_records_are_forgotten(alpha):
     swept(alpha, alpha.tick(86_400_000))
     assert not alpha.core.sweep.settled._pages

@@ -305,6 +305,7 @@ def test_a_shared_root_peers_holding_is_not_retracted_by_us() -> None:
     assert [h for batch in drops(out) for h in batch.rows.holdings] == []
 
 
+@pytest.mark.costly
 def test_data_is_kept_for_a_name_beyond_the_limit_of_one_lookup() -> None:
     """Hundreds of runs have the same configuration, and all but one are removed at once."""
     names = [f"one/{number:03}" for number in range(SHARERS_MAX + 10)]
@@ -314,6 +315,7 @@ def test_data_is_kept_for_a_name_beyond_the_limit_of_one_lookup() -> None:
     assert (alpha.core.ctx.holds(digest(5)), alpha.catalog.places(digest(5))) == (True, (private(5),))
 
 
+@pytest.mark.costly
 def test_data_is_deleted_with_more_names_than_one_lookup_returns() -> None:
     names = [f"one/{number:03}" for number in range(SHARERS_MAX + 10)]
     alpha = ready().has(*(record(name, 5) for name in names), holding("alpha", 5), places=[private(5)])

@@ -122,6 +122,7 @@ def test_the_snapshot_before_the_first_save_does_not_stand_for_an_older_save():
     assert 0 < run.steps()[0] <= 3
 
 
+@pytest.mark.costly
 def test_a_crash_loop_with_numbered_checkpoints_does_not_displace_a_long_training_without_them():
     run = Run(keep_last=1)
     best = run.snapshot(save=1, change=1, checkpoint="last.pt", trained=90)
@@ -226,6 +227,7 @@ def test_a_node_that_is_cut_off_never_outranks_a_later_term():
     assert leases.current_lease(ctx, "run7").token == "b"
 
 
+@pytest.mark.costly
 def test_history_gives_way_oldest_first_but_not_what_must_stay():
     run = Run()
     run.train(800, 5, 1)
@@ -270,6 +272,7 @@ def test_any_member_ends_the_history_of_a_finished_run_after_a_week():
         assert run.steps() == steps
 
 
+@pytest.mark.costly
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(
     st.none() | st.sets(st.integers(0, 2**32 - 1), max_size=9).map(Numbers.of),

@@ -83,6 +83,7 @@ def test_a_held_save_stays_until_it_is_released():
     assert run.kept() == [("3", Rule.CURRENT)]
 
 
+@pytest.mark.costly
 def test_a_rollback_makes_a_checkpoint_the_newest_until_the_next_save():
     run = Run(keep_last=2)
     run.save("first", "model/step-5", "optimizer/step-5", "model/step-6", "optimizer/step-6")
@@ -120,6 +121,7 @@ def refuse_and_make_space(run):
     run.post(save_retention.make_space(run.view, run.bench.core.rotation, RUN))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("step", "left"), [(4, ["4", "3", "10", "8"]), (11, ["11", "3", "8"])])
 def test_history_gives_way_unless_it_is_held_or_has_more_progress(step, left):
     run = Run(keep_last=9)

@@ -6,6 +6,8 @@ from fnmatch import fnmatchcase
 from random import Random
 from types import SimpleNamespace
 
+import pytest
+
 from node.capture.directories.protected_copies import delete_ended
 from protocol import effects as f
 from protocol.fleet import Kind
@@ -85,6 +87,7 @@ def test_a_smaller_loss_protects_nothing():
     assert not database.decisions
 
 
+@pytest.mark.costly
 def test_a_database_that_is_emptied_again_and_again_keeps_its_four_largest_states_and_stops_deciding():
     database = Database()
     database.write(100, 1, 500, 1, 400, 1, 300, 1, 200, 1)

@@ -47,6 +47,7 @@ def test_a_crash_loop_of_jobs_leaves_the_save_before_it_and_the_newest_start(goo
     assert len(run.saves()) == 1 + EXTRA_MAX
 
 
+@pytest.mark.costly
 def test_the_seven_days_begin_with_the_last_attempt_that_started_from_a_save():
     run = run_history.Run(keep_last=1)
     attempts(run, 3, 0)
@@ -57,6 +58,7 @@ def test_the_seven_days_begin_with_the_last_attempt_that_started_from_a_save():
     assert run.steps() == [6]
 
 
+@pytest.mark.costly
 def test_a_start_without_copies_stays_with_the_durable_save_before_it():
     run = run_history.Run(keep_last=1)
     attempts(run, 2)
@@ -73,6 +75,7 @@ def test_frequent_preemptions_leave_a_save_that_is_an_hour_older():
     assert any(20 <= step <= 30 for step in run.steps())
 
 
+@pytest.mark.costly
 def test_starts_give_way_to_the_newest_save_last_even_if_they_are_ahead_of_it():
     run = run_history.Run()
     attempts(run, 5, 2, 3)
@@ -120,6 +123,7 @@ def test_a_new_node_exits_once_another_machine_keeps_claiming_its_name() -> None
     assert exits_after_claim(3)
 
 
+@pytest.mark.costly
 def test_the_start_of_an_abandoned_job_stays_for_a_user_who_undoes_the_rollback():
     run = job_history.Run()
     run.save("first", 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -94,6 +95,7 @@ def test_a_guest_cannot_have_a_version_held_that_it_may_not_read() -> None:
     assert not is_held_version(run.view.ctx, secret)
 
 
+@pytest.mark.costly
 @given(st.lists(st.one_of(st.text(), st.integers(0, 9), st.text().map(f"{'a' * 64} model/{{}}".format)), max_size=20))
 def test_malformed_inputs_are_left_out(values: list[str | int]) -> None:
     meta = tuple((f"input{number}", value) for number, value in enumerate(values))

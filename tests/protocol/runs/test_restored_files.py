@@ -2,12 +2,15 @@
 
 from itertools import product
 
+import pytest
+
 from protocol.runs.restored_files import RestoredState, may_delete, may_delete_saves
 
 STEPS = ("", "step-9", "step-10")
 STATES = [RestoredState(*each) for each in product("ab", "xy", (1, 2), STEPS, (0, 9))]
 
 
+@pytest.mark.costly
 def test_files_are_deleted_exactly_if_one_stored_state_has_all_their_progress() -> None:
     def has_progress(state: RestoredState, restored: RestoredState) -> bool:
         steps = STEPS.index(state.checkpoint) - STEPS.index(restored.checkpoint)

@@ -56,6 +56,7 @@ def test_other_attempts_world_sizes_and_saves_are_never_combined(other, save):
     assert [view.whole(index) for index in view.snapshots(STEP)] == [None, None]
 
 
+@pytest.mark.costly
 @seed(1)
 @settings(max_examples=60, database=None, deadline=None)
 @given(st.sampled_from([key for key, _ in share_of(JOB)[1].meta]), st.text(max_size=6) | st.integers(-9, 1 << 40))

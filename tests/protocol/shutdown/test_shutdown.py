@@ -133,6 +133,7 @@ def test_the_report_names_a_wal_entry_whose_record_cannot_be_committed() -> None
     assert (end.farewell.artifacts, end.farewell.lost, end.farewell.named[0].key) == (1, 1, made.key)
 
 
+@pytest.mark.costly
 def test_an_unconfirmed_upload_is_reported_with_its_receiver() -> None:
     w = world({"beta": "prompt", "gamma": "slow"})
     w.with_backlog(*[600_000] * 5)
@@ -143,6 +144,7 @@ def test_an_unconfirmed_upload_is_reported_with_its_receiver() -> None:
     assert "it was sent to gamma, which has not confirmed it" in said
 
 
+@pytest.mark.costly
 def test_a_first_copy_is_sent_though_its_receipt_would_come_too_late() -> None:
     w = world({"beta": "prompt", "gamma": "prompt"}, sync_ms=250)
     unreplicated = w.with_backlog(*[20_000] * 20, *[850_000] * 4)
@@ -209,6 +211,7 @@ def test_high_priority_kinds_are_sent_first_and_then_the_smallest() -> None:
     assert offers == [*first, *small, *large]
 
 
+@pytest.mark.costly
 def test_a_transfer_that_cannot_finish_in_time_is_abandoned_for_those_that_can() -> None:
     w = world()
     (huge,) = w.with_backlog(100 * RATE)
@@ -261,6 +264,7 @@ def test_persistent_peers_only_while_there_are_enough() -> None:
     assert w.has["delta"] == {}
 
 
+@pytest.mark.costly
 def test_ephemeral_peers_are_better_than_none() -> None:
     w = World({"beta": "prompt"})
     unreplicated = w.with_backlog(*[100_000] * 6)

@@ -99,6 +99,7 @@ def test_cell_i_holds_two_in_i_plus_two_of_all_items() -> None:
         assert share == pytest.approx(2 / (cell + 2), rel=0.12)
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(st.integers(0, (1 << 64) - 1), st.integers(1, CELLS_MAX))
 def test_places_ascend_from_zero_and_do_not_depend_on_how_many_cells_there_are(seed: int, cells: int) -> None:
@@ -136,6 +137,7 @@ def test_adding_and_removing_an_item_leaves_no_trace(items: set[int], passing: s
     assert sketch == before
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [0, 1, 3, BATCH_ITEMS_MIN - 1, BATCH_ITEMS_MIN, 2_000])
 def test_a_batch_is_the_same_as_one_after_the_other(count: int) -> None:
     items = [*drawn(count, count), 0, (1 << 64) - 1]
@@ -173,6 +175,7 @@ def test_a_batch_may_be_an_array() -> None:
     assert packed == listed
 
 
+@pytest.mark.costly
 @settings(deadline=None)
 @given(SETS)
 def test_the_fold_is_count_and_exclusive_or_of_all(items: set[int]) -> None:
@@ -232,6 +235,7 @@ def test_equal_sets_agree_on_the_smallest_prefix() -> None:
     assert estimate(own, other.cells(0, PREFIX_CELLS)) == 0
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("ours", "theirs"), [(500, 500), (1_000, 0), (0, 1_000), (7_000, 3_000)])
 def test_large_differences_peeled_in_rounds_come_out_whole(ours: int, theirs: int) -> None:
     items = drawn(20_000 + ours + theirs, 9)
@@ -242,6 +246,7 @@ def test_large_differences_peeled_in_rounds_come_out_whole(ours: int, theirs: in
     assert decoded.only_theirs == tuple(sorted(items[20_000 + ours :]))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("cells", [900, 1_300, 1_500])
 def test_peeling_in_rounds_and_one_by_one_find_the_same(monkeypatch: pytest.MonkeyPatch, cells: int) -> None:
     """With too few cells, with just about enough, and with enough."""
@@ -267,6 +272,7 @@ def test_sketches_of_two_clusters_are_unrelated() -> None:
 # --- the second round ---
 
 
+@pytest.mark.costly
 def test_the_second_round_continues_the_first() -> None:
     own, other = two_sets(3_000, 150, 150)
     first = parse(other.prefix(PREFIX_CELLS))
@@ -321,6 +327,7 @@ def test_equal_sets_cost_less_than_a_kilobyte() -> None:
 # --- estimates ---
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("ours", "theirs"), [(50, 50), (100, 0), (0, 1_000), (500, 500), (4_000, 6_000), (50_000, 9)])
 def test_an_estimate_from_64_cells_is_within_a_factor_of_two(ours: int, theirs: int) -> None:
     for seed in range(5):
@@ -392,6 +399,7 @@ def test_every_field_of_the_header_is_checked() -> None:
     refused(frame[:13] + bytes(8) + frame[21:], "contradicts")
 
 
+@pytest.mark.costly
 @settings(deadline=None, max_examples=50)
 @given(st.integers(1, 300), st.integers(0), st.integers(0, 4_000))
 def test_random_cells_never_look_complete_and_never_hang(count: int, seed: int, rows: int) -> None:
@@ -477,6 +485,7 @@ def test_a_saved_sketch_loads_unchanged(items: set[int]) -> None:
     assert again == sketch
 
 
+@pytest.mark.costly
 @settings(deadline=None, max_examples=50)
 @given(st.data())
 def test_a_saved_sketch_that_was_changed_or_cut_is_damaged(data: st.DataObject) -> None:
@@ -500,6 +509,7 @@ def test_a_sketch_of_another_cluster_size_or_release_is_rebuilt() -> None:
         Sketch.from_bytes(KEY, b"SPS2" + saved[4:], CELLS)
 
 
+@pytest.mark.costly
 def test_tags_of_sums_stay_within_their_48_bits() -> None:
     own, _ = two_sets(3_000, 0, 0)
     own.apply([], drawn(3_000, 1)[:1_000])

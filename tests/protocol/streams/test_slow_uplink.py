@@ -105,6 +105,7 @@ def test_the_save_that_has_begun_is_finished_and_then_the_newest_is_sent():
     assert run.offered() == [2, 2]  # the uplink is fast, so nothing is skipped
 
 
+@pytest.mark.costly
 def test_a_slow_uplink_skips_the_saves_in_between_but_not_the_one_that_has_begun():
     run = Trainer()
     run.saves_step(1)
@@ -119,6 +120,7 @@ def test_a_slow_uplink_skips_the_saves_in_between_but_not_the_one_that_has_begun
     assert (run.steps(), run.offered()) == ([8, 4, 1], [4, 4])
 
 
+@pytest.mark.costly
 def test_a_held_save_and_the_one_before_a_regression_are_not_skipped_and_are_sent_first():
     run = Trainer()
     run.saves_step(100)
@@ -134,6 +136,7 @@ def test_a_held_save_and_the_one_before_a_regression_are_not_skipped_and_are_sen
     assert order == [200, 400, 2]
 
 
+@pytest.mark.costly
 def test_a_trainer_that_keeps_its_checkpoints_gets_a_durable_snapshot_with_each():
     run = Trainer()
     run.saves_step(1)
@@ -161,6 +164,7 @@ def test_a_refused_save_keeps_its_turn_for_a_while_and_is_skipped_once_a_later_o
     assert run.steps() == [2]
 
 
+@pytest.mark.costly
 def test_a_save_whose_files_cannot_be_read_does_not_keep_its_turn():
     run = Trainer()
     run.saves_step(1)
@@ -228,6 +232,7 @@ def flushed_steps(run):
     return [number // 10 for number in steps]
 
 
+@pytest.mark.costly
 def test_the_final_flush_completes_the_save_that_has_begun_and_then_the_newest():
     run = Trainer()
     run.saves_step(1)
@@ -316,6 +321,7 @@ def test_the_field_of_a_refusal_tells_a_disk_from_a_quota_whatever_its_text(limi
     assert (bool(shortage.full_nodes), shortage.over_quota) == (limit is Limit.DISK, limit is Limit.QUOTA)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("why", [m.with_room(FULL, MIB), str(m.with_room(FULL, MIB)), FULL], ids=["now", "0.6", "0.5"])
 def test_more_history_gives_way_only_for_an_offer_that_was_made_after_the_holders_freed_the_space(why):
     run = refused_after_three_saves(why)
@@ -342,6 +348,7 @@ def test_the_last_save_before_a_preemption_does_not_wait_for_slow_holders():
     assert run.sacrifice()
 
 
+@pytest.mark.costly
 def test_a_guest_waits_until_its_quota_is_counted_again():
     why = Reason(Code.LIMIT_EXCEEDED, m.OVER_QUOTA, MIB, Limit.QUOTA)
     run = refused_after_three_saves(why)
@@ -355,6 +362,7 @@ def test_a_guest_waits_until_its_quota_is_counted_again():
         assert not run.sacrifice()
 
 
+@pytest.mark.costly
 def test_a_partly_uploaded_save_gives_way_when_only_the_durable_one_is_left():
     run = Trainer()
     run.saves_step(1)

@@ -103,6 +103,7 @@ def test_pruning_drops_old_snapshots_and_their_parts_into_the_trash():
     assert all(unlink.trash for unlink in unlinks if unlink.places)
 
 
+@pytest.mark.costly
 def test_pruning_keeps_snapshots_that_together_have_ten_times_the_parts_of_one_lookup(monkeypatch):
     monkeypatch.setattr("protocol.streams.view.EPOCH_RECORDS_MAX", 3)
     alpha = Writing()

@@ -40,6 +40,7 @@ def flood(rings: Rings, start: str, lives: Callable[[str], bool] = everybody) ->
     return hops, copies
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [100, 1_000, 10_000])
 def test_a_flood_reaches_every_node_in_few_hops_and_two_copies_each(count: int) -> None:
     """The p95 of 20 seeds is the 19th, but here even the 20th must meet the bound."""
@@ -84,6 +85,7 @@ def connected(nodes: set[str], rings: Rings) -> bool:
     return seen == nodes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [100, 1_000])
 def test_sessions_connect_the_rest_when_a_third_dies_and_nobody_has_noticed(count: int) -> None:
     for seed in range(10):
@@ -131,6 +133,7 @@ def test_a_node_has_sessions_with_its_probe_targets_and_gossip_neighbours(
         assert all(node in rings.probers(target, alive.__contains__) for target in probed)
 
 
+@pytest.mark.costly
 @given(st.integers(2, 60), st.integers(0, 100))
 @UNHURRIED
 def test_a_node_has_two_different_neighbours_where_two_others_live(count: int, seed: int) -> None:

@@ -80,6 +80,7 @@ def test_nodes_that_stall_for_five_seconds_are_never_thought_dead() -> None:
     assert w.deaths() == []
 
 
+@pytest.mark.costly
 def test_a_node_that_stalls_beyond_every_timeout_is_declared_dead_and_then_recovers() -> None:
     w = world(30)
     w.stall("n0004", 40)
@@ -132,6 +133,7 @@ def test_a_link_that_loses_one_way_is_bridged_by_others() -> None:
     assert [change for life in w.up() for _, change in life.changes] == [], "nobody is even suspected"
 
 
+@pytest.mark.costly
 def test_a_node_that_cannot_send_is_dead_until_it_is_heard() -> None:
     w = world(40)
     w.lost = lambda sender, receiver: sender == "n0005"
@@ -190,6 +192,7 @@ def test_goodbye_is_known_to_all_at_once_and_suspected_by_nobody() -> None:
     assert set(rumors) == {LEFT}
 
 
+@pytest.mark.costly
 def test_a_node_that_left_returns_with_its_next_boot() -> None:
     w = world(30)
     w.leave("n0004")
@@ -300,7 +303,8 @@ def test_a_seed_gives_one_run_and_another_seed_another() -> None:
     assert trace_of(3) != trace_of(4)
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["77"])
+@pytest.mark.system
 @pytest.mark.parametrize("hash_seed", ["0", "77"])
 def test_a_run_does_not_depend_on_the_hash_seed(hash_seed: str) -> None:
     program = "from tests.protocol.swim.test_swim import trace_of; print(trace_of(5))"

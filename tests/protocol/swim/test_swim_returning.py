@@ -37,6 +37,7 @@ def boot_of(life_incarnation: int) -> int:
 # --- restarts ---
 
 
+@pytest.mark.costly
 def test_a_restart_has_a_higher_incarnation() -> None:
     w = world(40)
     w.kill("n0004")
@@ -62,6 +63,7 @@ def test_a_machine_that_reboots_before_its_sessions_time_out_is_admitted() -> No
     assert w.deaths() == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("away_seconds", [1, 30])
 def test_a_node_restored_from_an_old_snapshot_raises_its_incarnation_above_the_remembered_one(
     away_seconds: int,
@@ -103,7 +105,8 @@ def test_a_clone_of_a_running_machine_is_rejected_by_the_originals_peers() -> No
     assert w.lives["n0004"].up
 
 
-@pytest.mark.costly
+@pytest.mark.ci(cases=["1"])
+@pytest.mark.system
 @pytest.mark.parametrize("boot", [1, 2, 7])
 def test_a_clone_that_is_admitted_somewhere_meets_its_original_and_yields(boot: int) -> None:
     w = world(100)
@@ -189,6 +192,7 @@ def test_a_node_that_can_only_dial_out_is_a_full_member() -> None:
     w.run_until(w.agree, 40)
 
 
+@pytest.mark.costly
 def test_a_node_outside_the_hosts_file_joins_by_being_heard_and_is_probed_like_others() -> None:
     w = world(30)
     w.start("n0900")
@@ -232,6 +236,7 @@ def test_the_smaller_id_dials_and_the_greater_when_that_does_not_help() -> None:
     assert wanted == [["n0002"], ["n0002"], ["n0002"], ["n0000", "n0002"], ["n0000", "n0002"]]
 
 
+@pytest.mark.costly
 def test_dead_nodes_are_dialled_forever_with_a_bounded_backoff() -> None:
     swim = alone_with(3)
     swim.tick(0)
@@ -249,6 +254,7 @@ def test_dead_nodes_are_dialled_forever_with_a_bounded_backoff() -> None:
     assert dials[-1] > 3_900
 
 
+@pytest.mark.costly
 def test_view_comparison_delivers_the_claims_that_a_flood_missed() -> None:
     w = world(60)
     deafened = "n0030"

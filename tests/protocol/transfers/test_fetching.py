@@ -166,6 +166,7 @@ def test_a_pull_kind_is_fetched_only_on_request() -> None:
     assert sent(alpha.effects, m.UploadRequest) == []
 
 
+@pytest.mark.costly
 def test_small_artifacts_are_requested_in_batches_and_again_only_after_a_timeout() -> None:
     alpha = ready("beta")
     made = [record(f"model/{number}", number + 10) for number in range(ASK_COUNT + 7)]

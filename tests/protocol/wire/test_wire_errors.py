@@ -327,6 +327,7 @@ def test_a_take_needs_a_verdict_and_ranges_for_every_item() -> None:
     refused(encode(m.Take(1, ("", ""), ((),))))
 
 
+@pytest.mark.costly
 def test_the_fullest_messages_of_the_core_fit_the_bound() -> None:
     """The core limits messages by counts, which must also bound their bytes, because `encode` does not truncate."""
     long_name = "checkpoint/" + "/".join(["x" * 200] * 5)

@@ -55,6 +55,7 @@ def test_tarfile_reads_the_directorys_files(contents: dict[str, bytes]) -> None:
     assert read == {entry.path: contents[entry.path] for entry in listing.entries}
 
 
+@pytest.mark.costly
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(st.binary(max_size=4000), st.integers(0, 4000))
 def test_garbage_raises_only_invalid_listing_error(garbage: bytes, at: int) -> None:

@@ -71,6 +71,7 @@ def test_a_users_new_file_is_not_overwritten_on_nfs(tmp_path):
     assert not bench.staged()
 
 
+@pytest.mark.costly
 def test_a_reader_gets_each_appended_byte_once_and_every_version_stays(tmp_path):
     bench = Bench(tmp_path)
     versions = [b"", OLD, NEW, NEW + some_bytes(2 * CHUNK_BYTES)]

@@ -99,6 +99,7 @@ def published(bench: Bench, partial: Partial) -> bytes:
     return (bench.root / "models/best.pth").read_bytes()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("spare", [True, False])
 def test_a_pull_uses_direct_writes_only_if_no_program_is_waiting(world: World, files: Noting, spare: bool) -> None:
     a, b = world.node("a"), world.node("b", files=files)

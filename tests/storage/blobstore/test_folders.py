@@ -339,6 +339,7 @@ def test_a_large_file_uses_its_disk_space_once(origin: Bench, receiver: Bench) -
     assert receiver.manifest.leaves[record.digest] == accepted.leaves
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("parts", ["0+1000000", "1+5 1+5", "ffff+1", "x", "1+-4", "1"])
 def test_a_wrong_parts_field_is_harmless(origin: Bench, receiver: Bench, parts: str) -> None:
     files = {"a": os.urandom(10), "large": os.urandom(ALIGNED_BYTES + 7), "z": b"z"}
@@ -387,6 +388,7 @@ def test_a_holder_does_not_confirm_a_directory_from_its_cached_listing(origin: B
     assert receiver.blobstore.held_among([record.digest]) == ()
 
 
+@pytest.mark.costly
 def test_a_received_directory_needs_no_second_space_for_its_large_files(origin: Bench, tmp_path: Path) -> None:
     usage = DiskUsage(0, 2 * ALIGNED_BYTES)
     receiver = Bench(tmp_path / "small", usage=lambda: usage)
@@ -440,6 +442,7 @@ def test_a_short_write_leaves_no_gap_in_an_archive(origin: Bench, monkeypatch: p
     assert is_complete
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("files", [FileLayer, PlainFiles])
 def test_the_nodes_of_a_shared_root_replace_each_others_replica(origin: Bench, tmp_path: Path, files: type) -> None:
     nodes = [Bench(tmp_path / "shared", files(), node=node, shared=True) for node in ("first", "second")]

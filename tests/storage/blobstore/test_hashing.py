@@ -83,6 +83,7 @@ def test_a_short_read_is_not_taken_for_eof(tmp_path: Path) -> None:
         os.close(fd)
 
 
+@pytest.mark.costly
 def test_a_directory_is_verified_from_the_disk_and_not_the_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -64,6 +64,7 @@ def _recorded(tmp_path: Path, prepare: Callable[[Bench], object] = lambda bench:
     return Bench(tmp_path / "disk", recorder, before.manifest), recorder
 
 
+@pytest.mark.costly
 def test_a_new_store_keeps_its_uuid(tmp_path: Path) -> None:
     (tmp_path / "disk/files").mkdir(parents=True)
     recorder = RecordingFiles(tmp_path / "disk")
@@ -75,6 +76,7 @@ def test_a_new_store_keeps_its_uuid(tmp_path: Path) -> None:
         assert found == promised or not state.marks, state.why
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("how", ["file", "bytes", "snapshot"])
 def test_ingested_content_survives(tmp_path: Path, how: str) -> None:
     bench, recorder = _recorded(tmp_path, lambda bench: bench.write(PATH, KEPT))
@@ -98,6 +100,7 @@ def test_ingested_content_survives(tmp_path: Path, how: str) -> None:
         assert isinstance(after.blobstore.accept_bytes(KEPT).source, PrivateCopy), state.why
 
 
+@pytest.mark.costly
 def test_a_file_ingested_by_reference_survives_its_deletion(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path, lambda bench: bench.write(PATH, KEPT))
     accepted = bench.blobstore.accept_file(PATH, copy_max_bytes=0)

@@ -159,6 +159,7 @@ def test_a_deleted_directory_is_not_published_at_its_path_again(tmp_path: Path) 
     assert [place.path for _, place in bench.publish(record, folders.PATH, beside="peers/x/").done] == ["peers/x/"]
 
 
+@pytest.mark.costly
 def test_replicas_that_spore_removes_or_replaces_leave_no_link_and_may_return(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     bench.replica()
@@ -212,6 +213,7 @@ def test_a_restored_directory_keeps_its_place(tmp_path: Path) -> None:
     assert (now.digest, now.inode, now.published, bench.withdrawn) == (record.digest, tree.mark, True, [])
 
 
+@pytest.mark.costly
 def test_the_inventory_finds_every_kind_of_copy_after_the_manifest_is_lost(tmp_path: Path) -> None:
     before, origin = Holder(tmp_path), Bench(tmp_path / "origin")
     records = [

@@ -244,6 +244,7 @@ def test_1000_saves_and_50_crashing_attempts_leave_the_good_save_within_the_boun
     assert len(holder.restorable()) == len(holder.trash.retired())
 
 
+@pytest.mark.costly
 def test_a_burst_displaces_only_itself(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(margins, "SNAPSHOTS_MAX", 5)
     hourly = [holder.drop(holder.save(HOUR_MS)) for _ in range(4)]

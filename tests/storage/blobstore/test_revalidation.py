@@ -95,6 +95,7 @@ def test_files_stay_valid_when_the_device_number_changes(tmp_path: Path, content
     assert (setup.bench.withdrawn, setup.recognised) == ([], [])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
 def test_a_restored_replica_is_replaced_by_a_newer_version_and_a_users_file_is_not(
     tmp_path: Path, content: bytes
@@ -167,6 +168,7 @@ def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
     assert setup.file.read_bytes() == other  # a user's file, so it is not quarantined
 
 
+@pytest.mark.costly
 def test_a_users_file_with_a_replicas_size_and_mtime_is_detected_in_the_background(tmp_path: Path) -> None:
     setup = Setup(tmp_path, LARGE)
     setup.replaced(some_bytes(len(LARGE), seed=3))
@@ -197,6 +199,7 @@ def test_an_ignored_file_stays_ignored_after_a_restore(tmp_path: Path) -> None:
     assert setup.blobstore.revalidator.sample_pending(10) == 0
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("path", [PATH, None], ids=["a named file", "a private version"])
 @pytest.mark.parametrize(
     ("becomes", "stays"),
@@ -229,6 +232,7 @@ def test_a_disk_that_fails_while_bytes_are_compared_withdraws_nothing(
     assert setup.bench.read(setup.record.digest) == LARGE
 
 
+@pytest.mark.costly
 @given(st.integers(0, 1 << 62), st.integers(1, 1 << 40), st.integers(0, 1 << 63))
 def test_mtimes_rounded_by_archivers_match_and_a_later_write_does_not(mtime_ns: int, size: int, inode: int) -> None:
     place = place_of(PATH, b"d" * 32, StatSignature(1, inode, size, mtime_ns))

@@ -70,6 +70,7 @@ def test_large_files_are_written_once(tmp_path: Path, monkeypatch: pytest.Monkey
     assert (sum(files.sizes) - size) // CHUNK_BYTES == (16 if parts_max == 1 else 0)
 
 
+@pytest.mark.costly
 def test_content_that_looks_like_a_header_is_stored_intact(tmp_path: Path) -> None:
     nested = LARGE[: CHUNK_BYTES - 1024] + header(Entry("x", 0o644, 1 << 40)) + b"rest"
     stored(Bench(tmp_path), tmp_path / "in", {"a.tar": nested, "b": LARGE})
@@ -122,6 +123,7 @@ def test_a_slow_write_of_the_last_chunks_is_awaited(tmp_path: Path) -> None:
     assert (accepted.digest, bench.read(accepted.digest)) == (hashed(content)[0], content)
 
 
+@pytest.mark.costly
 @settings(max_examples=40, derandomize=True, deadline=None)
 @given(st.text("aé/\n ", min_size=1, max_size=900), st.integers(0, 1 << 50), st.binary(max_size=600))
 def test_the_size_of_any_header_is_recognized(path: str, size: int, other: bytes) -> None:

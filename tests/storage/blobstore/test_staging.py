@@ -47,6 +47,7 @@ class CountingFiles(FileLayer):
         super().fdatasync(fd)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("punch", [FileLayer.punch, None])
 def test_zero_chunks_use_no_space_if_the_file_system_supports_holes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, punch: object
@@ -83,6 +84,7 @@ def test_chunks_come_in_any_order_and_make_the_artifact(tmp_path: Path) -> None:
     assert bench.read(record.digest) == BIG
 
 
+@pytest.mark.costly
 def test_wrong_chunks_lists_and_lengths_are_refused_and_leave_no_byte(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(BIG)
@@ -189,6 +191,7 @@ def test_a_hint_for_an_unwritten_chunk_is_ignored(tmp_path: Path) -> None:
     assert bench.blobstore.reserve(1, [OfferItem(record)]).missing == ((),)
 
 
+@pytest.mark.costly
 def test_marks_follow_a_sync_at_most_64_mib_apart(tmp_path: Path) -> None:
     content = bytes((MARK_CHUNKS + 6) * CHUNK_BYTES)
     counting = CountingFiles()
@@ -312,6 +315,7 @@ def test_a_rejected_offer_item_leaves_nothing_and_the_others_continue(tmp_path: 
     assert bench.space.state().reserved_bytes == 0
 
 
+@pytest.mark.costly
 def test_the_staging_limit_evicts_the_oldest_leftovers_and_refuses_nothing(tmp_path: Path) -> None:
     bench = Bench(tmp_path, staging_bytes_max=2 * len(BIG))
     records = [record_of(some_bytes(len(BIG), seed), f"model/{seed}") for seed in range(5)]
@@ -490,6 +494,7 @@ def test_a_node_over_its_cap_rejects_even_a_replica_that_would_fit(tmp_path: Pat
     assert "cannot be measured" in bench.blobstore.reserve(1, [OfferItem(record_of(b"x"))]).refused[0]
 
 
+@pytest.mark.costly
 @given(st.integers(1, 200), st.sets(st.integers(0, 199)))
 def test_a_map_reads_back_as_it_was_written(total: int, chosen: set[int]) -> None:
     marks = ChunkSet(total)
@@ -504,6 +509,7 @@ def test_a_map_reads_back_as_it_was_written(total: int, chosen: set[int]) -> Non
     assert sum(stripe.count for stripe in read.missing()) == total - marks.count
 
 
+@pytest.mark.costly
 @given(st.integers(0, 8 * 60), st.binary(max_size=80))
 def test_a_damaged_map_counts_as_no_map(bit: int, noise: bytes) -> None:
     size = 20 * CHUNK_BYTES

@@ -79,6 +79,7 @@ def test_a_dot_spore_that_is_a_symlink_is_rejected(tmp_path: Path) -> None:
         open_store(tmp_path / "files", "node-a", FileLayer())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_store_that_failed_to_open_at_any_call_opens_afterwards(tmp_path: Path, code: int) -> None:
     verbs = {"open", "write", "fsync", "fsync_dir", "mkdir", "pread"}

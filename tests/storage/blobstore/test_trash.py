@@ -182,6 +182,7 @@ def accepted_replicas(bench: Bench) -> int:
     raise AssertionError("the disk never filled up")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "limits",
     [CAPPED, DiskLimits(cap_percent=100, min_free_bytes=1_500 * KIB), DiskLimits(100, 0, max_bytes=2_100 * KIB)],

@@ -55,6 +55,7 @@ def temp_files(bench: Bench) -> list[Path]:
     return sorted(path for path in (bench.store.own / "folders").glob("draft-*") if path.is_dir())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(5))
 def test_chunks_in_any_order_from_several_threads_make_the_folder(tmp_path: Path, receiver: Bench, seed: int) -> None:
     record, archive = sent(tmp_path, FILES | LARGE)

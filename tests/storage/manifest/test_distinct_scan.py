@@ -13,6 +13,8 @@ from protocol.values import COPIES_ASKED, Batch, State
 from storage.manifest.manifest import Manifest
 from tests.support.core.cores import NOW, Bench, fleet, holding, only, place, record, rows_of
 
+pytestmark = pytest.mark.costly
+
 OLD_MS = NOW - 3_600_000
 NUMBERS = range(1, 401)
 GAMES = {number: record(f"game/spot/{number:03}", number, "spot", OLD_MS + number) for number in NUMBERS}
@@ -55,7 +57,6 @@ def first_sweep(tmp_path, monkeypatch):
     return lambda change, holder="alpha": asyncio.run(run(change, holder))
 
 
-@pytest.mark.costly
 def test_an_ordinary_record_is_omitted(first_sweep):
     _, read = first_sweep(Batch())
     assert GAMES[ODD].name not in read

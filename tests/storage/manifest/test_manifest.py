@@ -147,6 +147,7 @@ def test_a_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.M
         assert connection.execute("SELECT x FROM extra").fetchall() == [(1,)]
 
 
+@pytest.mark.costly
 def test_the_manifest_of_an_earlier_release_keeps_its_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     live = [record(f"model/{number:03}", number) for number in range(300)]
     gone = record("model/gone", 7, state=State.DELETED, meta=(("bytes", "00"),))
@@ -242,6 +243,7 @@ def unclean(path: Path) -> None:
         connection.execute("UPDATE facts SET value = '0' WHERE key = 'clean'")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("start", [0, 64 << 10], ids=["from its first byte", "in the middle"])
 def test_a_damaged_manifest_is_refused_with_the_way_to_rebuild_it(tmp_path: Path, start: int) -> None:
     path = tmp_path / "manifest.db"

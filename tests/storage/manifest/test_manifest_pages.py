@@ -16,6 +16,7 @@ from tests.support.components.net import run
 RECORDS = tuple(Record(f"game/a/{number}", number + 1, "a", b"d" * 32, b"b" * 32, 1) for number in range(100))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("page_bytes", [4096, file.PAGE_BYTES])
 @pytest.mark.parametrize("state", ["stopped", "killed"])
 @pytest.mark.parametrize("lost", ["first block", "schema"])

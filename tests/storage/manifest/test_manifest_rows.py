@@ -142,6 +142,7 @@ def test_a_cancelled_apply_leaves_no_transaction_behind(tmp_path: Path) -> None:
     with_manifest(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_many_tasks_apply_at_once_without_mixing_their_transactions(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
         bad = of(record("model/bad", digest=b""))

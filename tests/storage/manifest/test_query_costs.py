@@ -12,6 +12,7 @@ from tests.support.core.cores import place, record
 COUNT = 1_000
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("query", "arguments"), [("siblings", ()), ("held_databases", ()), ("users_places", ("", 9))])
 def test_a_query_takes_fewer_steps_than_there_are_replicas(tmp_path, query, arguments):
     records = tuple(record(f"game/{number}", number) for number in range(COUNT))

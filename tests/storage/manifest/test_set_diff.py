@@ -8,6 +8,8 @@ from hashlib import sha256
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+
 from protocol.sketch.fingerprints import cluster_key, record_fingerprint
 from protocol.values import NO_DIGEST, Batch, Record, Rows
 from storage.manifest import set_diff
@@ -15,6 +17,8 @@ from storage.manifest.manifest import Manifest
 from storage.manifest.rows import Row
 from storage.manifest.set_diff import SEARCHED_AT_ONCE, SetDiff
 from tests.support.disks.manifests import of, record, with_manifest
+
+pytestmark = pytest.mark.costly
 
 STEPS_PER_ROW_MAX = 200  # instructions of SQLite's virtual machine; a scan of the table for each row takes thousands
 

@@ -3,6 +3,8 @@
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from protocol.replication.expiry import OLDEST
 from storage.manifest.lookups import ManifestReader
 from storage.manifest.migrations import migrate
@@ -24,5 +26,6 @@ def steps_among(count: int) -> int:
     return len(steps)
 
 
+@pytest.mark.costly
 def test_only_the_expired_records_are_read() -> None:
     assert steps_among(2_000) == steps_among(20)

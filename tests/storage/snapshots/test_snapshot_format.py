@@ -17,6 +17,8 @@ from storage.snapshots.entries import Entry, InvalidSnapshotError
 from storage.snapshots.index import Index, Part, parse_index
 from storage.snapshots.listing import Listing, joined
 
+pytestmark = pytest.mark.costly
+
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text("fdl/.\0a", max_size=4),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text("a", max_size=1), inner, max_size=1),
@@ -48,7 +50,6 @@ def test_layers_always_add_up_to_the_listing(seed: int, monkeypatch: pytest.Monk
     assert 2 <= max(depths) <= 4
 
 
-@pytest.mark.costly
 @settings(max_examples=150, derandomize=True, deadline=None, database=None)
 @given(st.integers(0, 15), JSON)
 def test_a_garbled_field_is_accepted_or_rejected_but_never_crashes(position: int, value: Any) -> None:

@@ -241,6 +241,7 @@ def test_many_restarts_do_not_pile_up_segments(tmp_path: Path) -> None:
     wal.close()
 
 
+@pytest.mark.costly
 def test_one_step_of_compaction_copies_a_bounded_amount(tmp_path: Path) -> None:
     written: list[int] = []
 

@@ -314,6 +314,7 @@ def test_unsynced_writes_of_a_killed_process_are_synced_at_startup(tmp_path: Pat
     wal.close()
 
 
+@pytest.mark.costly
 def test_the_next_entry_is_found_at_any_offset_after_a_mebibyte_of_damage(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     folder.mkdir()

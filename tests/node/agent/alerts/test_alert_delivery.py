@@ -69,6 +69,7 @@ def test_a_webhook_gets_json_at_exactly_its_url() -> None:
     assert webhook.requests == [(f"/{SECRET}?sig=a%2Fb", "application/json", b"{}")]
 
 
+@pytest.mark.costly
 def test_a_refusal_names_only_its_status_and_a_redirect_is_not_followed() -> None:
     with Webhook() as webhook:
         webhook.refusals += [(429, {"Retry-After": "7"}), (503, {"Retry-After": "soon"})]

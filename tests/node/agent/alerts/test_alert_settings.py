@@ -43,6 +43,7 @@ def test_a_mistake_is_refused_without_quoting_it(text: str) -> None:
     assert "s3cr3t" not in str(refusal.value)
 
 
+@pytest.mark.costly
 def test_any_text_is_parsed_or_refused() -> None:
     random = Random(1)
     words = ("to", "not_saving_after", ": ", "\n", " ", URL, "/s3cr3t", "5m", "[", "{", "'", "!", "&", "\0", "é", "#")

@@ -50,6 +50,7 @@ def test_content_of_every_size_arrives_unchanged(tmp_path: Path, size: int) -> N
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_pipelined_puts_are_each_answered_with_their_own_id(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         talk = await world.talk()
@@ -81,6 +82,7 @@ def test_requests_in_flight_are_bounded(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_buffered_content_is_bounded(tmp_path: Path) -> None:
     fitting = CONTENT_BYTES_MAX // INLINE_BYTES_MAX
 
@@ -376,6 +378,7 @@ def test_a_disconnect_cancels_pending_requests(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 def test_a_disconnect_is_noticed_while_reading_is_paused(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         world.api.gate.clear()

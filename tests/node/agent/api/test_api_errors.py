@@ -83,6 +83,7 @@ def test_a_put_whose_length_is_unknown_ends_the_connection(tmp_path: Path, size:
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_raise_only_bad_request_errors(line: bytes) -> None:
     with suppress(BadRequestError):

@@ -69,6 +69,7 @@ def test_a_wal_entry_that_only_names_a_deleted_file_is_no_copy(tmp_path: Path) -
     assert (row["copies"], row["lost"]) == (0, True)
 
 
+@pytest.mark.costly
 def test_a_version_without_holders_counts_as_lost_only_after_a_grace_period(tmp_path: Path) -> None:
     """It does not count as lost while its origin reports a backlog."""
     alpha = Bench().boot().connect("beta", "gamma")

@@ -82,6 +82,7 @@ def passed_file(bench: Bench, path: Path, **more: Any) -> tuple[Accepted, list[i
         return passed(bench.blobstore.accept_stream, len(LARGE), passable(len(LARGE)), pieces, **more)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reflinks", [False, True])
 def test_a_passed_file_gets_a_private_copy(tmp_path: Path, reflinks: bool) -> None:
     bench = Bench(tmp_path, disk := Disk(reflinks))
@@ -138,6 +139,7 @@ def test_a_put_that_breaks_the_rules_ends_its_connection(tmp_path: Path, files: 
     run(tmp_path, body)
 
 
+@pytest.mark.costly
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.lists(st.lists(st.integers(-1, 9) | st.none(), min_size=1, max_size=3) | st.just("ab"), max_size=2))
 def test_accepted_spans_are_in_order_and_leave_the_last_byte_to_the_client(files: list[Any]) -> None:

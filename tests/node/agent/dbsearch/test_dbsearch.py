@@ -134,6 +134,7 @@ def test_row_counts_are_cached_and_failures_are_not(tmp_path: Path) -> None:
     assert asyncio.run(copies.look([DIGEST], question, 60)) == [QueryResult("done", False, 1)]
 
 
+@pytest.mark.costly
 def test_any_message_from_a_peer_is_parsed_or_refused(tmp_path: Path) -> None:
     copies = copies_of(database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",)))
     good = {"table": "games", "column": "id", "key": "x", "digests": [DIGEST.hex()], "seconds": 60}

@@ -51,6 +51,7 @@ async def post(node: Node, body: bytes) -> tuple[int, dict[str, Any]]:
     return answer.status, json.loads(answer.body)
 
 
+@pytest.mark.costly
 def test_a_token_and_an_empty_folder_become_a_member_that_holds_sessions(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -70,6 +71,7 @@ def test_a_token_and_an_empty_folder_become_a_member_that_holds_sessions(a: Iden
     run(story)
 
 
+@pytest.mark.costly
 def test_an_ephemeral_token_admits_an_unlisted_machine(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -81,6 +83,7 @@ def test_an_ephemeral_token_admits_an_unlisted_machine(a: Identity, tmp_path: Pa
     run(story)
 
 
+@pytest.mark.costly
 def test_the_next_address_of_a_token_is_tried_when_one_is_dead(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -95,6 +98,7 @@ def test_the_next_address_of_a_token_is_tried_when_one_is_dead(a: Identity, tmp_
     run(story)
 
 
+@pytest.mark.costly
 def test_a_refused_join_takes_no_use_of_its_token(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -160,6 +164,7 @@ def test_local_problems_are_reported_before_anything_is_sent(a: Identity, tmp_pa
     run(story)
 
 
+@pytest.mark.costly
 def test_a_join_cut_short_can_be_repeated_without_another_use(
     a: Identity, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +197,7 @@ def test_a_different_existing_hosts_file_is_backed_up(a: Identity, tmp_path: Pat
     run(story)
 
 
+@pytest.mark.costly
 def test_a_revoked_node_that_rejoins_is_admitted(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -264,6 +270,7 @@ def test_a_man_in_the_middle_who_shows_the_real_authority_never_sees_the_secret(
     run(story)
 
 
+@pytest.mark.costly
 def test_another_member_of_the_cluster_is_not_the_issuer_and_never_sees_the_secret(a: Identity, tmp_path: Path) -> None:
     async def story() -> None:
         async with Node(a) as issuer:
@@ -427,6 +434,7 @@ def test_a_damaged_token_store_grants_nothing_and_is_reported(a: Identity, tmp_p
     run(story)
 
 
+@pytest.mark.costly
 def test_an_issuer_whose_disk_fails_says_so_and_takes_no_use_of_the_token(a: Identity, tmp_path: Path) -> None:
     def fail() -> bytes:
         raise OSError(5, "Input/output error")

@@ -165,6 +165,7 @@ def a(tmp_path: Path) -> Identity:
     return issuer_identity(tmp_path / "a")
 
 
+@pytest.mark.costly
 def test_a_join_into_a_folder_with_a_manifest_forgets_its_rows(a: Identity, tmp_path: Path) -> None:
     folder = tmp_path / "b"
     folder.mkdir()

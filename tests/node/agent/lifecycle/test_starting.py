@@ -32,6 +32,7 @@ def asked(folder: Path, *words: str) -> Result:
     return CliRunner().invoke(spore, [*words, "--dir", str(folder)])
 
 
+@pytest.mark.costly
 def test_commands_show_the_phase_and_progress_of_a_starting_agent(folder: Path, starting: Starting) -> None:
     starting.phase = lambda: ("reading its log", 0.43)
     while "log" not in starting_at(folder):

@@ -136,6 +136,7 @@ print(before - psutil.Process().memory_info().rss)
 """
 
 
+@pytest.mark.costly
 def test_freed_buffers_between_live_ones_return_to_the_kernel() -> None:
     assert periodic.trim_heap in periodic.PERMANENT_TASKS
     assert int(subprocess.check_output([sys.executable, "-c", FRAGMENTS_THE_HEAP])) > 10_000_000

@@ -155,6 +155,7 @@ def test_a_gcp_change_between_two_polls_is_not_missed(gcp: tuple[GcpService, Gcp
     assert source.poll().notice is not None
 
 
+@pytest.mark.costly
 def test_a_repeated_gcp_notice_keeps_its_deadline(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     service.put(PREEMPTED, "TRUE")
@@ -164,6 +165,7 @@ def test_a_repeated_gcp_notice_keeps_its_deadline(gcp: tuple[GcpService, Gcp]) -
     assert source.poll().notice == first
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("is_system_up", "waited", "seconds"), [(True, 11, 150), (True, 2, 30), (False, 11, 30)])
 def test_a_gcp_notice_that_no_shutdown_follows_is_the_longer_one(gcp, is_system_up, waited, seconds) -> None:
     service, source = gcp
@@ -183,6 +185,7 @@ def test_the_longer_gcp_notice_can_be_stated(gcp: tuple[GcpService, Gcp]) -> Non
     assert source.poll().notice.at == NOON + 150
 
 
+@pytest.mark.costly
 def test_a_gcp_poll_without_a_change_returns_no_notice(gcp: tuple[GcpService, Gcp]) -> None:
     _, source = gcp
     source.poll()
@@ -280,6 +283,7 @@ def test_an_azure_event_without_a_time_gets_thirty_seconds(azure: tuple[AzureSer
     assert first == source.poll().notice == PreemptionNotice(NOON + 30, first.why if first else "")
 
 
+@pytest.mark.costly
 def test_the_first_azure_request_has_a_long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """It switches the service on, and may take two minutes."""
     monkeypatch.setattr("node.agent.preemption.azure.ASK_SECONDS_MAX", 0.3)

@@ -21,6 +21,8 @@ from protocol.values import Batch, Holding, Rows
 from tests.support.clusters.agents import ROUTING
 from tests.support.disks.blobstores import record_of
 
+pytestmark = pytest.mark.costly
+
 CONTENT = b"an index"
 RECORD = record_of(CONTENT)
 

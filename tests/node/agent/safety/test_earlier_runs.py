@@ -184,6 +184,7 @@ def test_a_label_shows_that_an_ended_rental_used_the_system_disk(tmp_path: Path,
     assert bool(asyncio.run(earlier_runs.earlier_runs(agent, [], (), {}))) != is_alive
 
 
+@pytest.mark.costly
 def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> None:
     folder = volume / "a/b/first"
     folder.mkdir(parents=True)

@@ -36,6 +36,7 @@ def read(content: bytes) -> list[str]:
     return [line for line in lines_of(content, "the file") if line]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(3))
 def test_a_file_in_one_encoding_is_read_exactly(seed: int) -> None:
     random = Random(seed)

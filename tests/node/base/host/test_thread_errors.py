@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.paths import ROOT
 
 SCRIPT = """
@@ -26,6 +28,7 @@ atexit.register(lambda: (exiting.set(), late.join(), print("ended")))
 """
 
 
+@pytest.mark.costly
 def test_only_a_daemon_thread_that_fails_at_exit_is_silent() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "ended\n")

@@ -99,6 +99,7 @@ def body(bench: Bench, told: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(whole())
 
 
+@pytest.mark.costly
 def test_a_writer_that_checks_for_space_never_finds_the_wal_full(bench: Bench) -> None:
     async def told() -> None:
         made = []
@@ -162,6 +163,7 @@ def test_a_space_check_compacts_a_wal_that_is_full_of_released_entries(tmp_path:
         bench.wal.close()
 
 
+@pytest.mark.costly
 def test_failed_entries_use_no_space(bench: Bench) -> None:
     async def told() -> None:
         bench.rows.problem = OSError(5, "Input/output error")
@@ -184,6 +186,7 @@ class Reads(FileLayer):
         return super().pread(fd, size_bytes, offset)
 
 
+@pytest.mark.costly
 def test_the_oldest_entries_are_cached_and_the_rest_is_read_ahead(tmp_path: Path) -> None:
     size, files = 10_000, Reads()
     fitting = RECENT_BYTES_MAX // size

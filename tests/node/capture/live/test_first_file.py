@@ -24,6 +24,8 @@ from storage.segments.format import SQLITE, SegmentError
 from tests.support.components.live_files import MemoryStore, Program, Replicator, dump_of, program
 from tests.support.core.cores import NOW, Bench, commits, record
 
+pytestmark = pytest.mark.costly
+
 STREAM, EPOCH = "game/beta/games/live.db", "0" * 16
 PART_BYTES = 256 << 10
 FILL = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 500) "

@@ -120,6 +120,7 @@ def crash(*_, **__):
     raise SnapshotStoppedError("killed")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("private", [(marks.MODE, 0o600), ("umask", "077")])
 def test_a_replica_and_its_wal_become_private_with_the_original(holder, private):
     holder.reader.run(WAL)
@@ -165,6 +166,7 @@ def test_readers_in_wal_mode_get_every_update_and_scans_keep_their_snapshot(hold
     assert os.listdir(holder.path.parent) == ["live.db"]
 
 
+@pytest.mark.costly
 def test_the_wal_is_deleted_if_the_last_reader_leaves_during_an_update(holder, monkeypatch):
     finish = transactions.WalTransaction.finish
 
@@ -230,6 +232,7 @@ def test_an_update_reads_only_the_changed_pages(holder, monkeypatch, reading):
     assert holder.is_current()
 
 
+@pytest.mark.costly
 def test_a_copy_that_begins_during_an_update_is_sound(holder, monkeypatch, tmp_path):
     commit = transactions.JournalTransaction.commit
     copies = []
@@ -250,6 +253,7 @@ def test_a_copy_that_begins_during_an_update_is_sound(holder, monkeypatch, tmp_p
     assert dump_of(tmp_path / "copy.db") == holder.writer.run("dump")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("edit", [EDIT, "ALTER TABLE games ADD winner", "PRAGMA user_version=2"])
 @pytest.mark.parametrize("reading", ["SELECT 1", WAL, f"{WAL}; {SCAN}"])
 def test_an_edited_file_is_neither_updated_nor_removed(holder, reading, edit):
@@ -263,6 +267,7 @@ def test_an_edited_file_is_neither_updated_nor_removed(holder, reading, edit):
     assert holder.reader.run("dump") == theirs
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("upkeep", ["ANALYZE", "CREATE TABLE scratch(x); DROP TABLE scratch", "ANALYZE; VACUUM"])
 @pytest.mark.parametrize("reading", ["SELECT 1", WAL])
 def test_a_write_that_changes_no_data_is_no_edit(holder, reading, upkeep):
@@ -272,6 +277,7 @@ def test_a_write_that_changes_no_data_is_no_edit(holder, reading, upkeep):
     assert holder.is_current(0)
 
 
+@pytest.mark.costly
 def test_an_open_transaction_is_no_edit_but_keeps_the_file_from_being_removed(holder):
     holder.reader.run(f"{WAL}; BEGIN IMMEDIATE")
     assert holder.files.recognizes(PATH)
@@ -280,6 +286,7 @@ def test_an_open_transaction_is_no_edit_but_keeps_the_file_from_being_removed(ho
     assert holder.files.remove(STREAM, to_trash=False) is NoUpdate.CHANGED_BY_USER
 
 
+@pytest.mark.costly
 def test_an_update_waits_a_while_for_a_program_that_takes_no_locks(holder, monkeypatch):
     with holder.path.open("rb"):
         assert holder.update() is NoUpdate.IN_USE
@@ -287,6 +294,7 @@ def test_an_update_waits_a_while_for_a_program_that_takes_no_locks(holder, monke
         assert holder.update() == holder.path
 
 
+@pytest.mark.costly
 def test_a_users_hard_link_keeps_its_rows(holder, tmp_path):
     (tmp_path / "frozen.db").hardlink_to(holder.path)
     before = holder.writer.run("dump")
@@ -295,6 +303,7 @@ def test_a_users_hard_link_keeps_its_rows(holder, tmp_path):
     assert dump_of(tmp_path / "frozen.db") == before
 
 
+@pytest.mark.costly
 def test_a_rolled_back_transaction_is_no_edit(holder):
     holder.reader.run(f"{WAL}; PRAGMA cache_size=5; BEGIN; {fill(300)}")
     assert holder.update() is NoUpdate.IN_USE
@@ -303,6 +312,7 @@ def test_a_rolled_back_transaction_is_no_edit(holder):
     assert holder.is_current(0)
 
 
+@pytest.mark.costly
 def test_a_commit_during_our_checkpoint_is_not_overwritten(holder, monkeypatch):
     holder.reader.run(WAL)
     unlock = transactions.locks.unlock
@@ -319,6 +329,7 @@ def test_a_commit_during_our_checkpoint_is_not_overwritten(holder, monkeypatch):
     assert [holder.reader.run("dump")] == theirs
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("reading", "step"),
     [
@@ -349,6 +360,7 @@ def test_a_commit_after_an_interrupted_update_makes_the_file_the_users(holder, m
     assert holder.reader.run("dump") == (theirs or holder.writer.run("dump"))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("updating", [False, True])
 @pytest.mark.parametrize("edited", [False, True])
 def test_the_note_of_an_earlier_release_still_identifies_its_file(holder, updating, edited):
@@ -364,6 +376,7 @@ def test_the_note_of_an_earlier_release_still_identifies_its_file(holder, updati
     assert holder.reader.run("dump") == (theirs or holder.writer.run("dump"))
 
 
+@pytest.mark.costly
 def test_a_file_without_a_note_is_recognized_by_its_data(holder):
     (file,) = holder.blobstore.store.own.glob("live/*.json")
     file.unlink()
@@ -374,6 +387,7 @@ def test_a_file_without_a_note_is_recognized_by_its_data(holder):
     assert holder.is_current(0)
 
 
+@pytest.mark.costly
 def test_a_deleted_file_is_reported_once_and_its_leftover_wal_does_not_block_the_next(holder):
     holder.reader.run(f"{WAL}; {SCAN}")
     holder.update()
@@ -386,6 +400,7 @@ def test_a_deleted_file_is_reported_once_and_its_leftover_wal_does_not_block_the
     assert [note.hlc for note in holder.deleted] == [had]
 
 
+@pytest.mark.costly
 def test_another_page_size_waits_until_the_file_is_closed(holder):
     holder.reader.run(WAL)
     assert holder.update("PRAGMA journal_mode=DELETE; PRAGMA page_size=1024; VACUUM") is NoUpdate.IN_USE
@@ -394,6 +409,7 @@ def test_another_page_size_waits_until_the_file_is_closed(holder):
     assert holder.is_current()
 
 
+@pytest.mark.costly
 def test_a_migrated_file_in_a_replicas_directory_is_set_aside_once_it_is_closed(holder, monkeypatch, tmp_path):
     monkeypatch.setattr(occupied_paths, "KEPT_SECONDS_MAX", -1)
     holder.fleet = Fleet("test", kinds=(Kind("game", namespace="node", replicas="peers"),))
@@ -408,6 +424,7 @@ def test_a_migrated_file_in_a_replicas_directory_is_set_aside_once_it_is_closed(
     assert dump_of(tmp_path / "aside.db") == theirs
 
 
+@pytest.mark.costly
 def test_a_commit_just_before_an_update_is_not_overwritten(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     assembled, theirs = replica_files.content_of, []
 
@@ -422,6 +439,7 @@ def test_a_commit_just_before_an_update_is_not_overwritten(holder: Holder, monke
     assert [dump_of(holder.path)] == theirs
 
 
+@pytest.mark.costly
 def test_a_search_keeps_its_lock_while_updates_are_tried(holder: Holder) -> None:
     with open_snapshot(holder.blobstore, holder.records(), lambda: holder.path, lambda: False) as search:
         rows = search.execute("SELECT id FROM games")
@@ -432,6 +450,7 @@ def test_a_search_keeps_its_lock_while_updates_are_tried(holder: Holder) -> None
     assert holder.update() == holder.path
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reason", list(NoUpdate))
 def test_a_search_reads_a_copy_if_the_replica_was_not_updated(holder: Holder, reason: NoUpdate) -> None:
     with open_snapshot(holder.blobstore, holder.records(), lambda: reason, lambda: False) as search:
@@ -440,6 +459,7 @@ def test_a_search_reads_a_copy_if_the_replica_was_not_updated(holder: Holder, re
         assert search.execute("SELECT id FROM games").fetchone() is not None
 
 
+@pytest.mark.costly
 def test_an_update_that_waits_during_a_removal_still_excludes_later_ones(holder: Holder) -> None:
     awaited = holder.files._lock_of(STREAM)
     holder.files.remove(STREAM, to_trash=False)
@@ -481,6 +501,7 @@ def test_a_log_grows_in_place_until_it_is_rotated(tmp_path, monkeypatch, rotated
         assert reader.read() == b"one\ntwo\n"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("seconds", "reason"), [(None, "deleted"), (60, "expired"), (10**11, "deleted")])
 def test_an_expired_replica_stays_in_the_trash_as_long_as_other_expired_content(holder, seconds, reason):
     reasons = []
@@ -520,6 +541,7 @@ def lock_from_another_host(holder, *ranges, is_reader=False):
     return file
 
 
+@pytest.mark.costly
 def test_with_locks_a_shared_replica_is_updated_in_place(shared):
     shared.reader.run("dump")
     assert shared.update() == shared.path
@@ -527,6 +549,7 @@ def test_with_locks_a_shared_replica_is_updated_in_place(shared):
     assert replaced_files(shared) == []
 
 
+@pytest.mark.costly
 def test_without_locks_no_update_writes_to_a_file_that_a_program_reads(lockless):
     with lockless.path.open("rb") as reader:
         before = reader.read()
@@ -537,6 +560,7 @@ def test_without_locks_no_update_writes_to_a_file_that_a_program_reads(lockless)
     assert os.listdir(lockless.path.parent) == ["live.db"]
 
 
+@pytest.mark.costly
 def test_a_scan_does_not_delay_a_replacement(lockless):
     lockless.reader.run(SCAN)
     before = lockless.writer.run("dump")
@@ -545,6 +569,7 @@ def test_a_scan_does_not_delay_a_replacement(lockless):
     assert lockless.is_current()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("use", [f"BEGIN; {EDIT}", WAL], ids=["writing", "wal"])
 def test_a_replica_to_which_a_program_could_still_commit_is_not_replaced(lockless, use):
     lockless.reader.run(use)
@@ -555,12 +580,14 @@ def test_a_replica_to_which_a_program_could_still_commit_is_not_replaced(lockles
     assert lockless.is_current()
 
 
+@pytest.mark.costly
 def test_a_transaction_whose_locks_are_invisible_prevents_a_replacement(lockless, monkeypatch):
     monkeypatch.setattr(locks, "holder", lambda fd, lock: (fcntl.F_UNLCK, 0))
     lockless.reader.run(f"BEGIN; {EDIT}")
     assert lockless.update() is NoUpdate.IN_USE
 
 
+@pytest.mark.costly
 def test_an_invisible_connection_cannot_commit_to_the_new_files_wal(lockless, monkeypatch):
     monkeypatch.setattr(locks, "holder", lambda fd, lock: (fcntl.F_UNLCK, 0))
     lockless.reader.run(WAL)
@@ -569,6 +596,7 @@ def test_an_invisible_connection_cannot_commit_to_the_new_files_wal(lockless, mo
     assert dump_of(lockless.path, "wal") == lockless.writer.run("dump")
 
 
+@pytest.mark.costly
 def test_a_replica_that_was_unlocked_after_a_node_had_gone_is_not_replaced(shared):
     shared.files.replacements.suspect([STREAM])
     shared.files.needing_attention()
@@ -576,6 +604,7 @@ def test_a_replica_that_was_unlocked_after_a_node_had_gone_is_not_replaced(share
         assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
 
 
+@pytest.mark.costly
 def test_an_edit_during_the_copy_is_not_replaced(lockless, monkeypatch):
     dumps = []
     write_runs = plain_file.write_runs
@@ -586,6 +615,7 @@ def test_an_edit_during_the_copy_is_not_replaced(lockless, monkeypatch):
     assert [dump_of(lockless.path)] == dumps
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("step", ["move_into_place", "fsync_folder"])
 def test_either_file_is_ours_after_a_crash_in_a_replacement(lockless, monkeypatch, step):
     with monkeypatch.context() as patch, pytest.raises(SnapshotStoppedError):  # noqa: PT012
@@ -597,6 +627,7 @@ def test_either_file_is_ours_after_a_crash_in_a_replacement(lockless, monkeypatc
     assert lockless.is_current()
 
 
+@pytest.mark.costly
 def test_replacements_pause_by_their_size_and_old_files_are_deleted_later(lockless, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: clock.now, time=lambda: clock.now, now=1000.0)
     monkeypatch.setattr(replacements, "time", clock)
@@ -617,6 +648,7 @@ def test_replacements_pause_by_their_size_and_old_files_are_deleted_later(lockle
     assert replaced_files(lockless) == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_reader", [True, False])
 def test_a_replica_is_replaced_under_a_lock_only_after_a_node_has_gone(shared, is_reader):
     with lock_from_another_host(shared, locks.SHARED, is_reader=is_reader):
@@ -628,6 +660,7 @@ def test_a_replica_is_replaced_under_a_lock_only_after_a_node_has_gone(shared, i
         assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
 
 
+@pytest.mark.costly
 def test_a_live_program_keeps_its_file_after_a_node_has_gone(shared):
     shared.files.replacements.suspect([STREAM])
     shared.reader.run(SCAN)
@@ -637,6 +670,7 @@ def test_a_live_program_keeps_its_file_after_a_node_has_gone(shared):
         assert [shared.update(), shared.update()] == [NoUpdate.IN_USE] * 2
 
 
+@pytest.mark.costly
 def test_a_dead_hosts_half_update_is_replaced_with_its_journal(shared, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(SnapshotStoppedError):  # noqa: PT012
         patch.setattr(transactions, "_recover", lambda path: True)
@@ -651,6 +685,7 @@ def test_a_dead_hosts_half_update_is_replaced_with_its_journal(shared, monkeypat
         assert shared.is_current()
 
 
+@pytest.mark.costly
 def test_a_dead_hosts_lock_does_not_keep_a_deleted_replica(shared):
     shared.files.replacements.suspect([STREAM])
     with lock_from_another_host(shared, locks.SHARED, is_reader=True):
@@ -659,6 +694,7 @@ def test_a_dead_hosts_lock_does_not_keep_a_deleted_replica(shared):
     assert not shared.path.exists()
 
 
+@pytest.mark.costly
 def test_a_node_that_has_lost_its_lock_replaces_nothing(lockless, monkeypatch):
     monkeypatch.setattr(member_locks, "WAIT_SECONDS_MAX", 0)
     monkeypatch.setattr(member_locks, "ABANDONED_SECONDS", 0)

@@ -93,6 +93,7 @@ def test_routine_rewrites_keep_four_snapshots_and_do_not_displace_a_replaced_tin
     assert history.snapshots[5:] == [before]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("erases", [0, 1])
 @pytest.mark.parametrize("rows", ["id % 2", "id % 200 < 120"])
 @pytest.mark.parametrize("table", ["", "WITHOUT ROWID"])
@@ -115,6 +116,7 @@ def test_the_count_of_cells_survives_a_restart_and_follows_a_truncation(history)
         assert ("cells", 20) in history.run("DELETE FROM games WHERE id > 10; VACUUM").meta
 
 
+@pytest.mark.costly
 def test_growth_with_an_index_of_random_keys_does_not_displace_a_rewrite(history):
     before = history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(500)}")
     history.run(f"UPDATE games SET moves = randomblob(100); {fill(1)}")
@@ -140,6 +142,7 @@ def test_repeated_replacements_are_warnings_and_do_not_flood_the_log(history):
     assert ["not logged" in report.message for report in reports] == [False, False, False, True]
 
 
+@pytest.mark.costly
 def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
     history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(1000)}")
     history.run(fill(300))

@@ -54,6 +54,7 @@ def test_a_log_is_sent_once_up_to_its_last_line_and_again_where_it_was_rewritten
         assert append(log, b"") == content
 
 
+@pytest.mark.costly
 def test_compaction_bounds_the_parts_and_lost_ones_are_read_again(log: Replicator) -> None:
     most = 0
     with (log.folder / "train.log").open("ab", buffering=0) as file:
@@ -76,6 +77,7 @@ def test_compaction_bounds_the_parts_and_lost_ones_are_read_again(log: Replicato
         assert append(restarted, b"") == whole
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("appended", [True, False])
 def test_pages_are_written_at_most_five_times_on_average(appended: bool) -> None:
     """A model of a file with pages of 64 KiB, to which each commit appends a page, or in which it replaces some."""
@@ -115,6 +117,7 @@ def segment(tmp_path_factory: pytest.TempPathFactory) -> bytes:
         return copy.store.blobs[copy.digests[0]]
 
 
+@pytest.mark.costly
 @seed(38)
 @settings(max_examples=150, database=None)
 @given(st.integers(1, 200) | st.integers(1, 8_000), st.binary(max_size=3), st.integers(0, 3))

@@ -96,6 +96,7 @@ def test_a_large_database_opened_during_hashing_leaves_no_hard_link(
     assert node.bench.blobstore.held() == ()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("in_use", [False, True])
 def test_the_content_of_a_recreated_database_is_kept(node: Node, in_use: bool) -> None:
     for games in (2, 1):
@@ -111,6 +112,7 @@ def test_the_content_of_a_recreated_database_is_kept(node: Node, in_use: bool) -
     assert any(report.event == "begun_anew" for report in node.reports)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_the_commits_of_a_killed_program_are_ingested(node: Node, tmp_path: Path, journal: str) -> None:
     with writing(node.root / STUDY, journal) as writer:
@@ -127,6 +129,7 @@ def test_the_commits_of_a_killed_program_are_ingested(node: Node, tmp_path: Path
     }
 
 
+@pytest.mark.costly
 def test_a_commit_that_is_only_in_the_wal_is_detected(node: Node, tmp_path: Path) -> None:
     with writing(node.root / STUDY, "wal") as writer:
         writer.tell("play")
@@ -142,6 +145,7 @@ def test_a_commit_that_is_only_in_the_wal_is_detected(node: Node, tmp_path: Path
             assert games_put(node, tmp_path) == 2
 
 
+@pytest.mark.costly
 def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An attempt during the transaction finds nothing new, and must not count as this interval's snapshot."""
     node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.SnapshotScheduler._copy_if_changed
@@ -162,6 +166,7 @@ def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, mo
         node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
 
 
+@pytest.mark.costly
 def test_a_whole_copy_ends_once_a_stream_replaces_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The database would otherwise be sent twice."""
     is_stopped: list[bool] = []
@@ -181,6 +186,7 @@ def test_a_whole_copy_ends_once_a_stream_replaces_it(node: Node, monkeypatch: py
     assert is_stopped == [False, True]
 
 
+@pytest.mark.costly
 def test_a_database_whose_follower_has_just_ended_gets_another(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A whole copy of a recreated database would not be compared with the stream's rows."""
     offers: list[object] = []
@@ -193,6 +199,7 @@ def test_a_database_whose_follower_has_just_ended_gets_another(node: Node, monke
     assert NAME not in node.puts
 
 
+@pytest.mark.costly
 def test_a_database_is_forgotten_when_its_directory_is_moved(node: Node) -> None:
     """Its snapshots would keep failing, and the node would never be safe."""
     moved = node.root / "runs/run1"
@@ -220,6 +227,7 @@ def test_no_snapshot_begins_while_all_threads_have_slow_databases() -> None:
     assert scheduler.fill_threads(due=slow, running=[]) == slow[:1]
 
 
+@pytest.mark.costly
 def test_commits_that_cannot_be_copied_before_a_shutdown_are_reported(node: Node) -> None:
     def is_reported() -> bool:
         assert node.ingestor is not None
@@ -236,6 +244,7 @@ def test_commits_that_cannot_be_copied_before_a_shutdown_are_reported(node: Node
     assert re.match(r"commits since \d\d:\d\d:\d\d are not saved", node.troubles[NAME])
 
 
+@pytest.mark.costly
 def test_a_removed_database_begins_a_stream_only_after_its_next_commit(node: Node) -> None:
     node.live()
     with writing(node.root / STUDY, "wal") as writer:
@@ -252,6 +261,7 @@ def test_a_removed_database_begins_a_stream_only_after_its_next_commit(node: Nod
         assert asyncio.run(databases.should_stream(STUDY, has_stream=False))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_stream", [True, False], ids=["ended stream", "deleted stream"])
 def test_an_idle_database_is_copied_again_if_its_stream_had_replaced_the_last_copy(
     node: Node, monkeypatch: pytest.MonkeyPatch, has_stream: bool

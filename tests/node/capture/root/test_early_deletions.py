@@ -55,6 +55,7 @@ def test_a_directory_that_is_read_during_its_deletion_does_not_return(bench):
     assert not returns_after_slow_deletion(bench)
 
 
+@pytest.mark.costly
 def test_a_directory_that_is_read_during_its_deletion_does_not_return_to_a_replicas_directory(bench):
     bench.store.replica_folders = ("checkpoints/",)
     returns = returns_after_slow_deletion(bench)

@@ -101,12 +101,14 @@ def test_only_work_that_exists_nowhere_else_is_named(root: Path, state: str) -> 
     assert names(surveyed(root, script)) == expected
 
 
+@pytest.mark.costly
 def test_a_remote_on_a_file_server_counts(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(git, "network_file_system", lambda path: "nfs")
     check_out(root)
     assert names(surveyed(root, "git remote set-url origin ../remote.git")) == ["", ""]
 
 
+@pytest.mark.costly
 def test_a_changed_index_invalidates_cached_directories(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unmatched, "TICK_NS", 0)
     check_out(root)
@@ -115,6 +117,7 @@ def test_a_changed_index_invalidates_cached_directories(root: Path, monkeypatch:
     assert (group.example, group.files, group.whole) == ("src/rules.py", 1, False)
 
 
+@pytest.mark.costly
 def test_an_outer_checkout_counts_if_it_tracks_files_in_the_root(root: Path) -> None:
     check_out(root)
     run_in(root, COMMIT)
@@ -122,6 +125,7 @@ def test_an_outer_checkout_counts_if_it_tracks_files_in_the_root(root: Path) -> 
     assert names(surveyed(root / "models")) == ["", ""]
 
 
+@pytest.mark.costly
 def test_without_git_no_file_counts_as_tracked(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     check_out(root)
     (tmp_path / "sh").symlink_to("/bin/sh")
@@ -131,6 +135,7 @@ def test_without_git_no_file_counts_as_tracked(root: Path, tmp_path: Path, monke
     assert "git is not installed" in groups[-1].why
 
 
+@pytest.mark.costly
 def test_another_users_checkout_is_read_without_running_its_programs(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +147,7 @@ def test_another_users_checkout_is_read_without_running_its_programs(
     assert not (root.parent / "ran").exists()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("url", ["../remote.git", "::remote"])
 def test_a_partial_clone_fetches_nothing(root: Path, monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     monkeypatch.delitem(git._NO_FETCH, "GIT_NO_LAZY_FETCH")  # as in older versions of git
@@ -155,6 +161,7 @@ def test_a_partial_clone_fetches_nothing(root: Path, monkeypatch: pytest.MonkeyP
     assert not (root.parent / "ran").exists()
 
 
+@pytest.mark.costly
 def test_nothing_exempts_a_file_of_a_kind(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unprotected, "INGESTING_SECONDS", 0.0)
     run_in(root, "mkdir training/__pycache__; echo x | tee models/a.pth training/__pycache__/b.npz")
@@ -173,6 +180,7 @@ def test_an_environment_does_not_use_up_the_limit(root: Path, monkeypatch: pytes
     assert names(surveyed(root, script)) == ["training/x", ""]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_movable", [True, False])
 @pytest.mark.parametrize(
     ("link", "target", "file"),

@@ -78,6 +78,7 @@ class Counting(ThreadPoolExecutor):
         return super().submit(call, *args, **more)
 
 
+@pytest.mark.costly
 def test_small_files_are_batched_and_one_failure_does_not_block_the_others(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     for number in range(FILES):
@@ -133,6 +134,7 @@ def test_a_file_from_after_2262_is_refused_with_advice_and_blocks_no_other(tmp_p
     assert "`touch` it" in node.ingestor.troubles["runs/odd"]
 
 
+@pytest.mark.costly
 def test_a_file_that_only_a_dead_peer_recorded_is_ingested_as_preexisting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,6 +252,7 @@ def test_a_failed_file_is_ingested_when_it_is_reported_again(tmp_path: Path) -> 
     assert events == []
 
 
+@pytest.mark.costly
 def test_a_deletion_reads_the_locations_below_its_path_and_few_others(tmp_path: Path) -> None:
     known = [place(f"runs/{folder}/{number:03}", number) for folder in "ab" for number in range(600)]
     events: list[Event] = []
@@ -288,6 +291,7 @@ def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: P
     assert events == [Withdrawn(held, f"{held.path} was released by the agent")]
 
 
+@pytest.mark.costly
 def test_a_bulk_lookup_takes_no_recorded_file_or_new_replica_for_unknown(tmp_path: Path) -> None:
     node = ingestors.Node(tmp_path)
     node.live()

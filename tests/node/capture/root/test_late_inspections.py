@@ -105,6 +105,7 @@ def around_scans(monkeypatch: pytest.MonkeyPatch, is_before: bool, action: Calla
     monkeypatch.setattr(Watcher, "look_at", scan)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("before_the_scan", [True, False])
 @pytest.mark.parametrize("earlier", [HALF, FILES], ids=["incomplete", "ingested"])
 def test_a_barrier_ingests_what_was_saved_during_an_inspection(
@@ -193,6 +194,7 @@ def test_events_during_each_inspection_do_not_delay_a_barrier(node: Node, monkey
     node.play(story)
 
 
+@pytest.mark.costly
 def test_a_directory_that_is_completed_while_a_barrier_waits_for_a_file_is_ingested(node: Node) -> None:
     node.fleet = replace(node.fleet, routing=replace(node.fleet.routing, settle_seconds=0.5))
     folder = write_folder(node.root / STEP, {"model_world_size_2_rank_0.pt": saved(0)})

@@ -46,6 +46,7 @@ def checkpoint(node: Node, target: str) -> Path:
     return folder
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("target", ["../../base.dat", "{cache}/snapshots/main/model.safetensors"])
 def test_the_watcher_and_both_puts_store_the_bytes_that_a_link_leads_to(node: Node, target: str) -> None:
     folder = checkpoint(node, target)
@@ -84,6 +85,7 @@ def test_linked_weights_that_are_cut_off_make_a_checkpoint_incomplete(node: Node
     assert NAME not in node.puts
 
 
+@pytest.mark.costly
 def test_a_stored_checkpoint_is_not_replaced_when_the_target_of_its_link_is_deleted(node: Node) -> None:
     checkpoint(node, "{cache}/blobs/0a1b")
     node.live(NAME)

@@ -85,6 +85,7 @@ TROUBLES = (
 )
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("_denied")
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_a_change_while_the_agent_is_down_is_new_despite_blocked_files(
@@ -100,6 +101,7 @@ def test_a_change_while_the_agent_is_down_is_new_despite_blocked_files(
     assert all(put.known for put in node.puts.values())
 
 
+@pytest.mark.costly
 def test_a_file_open_at_the_first_scan_is_new_only_if_it_is_written_later(node: Node) -> None:
     node.old("runs/log")
     node.old("runs/lock")
@@ -112,6 +114,7 @@ def test_a_file_open_at_the_first_scan_is_new_only_if_it_is_written_later(node: 
     assert not node.puts["run/runs/lock"].known
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("_denied")
 def test_a_file_unreadable_at_the_first_scan_stays_preexisting(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.old("runs/private/old")
@@ -127,6 +130,7 @@ def test_a_file_unreadable_at_the_first_scan_stays_preexisting(node: Node, monke
     assert node.puts["run/runs/private/late"].known
 
 
+@pytest.mark.costly
 def test_a_locked_database_blocks_nothing_and_is_new_after_its_next_commit(node: Node) -> None:
     node.old("runs/epoch-1")
     (node.root / "games").mkdir()
@@ -160,6 +164,7 @@ def test_a_file_saved_during_the_first_scan_is_new(node: Node, monkeypatch: pyte
     assert node.puts["run/runs/epoch-1"].known
 
 
+@pytest.mark.costly
 def test_preexisting_files_beyond_the_limit_are_recognized_by_mtime(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +181,7 @@ def test_preexisting_files_beyond_the_limit_are_recognized_by_mtime(
     assert [put.known for put in node.puts.values()] == [True, True]
 
 
+@pytest.mark.costly
 def test_files_matched_by_a_new_kind_are_preexisting_unless_written_since(node: Node) -> None:
     node.old("runs/epoch-1")
     node.old("data/set")
@@ -200,6 +206,7 @@ def test_files_matched_only_after_an_upgrade_are_preexisting(node: Node) -> None
     assert not node.puts["model/models/best.pt"].known
 
 
+@pytest.mark.costly
 def test_a_file_that_cannot_be_ingested_is_logged_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The message differs at each attempt, because the free space changes."""
     tries: list[str] = []
@@ -287,6 +294,7 @@ def test_the_saved_state_round_trips(
             assert said == (hidden and was_there)
 
 
+@pytest.mark.costly
 @given(st.text())
 def test_an_invalid_saved_state_is_read_as_empty(text: str) -> None:
     assert not PreexistingFiles.read(text).include("a", 1, 1, 2) or text.startswith("[")

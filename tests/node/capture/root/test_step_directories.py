@@ -27,6 +27,7 @@ ROLLOUTS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("glob", ["out/**", "out/**/*", "checkpoints/**"])
 def test_each_rollout_is_an_artifact_whatever_its_directory_is_called(tmp_path: Path, glob: str) -> None:
     node = Node(tmp_path, fleet=replace(FLEET, kinds=(*FOLDERS.kinds, Kind("out", paths=(glob,)))))
@@ -38,6 +39,7 @@ def test_each_rollout_is_an_artifact_whatever_its_directory_is_called(tmp_path: 
     assert node.puts.keys() == wanted
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("state", [{"model.pt": STATE}, {"train_state.pkl": STATE}, below("policy", SHARDED)])
 def test_a_file_that_is_written_before_the_state_is_not_sent_alone(tmp_path: Path, state: dict[str, bytes]) -> None:
     node = Node(tmp_path, fleet=replace(FLEET, routing=replace(FLEET.routing, settle_seconds=1)))
@@ -79,6 +81,7 @@ def test_weights_under_a_fixed_path_are_not_sent_alone(tmp_path: Path, path: str
     assert list(node.puts) == [folder_name(f"out/{STEP}")]
 
 
+@pytest.mark.costly
 def test_a_model_that_is_saved_among_rollouts_does_not_regroup_them(tmp_path: Path) -> None:
     node = Node(tmp_path, fleet=FLEET)
     write_folder(node.root / STEP, {"rank_0.bin": b"tokens"})
@@ -88,6 +91,7 @@ def test_a_model_that_is_saved_among_rollouts_does_not_regroup_them(tmp_path: Pa
     assert list(node.puts) == [f"out/{STEP}/model.pt"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_copy", [True, False])
 def test_a_directory_that_is_already_an_artifact_keeps_its_name(tmp_path: Path, has_copy: bool) -> None:
     node = Node(tmp_path / "a", fleet=replace(FLEET, kinds=(Kind("out", folders=("out/*",)),)))

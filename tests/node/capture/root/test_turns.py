@@ -78,6 +78,7 @@ def has_answered(node: Node) -> Callable[[], bool]:
     return condition
 
 
+@pytest.mark.costly
 def test_the_first_member_copies_an_idle_database_without_opening_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,6 +91,7 @@ def test_the_first_member_copies_an_idle_database_without_opening_it(
     assert (second.puts, second.troubles) == ({}, {})
 
 
+@pytest.mark.costly
 def test_a_safety_check_copies_the_commits_that_the_reader_has_not_noticed(tmp_path: Path) -> None:
     first, second = members(tmp_path)
     play_elsewhere(first)
@@ -99,6 +101,7 @@ def test_a_safety_check_copies_the_commits_that_the_reader_has_not_noticed(tmp_p
     assert games_put(second, tmp_path) == 2
 
 
+@pytest.mark.costly
 def test_a_database_that_another_host_has_deleted_needs_no_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +128,7 @@ def test_the_turn_of_a_node_that_has_left_the_group_is_taken(tmp_path: Path) -> 
     assert games_put(second, tmp_path) == 1
 
 
+@pytest.mark.costly
 def test_commits_that_a_live_reader_does_not_copy_are_reported(tmp_path: Path) -> None:
     _, second = members(tmp_path)
     play_elsewhere(second)
@@ -133,6 +137,7 @@ def test_commits_that_a_live_reader_does_not_copy_are_reported(tmp_path: Path) -
     assert not second.puts
 
 
+@pytest.mark.costly
 def test_a_member_copies_the_last_commits_of_a_dead_reader(tmp_path: Path) -> None:
     first, second = members(tmp_path)
     play_elsewhere(first)
@@ -148,6 +153,7 @@ def test_a_member_copies_the_last_commits_of_a_dead_reader(tmp_path: Path) -> No
     assert games_put(second, tmp_path) == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("configured", [None, "b"])
 def test_the_host_that_writes_a_database_takes_the_turn(tmp_path: Path, configured: str | None) -> None:
     first, second = members(tmp_path, replace(GROUP, routing=replace(GROUP.routing, snapshot_host=configured)))
@@ -164,6 +170,7 @@ def test_the_host_that_writes_a_database_takes_the_turn(tmp_path: Path, configur
     assert games_put(second, tmp_path) == 2
 
 
+@pytest.mark.costly
 def test_a_program_that_only_has_a_database_open_does_not_make_its_host_the_writer(tmp_path: Path) -> None:
     _, second = members(tmp_path)
     with writing(second.root / STUDY, "wal") as writer:
@@ -172,6 +179,7 @@ def test_a_program_that_only_has_a_database_open_does_not_make_its_host_the_writ
     assert not second.puts
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("configured", "copying"), [("c", "c"), ("a", "b")])
 def test_the_snapshot_host_copies_unless_it_has_another_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, configured: str, copying: str

@@ -60,6 +60,7 @@ def holding(folder, name):
         yield
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("folders", "program", "is_changing", "expected"),
     [

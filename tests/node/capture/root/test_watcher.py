@@ -301,6 +301,7 @@ def watched_descriptors(root: Path) -> list[str]:
     return sorted(name for name in names if name.startswith(str(root)) or "inotify" in name)
 
 
+@pytest.mark.costly
 def test_stopping_leaves_no_descriptor_task_or_caller_behind(root: Path, agent: Agent) -> None:
     async def scenario() -> None:
         for number in range(2000):

@@ -31,6 +31,7 @@ from tests.support.paths import ROOT
 # Without help from the kernel
 
 
+@pytest.mark.costly
 def test_without_leases_a_file_is_ready_when_its_stat_has_settled(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

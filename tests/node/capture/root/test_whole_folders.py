@@ -87,6 +87,7 @@ def test_a_new_checkpoint_is_ingested_when_its_last_file_appears(node: Node) -> 
     assert node.puts[NAME].known  # it is live, so it outranks the cluster's versions
 
 
+@pytest.mark.costly
 def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node) -> None:
     """A Trainer leaves the final model in its folder, and the next run saves its checkpoints there."""
     run = write_folder(node.root / "checkpoints/run", {"config.json": b"{}", "model.safetensors": WEIGHTS})
@@ -104,6 +105,7 @@ def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node
     assert list(node.puts) == [folder_name("checkpoint/checkpoints/run/checkpoint-500")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("temp_file", "path", "inside"),
     [
@@ -156,6 +158,7 @@ def test_a_directory_completed_by_its_tracker_file_gets_its_normal_name(
     assert node.puts[name].digest == half.digest
 
 
+@pytest.mark.costly
 def test_checkpoints_saved_into_an_ingested_model_directory_are_separate_artifacts(node: Node) -> None:
     run = write_folder(node.root / "checkpoints/run", {"config.json": b"{}", "model.safetensors": WEIGHTS})
     node.live(folder_name("checkpoint/checkpoints/run"))
@@ -166,6 +169,7 @@ def test_checkpoints_saved_into_an_ingested_model_directory_are_separate_artifac
     assert node.withdrawn == ["checkpoints/run/"]
 
 
+@pytest.mark.costly
 def test_a_directory_that_an_older_release_ingested_file_by_file_stays_that_way(node: Node) -> None:
     write_folder(node.root / STEP, FILES)
     node.without_folders = ("old",)
@@ -230,6 +234,7 @@ def test_a_deleted_directory_is_retracted(node: Node) -> None:
     node.live(until_then=delete)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("killed", [False, True])
 def test_a_checkpoint_that_is_half_deleted_is_no_new_version(node: Node, killed: bool) -> None:
     """Large files take seconds to delete, and a trainer can be killed between two of them."""
@@ -287,6 +292,7 @@ def test_entries_omitted_from_a_directory_are_logged(node: Node) -> None:
     assert said == [f"{STEP} is kept without 'control', which is not a regular file; {advice}"]
 
 
+@pytest.mark.costly
 def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its log grows constantly, so a machine failure loses only the last lines."""
     path, files = COMPLETE["wandb"]
@@ -316,6 +322,7 @@ def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node, m
     assert (node.withdrawn, node.reports) == ([], [])
 
 
+@pytest.mark.costly
 def test_a_killed_run_is_ingested_once_it_has_been_silent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     path, files = COMPLETE["wandb"]
     name = folder_name(f"checkpoint/{path}")
@@ -353,6 +360,7 @@ def test_a_barrier_copies_a_running_programs_directory(node: Node) -> None:
     assert len(set(digests)) == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("writer", COMPLETE)
 def test_the_checkpoints_of_every_framework_are_ingested_whole(node: Node, writer: str) -> None:
     folder, files = COMPLETE[writer]
@@ -363,6 +371,7 @@ def test_the_checkpoints_of_every_framework_are_ingested_whole(node: Node, write
     assert read_folder(node.root / folder).keys() == {path for path in files if not path.startswith("../")}
 
 
+@pytest.mark.costly
 def test_a_directory_claimed_by_a_peer_is_taken_over_only_if_the_peer_died(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

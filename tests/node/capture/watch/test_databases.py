@@ -64,6 +64,7 @@ def bench(tmp_path: Path, writer: Program, monkeypatch: pytest.MonkeyPatch) -> I
     writer.run("close", None)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("then", ["SELECT 1", "close"])
 @pytest.mark.parametrize("mode", MODES)
 def test_a_commit_is_safe_at_once_and_costs_its_pages(bench: Bench, mode: str, then: str) -> None:
@@ -220,6 +221,7 @@ def test_no_file_of_the_directory_stays_open_and_an_idle_copy_is_freed(bench: Be
     assert opened() == before
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", MODES)
 def test_a_database_of_another_host_is_copied_as_bytes(bench: Bench, monkeypatch, mode: str) -> None:
     monkeypatch.setattr(databases, "may_be_remote", lambda path: True)

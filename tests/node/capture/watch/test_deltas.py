@@ -13,6 +13,8 @@ from node.capture.watch import deltas
 from node.capture.watch.parts import Parts
 from storage.snapshots.entries import Extent
 
+pytestmark = pytest.mark.costly
+
 PAGE = 4096
 
 
@@ -61,7 +63,6 @@ def test_any_series_of_changes_is_stored_exactly_and_within_the_bounds(tmp_path:
         assert sum(len(history.parts[number]) for number in used) <= 2 * len(content)
 
 
-@pytest.mark.costly
 def test_a_file_that_grows_is_not_stored_again_and_again(tmp_path: Path) -> None:
     chance, history = Random(1), History(tmp_path / "file")
     content = bytearray(chance.randbytes(100 * PAGE))

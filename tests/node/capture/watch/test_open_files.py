@@ -167,6 +167,7 @@ def test_the_wait_of_an_open_file_outlasts_updates_that_read_nothing(
     assert watched.warnings == ["results.h5 was copied while it was open for writing, so it may be incomplete"]
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("copied_at_once")
 def test_an_open_database_directory_keeps_its_closed_state(watched: Watched) -> None:
     closed = {"db/LOCK": b"", "db/CURRENT": b"1", "db/MANIFEST-000001": b"a", "db/000002.sst": b"b"}

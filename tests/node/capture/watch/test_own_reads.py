@@ -18,6 +18,7 @@ from tests.support.components.snapshots import Watched
 from tests.support.disks.trees import save_checkpoint, write
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("reason", ["overlayfs", "tmpfs", "repacking"])
 def test_only_the_command_s_read_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     if reason != "repacking":

@@ -51,6 +51,7 @@ def without_privileges() -> Iterator[Path]:
         shutil.rmtree(base, ignore_errors=True)
 
 
+@pytest.mark.costly
 def test_a_large_file_that_keeps_its_size_and_time_is_read_again(watched: Watched, tmp_path: Path) -> None:
     path = write(watched.top / "array.npy", os.urandom(PACKED_BYTES_MAX + 1))
     before = path.stat()

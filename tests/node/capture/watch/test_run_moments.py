@@ -271,6 +271,7 @@ def test_a_partial_snapshot_has_the_files_that_its_log_names(run, monkeypatch):
         assert files["done.log"] == OLD or "out/1.png" in files
 
 
+@pytest.mark.costly
 def test_a_busy_counter_does_not_let_a_log_get_ahead_of_a_database(run, monkeypatch):
     capture = run.snapshotter.capture
     items = []
@@ -402,6 +403,7 @@ def test_a_new_open_file_accompanies_a_save_before_it_is_recorded_as_continuous(
     assert run.files() == {"frames.dcd": OLD, "state.chk": NEW}
 
 
+@pytest.mark.costly
 def test_a_continuous_file_costs_its_change_also_after_a_restore(run):
     path = write(run.top / "frames.dcd", random.Random(0).randbytes(64 * continuous.PAGE_BYTES))
     run.mark("frames.dcd", Mark.CONTINUOUS)

@@ -71,6 +71,7 @@ def test_links_modes_times_holes_and_odd_names_survive(watched: Watched, tmp_pat
         assert pack.extractfile("read-only/old").read() == b"1969"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["", "data", "data/small", "data/large", "link", "last.pt", "step-5/state.dat"])
 def test_a_time_beyond_64_bits_is_clamped(watched: Watched, tmp_path: Path, name: str) -> None:
     for path in ("data/small", "last.pt", "step-5/state.dat"):
@@ -219,6 +220,7 @@ def test_a_torn_checkpoint_stays_out_and_the_deleted_one_stays_in(watched: Watch
     assert {path.partition("/")[0] for path in watched.paths()} == {"checkpoint-2", "latest"}
 
 
+@pytest.mark.costly
 def test_a_checkpoint_that_is_rewritten_in_place_keeps_its_whole_version(watched: Watched, tmp_path: Path) -> None:
     weights = safetensors(os.urandom(LARGE))
     write(watched.top / "last.safetensors", weights)
@@ -313,6 +315,7 @@ def test_an_outdated_file_may_become_a_directory(watched: Watched) -> None:
     assert watched.paths() == {"stdout/rank0"}
 
 
+@pytest.mark.costly
 def test_lost_parts_are_stored_again_and_hold_back_a_snapshot_that_would_lack_them(
     watched: Watched, tmp_path: Path
 ) -> None:
@@ -431,6 +434,7 @@ def loss_clock(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
     return clock
 
 
+@pytest.mark.costly
 def test_each_lost_checkpoint_holds_back_snapshots_for_a_while_and_is_then_left_out(
     watched: Watched, loss_clock: MagicMock
 ) -> None:
@@ -446,6 +450,7 @@ def test_each_lost_checkpoint_holds_back_snapshots_for_a_while_and_is_then_left_
     assert (watched.paths(), watched.listing.index.checkpoints) == ({"notes"}, {})
 
 
+@pytest.mark.costly
 def test_a_directory_that_is_one_checkpoint_is_not_whole_without_its_lost_file(
     watched: Watched, loss_clock: MagicMock
 ) -> None:
@@ -464,6 +469,7 @@ def test_a_directory_that_is_one_checkpoint_is_not_whole_without_its_lost_file(
     assert list(watched.listing.index.checkpoints) == [""]
 
 
+@pytest.mark.costly
 def test_only_the_smallest_of_too_many_holes_are_stored(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

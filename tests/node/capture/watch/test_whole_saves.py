@@ -168,6 +168,7 @@ def abandon(folder: Path) -> None:
         os.utime(path, (1, 1))
 
 
+@pytest.mark.costly
 def test_a_directory_that_is_emptied_for_the_next_save_keeps_its_whole_version(watched: Watched) -> None:
     folder = watched.top / "best_model"
     save_pretrained(folder, "first")

@@ -53,6 +53,7 @@ def test_damage_costs_only_the_files_that_it_touches(watched: Watched, tmp_path:
     assert (files_of(back), os.listdir(back)) == (files_of(watched.top), ["samples"])
 
 
+@pytest.mark.costly
 def test_local_data_stays_unless_an_intact_file_replaces_it(watched: Watched, tmp_path: Path) -> None:
     back = tmp_path / "back"
     for top in (watched.top, back):
@@ -87,6 +88,7 @@ def test_a_lost_page_costs_the_files_that_it_lists(
         assert list(watched.restore(tmp_path / "some", salvage=True, only=Selection([pattern])).missing) == missing
 
 
+@pytest.mark.costly
 def test_a_lost_page_does_not_bring_back_an_older_version(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +114,7 @@ def test_a_damaged_index_names_the_older_snapshots(watched: Watched, tmp_path: P
     assert not os.listdir(tmp_path / "back")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("path", ["../outside/file", "{outside}/file", "link/file", "local/file"])
 def test_no_path_of_a_damaged_listing_leaves_the_destination(watched: Watched, tmp_path: Path, path: str) -> None:
     watched.snapshot()

@@ -53,6 +53,7 @@ def run(tmp_path: Path) -> Copied:
     return made
 
 
+@pytest.mark.costly
 def test_earlier_files_are_replaced_and_a_log_grows_in_place(run: Copied) -> None:
     with (run.back / LOG).open("rb") as reader:
         reader.read()
@@ -63,6 +64,7 @@ def test_earlier_files_are_replaced_and_a_log_grows_in_place(run: Copied) -> Non
     assert sorted(os.listdir(run.back)) == ["checkpoint-1", "logs", "state.json"]
 
 
+@pytest.mark.costly
 def test_only_the_users_changes_are_set_aside(run: Copied) -> None:
     before = (run.back / "state.json").stat()
     os.utime(write(run.back / "state.json", "own"), ns=(before.st_atime_ns, before.st_mtime_ns))
@@ -264,6 +266,7 @@ def test_the_last_copy_of_a_continuous_file_is_kept_if_any_of_its_data_was_overw
     assert run.refresh().set_aside == ["buffer"] * is_kept
 
 
+@pytest.mark.costly
 def test_an_updated_database_leaves_its_first_and_last_copies_and_the_edited_ones(tmp_path: Path) -> None:
     def execute(folder: Path | str, sql: str) -> None:
         with closing(sqlite3.connect(Path(folder, "games.db"))) as database:

@@ -97,6 +97,7 @@ def test_a_new_machine_keeps_its_inputs_and_open_log_and_resumes_from_the_run(wa
     assert teacher.stat().st_mtime < (back / "model.safetensors").stat().st_mtime
 
 
+@pytest.mark.costly
 def test_an_interrupted_restore_shows_nothing_and_resumes(watched: Watched, tmp_path: Path) -> None:
     write(watched.top / "large", os.urandom(PACKED_BYTES_MAX + 1))
     watched.snapshot()
@@ -131,6 +132,7 @@ def report_free_bytes(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
     monkeypatch.setattr(os, "statvfs", lambda _: status)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("is_damaged", "has_ranges"), [(False, True), (True, True), (False, False)])
 def test_a_large_file_continues_at_its_end_unless_its_start_is_damaged(
     watched: Watched, tmp_path: Path, is_damaged: bool, has_ranges: bool
@@ -145,6 +147,7 @@ def test_a_large_file_continues_at_its_end_unless_its_start_is_damaged(
     assert (result.fetched_bytes < 100_000) == (has_ranges and not is_damaged)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_large_file_of_several_extents_continues_unless_it_is_damaged(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
@@ -169,6 +172,7 @@ def test_a_large_file_of_several_extents_continues_unless_it_is_damaged(
     assert (result.fetched_bytes > 300_000) == is_damaged
 
 
+@pytest.mark.costly
 def test_the_space_is_checked_first_and_only_for_what_is_missing(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +201,7 @@ def test_a_selection_reads_and_changes_nothing_else(watched: Watched, tmp_path: 
     assert result.fetched_bytes < 100_000
 
 
+@pytest.mark.costly
 def test_a_selection_keeps_the_progress_of_a_whole_restore(watched: Watched, tmp_path: Path) -> None:
     unfinished = interrupt_large_file(watched, tmp_path / "back")
     watched.restore(tmp_path / "back", only=Selection(["config"]))

@@ -79,6 +79,7 @@ def test_the_artifacts_of_a_real_offline_run_are_named_with_their_paths(project,
     assert not warnings("send", "sweep_1")
 
 
+@pytest.mark.costly
 def test_an_artifact_is_found_anywhere_in_a_log_and_damage_is_harmless(tmp_path):
     random, path = Random(1), f"{RUN}/run-aaa.wandb"
     artifact = b"/staged"

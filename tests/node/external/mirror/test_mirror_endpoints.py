@@ -30,6 +30,7 @@ MIB = 1 << 20
 LARGE = Random(1).randbytes(6 * MIB + 17)
 
 
+@pytest.mark.costly
 def test_names_modes_times_and_links_are_preserved(here: Path, there: Path) -> None:
     odd = {"with space:and\nline": b"", os.fsdecode(b"\xff\xfe"): b"x", "x" * 255: b"y", "-rf $(id)": b"z"}
     write(here, {**odd, "empty": None, "out": "/nowhere", "large": LARGE})
@@ -181,6 +182,7 @@ def test_the_holes_of_a_sparse_file_are_neither_sent_nor_written(here: Path, the
         assert (there / "data.mdb").stat().st_blocks * 512 < MIB
 
 
+@pytest.mark.costly
 def test_an_interrupted_transfer_exposes_nothing_and_resumes(here: Path, there: Path) -> None:
     sent = []
 
@@ -198,6 +200,7 @@ def test_an_interrupted_transfer_exposes_nothing_and_resumes(here: Path, there: 
     assert read(there) == read(here)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("content", [b"small", LARGE], ids=["small", "large"])
 def test_corrupt_data_is_not_committed(
     here: Path, there: Path, content: bytes, monkeypatch: pytest.MonkeyPatch
@@ -208,6 +211,7 @@ def test_corrupt_data_is_not_committed(
     assert read(there)["a"] == b"one"
 
 
+@pytest.mark.costly
 def test_a_file_that_is_saved_while_it_is_read_arrives_as_one_version(here: Path, there: Path) -> None:
     versions = [bytes(len(LARGE) + 1)]
 
@@ -317,6 +321,7 @@ def test_a_single_file_is_copied_like_cp_and_a_directory_never_replaces_a_file(h
     assert read(tmp_path / "out") == {"named": b"one", "into/a": b"one", "a": b"one"}
 
 
+@pytest.mark.costly
 def test_a_file_that_does_not_fit_is_skipped_and_the_rest_is_synced(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,6 +338,7 @@ def test_a_file_that_does_not_fit_is_skipped_and_the_rest_is_synced(
     assert os.listdir(state_of(there) / "staging") == []
 
 
+@pytest.mark.costly
 def test_a_whole_swap_preserves_the_files_and_results_of_a_running_job(here: Path, there: Path) -> None:
     job = os.open(write(there, {"output": b"carried"}), os.O_RDONLY)
     mirrored(write(here, {"a": b"second"}), there, whole=True)
@@ -388,6 +394,7 @@ def test_too_many_files_and_another_version_are_refused(here: Path, monkeypatch:
         channel.open({"version": 2})
 
 
+@pytest.mark.costly
 def test_random_bytes_are_rejected_as_a_message(tmp_path: Path) -> None:
     random = Random(3)
     for _ in range(300):
@@ -400,6 +407,7 @@ def test_random_bytes_are_rejected_as_a_message(tmp_path: Path) -> None:
             Channel(file.fileno(), -1).receive()
 
 
+@pytest.mark.costly
 def test_the_code_sent_over_ssh_is_python_3_8_and_imports_only_earlier_modules() -> None:
     folder = Path(endpoint.__file__).parent
     assert {file.stem for file in folder.glob("[!_]*.py")} == set(endpoint.MODULES)

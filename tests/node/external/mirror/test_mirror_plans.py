@@ -144,6 +144,7 @@ VALUES = WORDS | st.lists(WORDS, max_size=2) | st.dictionaries(st.just("A"), WOR
 MOUNTS = VALUES | st.dictionaries(st.sampled_from(["source", "name", "store", "mode"]), VALUES)
 
 
+@pytest.mark.costly
 @settings(max_examples=100, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
 @given(mount=MOUNTS, value=WORDS)
 def test_no_mount_is_dropped_silently_or_becomes_the_root_directory(home: Path, mount: object, value: object) -> None:

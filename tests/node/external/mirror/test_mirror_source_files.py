@@ -90,6 +90,7 @@ def test_files_written_during_a_swap_appear_in_the_new_directory(here: Path, the
     assert read(there) == read(here) | {"out/1": b"result", "last.ckpt": b"new"}
 
 
+@pytest.mark.costly
 def test_an_earlier_generation_keeps_job_output_and_safe_reports_it(here: Path, tmp_path: Path) -> None:
     there = write(tmp_path / "workspace/p", {"best.pt": b"first job"})
     mirrored(here, there, whole=True)
@@ -116,6 +117,7 @@ def test_sqlite_never_opens_the_source_database(here: Path, there: Path) -> None
         assert copy.execute("select * from t").fetchall() == [(1,)]
 
 
+@pytest.mark.costly
 def test_without_deletions_git_still_has_the_newest_commit(here: Path, there: Path) -> None:
     git(here, "init")
     for step in ("status", "gc"):

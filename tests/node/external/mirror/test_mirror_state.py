@@ -84,6 +84,7 @@ def to_old_layout(path: Path) -> None:
     shutil.move(state, path / STATE if path.is_dir() else beside(str(path)))
 
 
+@pytest.mark.costly
 def test_the_state_of_an_older_release_moves_out_with_its_kept_files(here: Path, there: Path) -> None:
     fetch(here / "lib", there)
     mirrored(write(here, {"large": LARGE}), there)
@@ -320,6 +321,7 @@ def test_a_skipped_log_neither_causes_a_swap_nor_prevents_one(here: Path, there:
     assert read(there) == read(here) | {"log": LARGE + b"more"}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("path", "into"), [("out", ""), ("out/last.pt", "out")])
 def test_a_fetched_file_replaces_a_jobs_only_after_an_edit(here: Path, there: Path, path: str, into: str) -> None:
     fetch(write(there, {"out/last.pt": b"step 1"}) / path, here / into)

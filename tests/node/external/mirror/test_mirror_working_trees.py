@@ -110,6 +110,7 @@ def test_git_status_in_a_submodule_causes_no_conflict(places: Places) -> None:
     assert list(filter(folder.is_git_index, indexes + others)) == indexes
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("single", [False, True])
 def test_only_a_log_in_use_blocks_the_fetch_of_a_database(
     places: Places, single: bool, monkeypatch: pytest.MonkeyPatch

@@ -67,6 +67,7 @@ def test_only_the_changed_pages_of_a_database_are_sent(pair: tuple[Node, Node]) 
     assert payload == 20 * BLOCK_BYTES
 
 
+@pytest.mark.costly
 def test_equal_chunks_are_copied_from_any_artifact_at_any_offset(pair: tuple[Node, Node]) -> None:
     chunks = [content_of(MIB, seed) for seed in range(6)]
     pair[0].blobs.hold(b"".join(chunks), "checkpoint/step-1")
@@ -76,6 +77,7 @@ def test_equal_chunks_are_copied_from_any_artifact_at_any_offset(pair: tuple[Nod
     assert payload == MIB
 
 
+@pytest.mark.costly
 def test_an_artifact_made_of_local_chunks_needs_no_payload(pair: tuple[Node, Node]) -> None:
     old = content_of(5 * MIB)
     holds_older(pair[0], old)
@@ -83,6 +85,7 @@ def test_an_artifact_made_of_local_chunks_needs_no_payload(pair: tuple[Node, Nod
     assert (came, payload) == (old[: 3 * MIB], 0)
 
 
+@pytest.mark.costly
 def test_whole_chunks_are_sent_if_the_link_is_faster_than_comparing(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     holds_older(pair[0], old)
@@ -126,6 +129,7 @@ def test_a_completely_changed_chunk_does_not_stop_the_comparison(pair: tuple[Nod
     assert payload == 3 * MIB + BLOCK_BYTES
 
 
+@pytest.mark.costly
 def test_a_damaged_base_causes_only_that_chunk_to_be_refetched(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
@@ -147,6 +151,7 @@ def test_a_damaged_base_causes_only_that_chunk_to_be_refetched(pair: tuple[Node,
     assert pair[0].heard.wrong == []
 
 
+@pytest.mark.costly
 def test_a_base_that_changes_during_a_response_causes_its_chunks_to_be_refetched(
     pair: tuple[Node, Node],
 ) -> None:
@@ -168,6 +173,7 @@ def test_a_base_that_changes_during_a_response_causes_its_chunks_to_be_refetched
     assert pair[0].heard.wrong == []
 
 
+@pytest.mark.costly
 def test_false_block_checksums_do_not_corrupt_the_download(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     holds_older(pair[0], old)
@@ -184,6 +190,7 @@ def test_false_block_checksums_do_not_corrupt_the_download(pair: tuple[Node, Nod
     assert payload == 2 * MIB
 
 
+@pytest.mark.costly
 def test_a_modified_base_is_no_longer_used(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
@@ -196,6 +203,7 @@ def test_a_modified_base_is_no_longer_used(pair: tuple[Node, Node]) -> None:
 # --- the wire ---
 
 
+@pytest.mark.costly
 def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> None:
     content = content_of(2 * MIB + 5000)
     record = pair[1].blobs.hold(content)
@@ -210,6 +218,7 @@ def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> N
     assert ask(pair, "POST", path, runs) == (200, content[4096 : 3 * 4096] + content[513 * 4096 :])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("first", "count"),
     [(0, 0), (5, 1), (2**63, 1), (514, 2)],
@@ -221,6 +230,7 @@ def test_invalid_block_runs_are_rejected(pair: tuple[Node, Node], first: int, co
     assert ask(pair, "POST", f"/v1/blocks/{record.digest.hex()}", runs)[0] == 400
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("query", ["?from=0&count=0", "?from=3&count=1", "?from=0&count=65", ""])
 def test_checksums_of_chunks_out_of_range_are_rejected(pair: tuple[Node, Node], query: str) -> None:
     record = pair[1].blobs.hold(content_of(3 * MIB))
@@ -235,6 +245,7 @@ def test_blocks_of_an_unknown_digest_are_not_found(pair: tuple[Node, Node]) -> N
 # --- the comparison ---
 
 
+@pytest.mark.costly
 @given(
     st.binary(min_size=0, max_size=6 * BLOCK_BYTES),
     st.lists(st.tuples(st.integers(0, 6 * BLOCK_BYTES), st.integers(0, 255)), max_size=8),
@@ -272,6 +283,7 @@ def test_an_unknown_link_counts_as_slow() -> None:
     assert not worth_comparing(FAST_BYTES_PER_SECOND)
 
 
+@pytest.mark.costly
 def test_a_holder_with_many_connections_still_serves(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes each connection after a request for payload."""
     monkeypatch.setattr("node.peers.content.server.KEPT_MAX", 0)

@@ -131,6 +131,7 @@ def test_the_end_of_an_attempt_releases_a_trial_and_does_not_shorten_a_wait() ->
     assert breakers.until_ms(*WAY) == 3 * WAIT_MS_MIN
 
 
+@pytest.mark.costly
 def test_the_memory_of_failures_is_bounded() -> None:
     breakers = Breakers()
     for number in range(BREAKERS_MAX + 10):
@@ -147,6 +148,7 @@ def test_jitter_shortens_the_wait_by_up_to_half(waits: int) -> None:
     assert len(seen) > 10
 
 
+@pytest.mark.costly
 @given(
     st.lists(st.tuples(st.sampled_from(["fail", "succeed", "ask", "end", "hear"]), st.integers(0, 5_000)), max_size=60)
 )
@@ -277,6 +279,7 @@ def test_a_rejection_does_not_count_as_a_failure(world: World) -> None:
     assert near.breakers.facts() == []
 
 
+@pytest.mark.costly
 def test_a_peer_that_sends_wrong_bytes_three_times_is_not_asked_again(world: World) -> None:
     near, far = world.node("a"), world.node("b")
     stop_clock(near)

@@ -60,6 +60,7 @@ def test_a_large_artifact_arrives_byte_for_byte(a: Node, b: Node) -> None:
     assert b.blobs.arrived_bytes(record) == content
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES])
 def test_sizes_around_the_chunk_arrive_whole(a: Node, b: Node, size: int) -> None:
     record = a.blobs.hold(content_of(size))
@@ -87,6 +88,7 @@ def test_only_the_missing_chunks_are_resent_after_a_disconnect(world: World, a: 
     assert wire.port.accepted == 1
 
 
+@pytest.mark.costly
 def test_an_artifact_already_in_staging_completes_without_being_sent(world: World, a: Node, b: Node) -> None:
     contents = [content_of(3 * MIB, 1), content_of(700, 2), content_of(800, 3)]
     records = [a.blobs.hold(content) for content in contents]
@@ -102,6 +104,7 @@ def test_an_artifact_already_in_staging_completes_without_being_sent(world: Worl
     assert wire.sent_bytes < 20_000
 
 
+@pytest.mark.costly
 def test_content_with_two_names_is_sent_once(world: World, a: Node, b: Node) -> None:
     first = a.blobs.hold(content_of(3 * MIB), "model/one.bin")
     second = a.blobs.hold(content_of(3 * MIB), "model/two.bin")
@@ -127,6 +130,7 @@ def test_an_unexpected_upload_is_rejected_before_its_body_and_the_connection_is_
     assert len(b.heard.arrived) == 1
 
 
+@pytest.mark.costly
 def test_forgetting_a_transfer_rejects_it_or_aborts_its_stream(a: Node, b: Node) -> None:
     record = a.blobs.hold(content_of(MIB))
     b.server.inbox.expect("a", 1, parcels([record]))
@@ -140,6 +144,7 @@ def test_forgetting_a_transfer_rejects_it_or_aborts_its_stream(a: Node, b: Node)
     pusher.close()
 
 
+@pytest.mark.costly
 def test_a_peer_cannot_push_a_transfer_expected_from_another(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     record = c.blobs.hold(content_of(1000))
@@ -149,6 +154,7 @@ def test_a_peer_cannot_push_a_transfer_expected_from_another(world: World, a: No
     assert b.server.inbox.claim("a", 1, lambda: None) is not None
 
 
+@pytest.mark.costly
 def test_a_deleted_artifact_is_skipped_with_a_reason(a: Node, b: Node) -> None:
     here, gone = a.blobs.hold(content_of(2 * MIB, 1)), record_of(content_of(3 * MIB, 2))
     push(a, b, 1, parcels([gone, here]))
@@ -196,6 +202,7 @@ def test_an_unreadable_small_artifact_does_not_affect_its_neighbours(a: Node, b:
     assert list(fails(arrived)) == [unreadable.digest]
 
 
+@pytest.mark.costly
 def test_a_file_that_changes_while_it_is_uploaded_never_becomes_wrong_bytes(a: Node, b: Node) -> None:
     changing, steady = a.blobs.hold(content_of(8 * MIB, 1)), a.blobs.hold(content_of(2 * MIB, 2))
 
@@ -255,6 +262,7 @@ def test_a_fetch_downloads_large_and_small_artifacts(world: World, a: Node, b: N
     assert a.port.accepted == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("holder", ["idle", "busy", "busy and older"])
 def test_a_batch_of_downloads_delivers_all_that_the_holder_has(
     a: Node, b: Node, holder: str, monkeypatch: pytest.MonkeyPatch
@@ -313,6 +321,7 @@ def test_a_source_with_wrong_bytes_is_reported_and_the_other_source_is_used(
     assert {(peer, digest) for peer, digest, _ in b.heard.wrong} == {("c", record.digest)}
 
 
+@pytest.mark.costly
 def test_the_reasons_are_reported_when_every_source_fails(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     record = record_of(content_of(3 * MIB))
@@ -384,6 +393,7 @@ def test_a_file_that_changes_while_it_is_served_truncates_the_response(world: Wo
     assert "blob_changed" in [report.event for report in a.heard.reports]
 
 
+@pytest.mark.costly
 def test_a_full_disk_fails_a_fetch_without_blaming_the_source(world: World) -> None:
     a, b = world.node("a"), world.node("b", files=FullDisk())
     record = a.blobs.hold(content_of(4 * MIB))
@@ -425,6 +435,7 @@ def test_stopping_reports_every_running_and_queued_transfer(a: Node, b: Node) ->
     assert a.heard.upload_end(9).error == "the agent is stopping"
 
 
+@pytest.mark.costly
 def test_a_stopping_server_aborts_its_connections_and_reports_every_upload(a: Node, b: Node) -> None:
     records = [record_of(content_of(MIB, seed)) for seed in range(3)]
     pushers = []

@@ -35,6 +35,7 @@ from tests.support.components.bulk_world import (
 HURRIED = Timeouts(stall_seconds=3.0, head_seconds=GENEROUS_SECONDS, answer_seconds=GENEROUS_SECONDS)
 
 
+@pytest.mark.costly
 def test_wrong_bytes_fail_only_their_artifact_and_are_reported(a: Node, b: Node) -> None:
     good, small, large = content_of(5000, 1), content_of(6000, 2), content_of(3 * MIB, 3)
     records = [record_of(good), record_of(small), record_of(large)]
@@ -58,6 +59,7 @@ def test_wrong_bytes_fail_only_their_artifact_and_are_reported(a: Node, b: Node)
     pusher.close()
 
 
+@pytest.mark.costly
 def test_a_wrong_chunk_list_is_refused(a: Node, b: Node) -> None:
     content, other = content_of(3 * MIB, 1), content_of(3 * MIB, 2)
     record = record_of(content)
@@ -94,6 +96,7 @@ def test_a_peer_that_keeps_sending_wrong_bytes_is_cut_off(a: Node, b: Node) -> N
     pusher.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("size", "said"), [(1000, 2000), (3 * MIB, 2 * MIB), (3 * MIB, 1 << 60)])
 def test_a_wrong_size_fails_the_artifact_with_a_message(a: Node, b: Node, size: int, said: int) -> None:
     record, other = record_of(content_of(size)), record_of(b"honest")
@@ -152,6 +155,7 @@ def misframed() -> dict[str, Deed]:
     return {name: deed for name, deed in locals().items() if callable(deed)}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("deed", misframed().values(), ids=misframed().keys())
 def test_a_stream_that_breaks_the_framing_is_closed_and_ends_once(a: Node, b: Node, deed: Deed) -> None:
     record = record_of(content_of(2 * MIB))
@@ -172,6 +176,7 @@ def test_a_stream_that_breaks_the_framing_is_closed_and_ends_once(a: Node, b: No
     pusher.close()
 
 
+@pytest.mark.costly
 def test_a_stalled_peer_is_disconnected_and_its_data_is_kept(world: World) -> None:
     a, b = world.node("a"), world.node("b", HURRIED)
     content = content_of(8 * MIB)
@@ -190,6 +195,7 @@ def test_a_stalled_peer_is_disconnected_and_its_data_is_kept(world: World) -> No
     pusher.close()
 
 
+@pytest.mark.costly
 def test_a_very_slow_peer_is_disconnected(world: World) -> None:
     a, b = world.node("a"), world.node("b", HURRIED)
     record = record_of(content_of(MIB))
@@ -241,6 +247,7 @@ def test_random_bytes_end_only_their_stream(a: Node, b: Node, body: bytes, chunk
     assert [report for report in b.heard.reports if report.level == "error"] == []
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("code", "says"), [(errno.ENOSPC, "full"), (errno.EIO, "input/output")])
 def test_a_disk_error_at_the_receiver_fails_that_artifact_with_a_message(world: World, code: int, says: str) -> None:
     disk = FullDisk()

@@ -58,6 +58,7 @@ def test_a_foreign_certificate_is_rejected_and_logged(a: Node, b: Node, tmp_path
     assert b.heard.refused[0][:2] == ("foreign", "127.0.0.1")
 
 
+@pytest.mark.costly
 def test_a_peer_revoked_while_its_connection_is_open_is_refused_at_its_next_request(a: Node, b: Node) -> None:
     first, second = b.blobs.hold(b"first"), b.blobs.hold(b"second")
     a.transfers.fetch(Fetch(1, first, ("b",)))
@@ -80,6 +81,7 @@ def ask(a: Node, b: Node, method: str, path: str, headers: dict[str, str] | None
     return seen
 
 
+@pytest.mark.costly
 def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a: Node, b: Node) -> None:
     content = content_of(3 * MIB + 7)
     record = b.blobs.hold(content)
@@ -95,6 +97,7 @@ def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a
     assert ask(a, b, "GET", listing)[2] == b"".join(leaves_of(content)[1:3])
 
 
+@pytest.mark.costly
 def test_a_request_cancelled_midway_is_not_logged(a: Node, b: Node) -> None:
     record, job = b.blobs.hold(content_of(MIB) * 32), Job()  # more than the socket buffers hold
     connection = a.connections.take("b", job)
@@ -146,6 +149,7 @@ def test_out_of_bounds_and_multiple_ranges_are_unsatisfiable(header: str) -> Non
         byte_range(header, 10)
 
 
+@pytest.mark.costly
 @given(st.integers(0, 20 * MIB), st.data())
 def test_asked_bytes_are_the_bytes_of_the_wanted_chunks(size: int, data: st.DataObject) -> None:
     total = -(-size // CHUNK_BYTES)

@@ -71,6 +71,7 @@ def sent(*contents: bytes) -> bytes:
     return bytes(pipe.wire.getvalue())
 
 
+@pytest.mark.costly
 @given(blocks | st.binary(min_size=1, max_size=9), st.sampled_from([1, 2, 4]))
 @settings(max_examples=80, deadline=None, derandomize=True)
 def test_a_packed_block_unpacks_to_the_original(block: bytes, planes: int) -> None:
@@ -79,6 +80,7 @@ def test_a_packed_block_unpacks_to_the_original(block: bytes, planes: int) -> No
     assert len(packed) <= len(block) + 5 + 4 * planes
 
 
+@pytest.mark.costly
 @given(st.lists(blocks, min_size=1, max_size=3), st.integers(500, 30_000))
 @settings(max_examples=40, deadline=None, derandomize=True)
 def test_a_body_reads_back_in_pieces_of_any_size(contents: list[bytes], step: int) -> None:
@@ -138,6 +140,7 @@ def test_each_kind_of_data_gets_its_encoding_at_any_alignment(
     assert len(sent(block)) < share * len(block)
 
 
+@pytest.mark.costly
 @given(st.fixed_dictionaries(dict.fromkeys((1, 2, 4), st.floats(0, 1.1))), st.floats(1e4, 1e11) | st.just(inf))
 @settings(max_examples=100, deadline=None, derandomize=True)
 def test_compression_is_chosen_only_if_it_saves_time(shares: dict[int, float], speed: float) -> None:
@@ -169,6 +172,7 @@ def test_saved_bytes_keep_a_stream_from_counting_as_too_slow() -> None:
 # --- between nodes ---
 
 
+@pytest.mark.costly
 def test_a_rate_limit_counts_the_compressed_bytes_of_downloads(a: Node, b: Node) -> None:
     b.throttle.set_rate(SLOW)
     for name, content, share in (("model/w", BF16, 0.69), ("model/t", TEXT[:300_000], 0.3)):
@@ -177,6 +181,7 @@ def test_a_rate_limit_counts_the_compressed_bytes_of_downloads(a: Node, b: Node)
         assert wire_bytes < share * len(content)
 
 
+@pytest.mark.costly
 def test_uploads_compress_large_and_gathered_small_artifacts(a: Node, b: Node) -> None:
     a.throttle.set_rate(SLOW)
     contents = [*(TEXT[at : at + 900] for at in range(0, 45_000, 900)), BF16]
@@ -186,6 +191,7 @@ def test_uploads_compress_large_and_gathered_small_artifacts(a: Node, b: Node) -
     assert a.throttle.sent_bytes < 0.7 * sum(map(len, contents))
 
 
+@pytest.mark.costly
 def test_changed_blocks_are_compressed(a: Node, b: Node) -> None:
     b.throttle.set_rate(SLOW)
     holds_older(a, TEXT)
@@ -195,6 +201,7 @@ def test_changed_blocks_are_compressed(a: Node, b: Node) -> None:
     assert wire_bytes < 150_000
 
 
+@pytest.mark.costly
 def test_deltas_use_byte_planes_and_shifted_text_is_compressed_by_itself(a: Node, b: Node) -> None:
     b.throttle.set_rate(SLOW)
     for node in (a, b):
@@ -206,6 +213,7 @@ def test_deltas_use_byte_planes_and_shifted_text_is_compressed_by_itself(a: Node
     assert wire_bytes < 0.27 * MIB + len(sent(new[MIB:]))  # plain zstd leaves 40% of that delta
 
 
+@pytest.mark.costly
 def test_a_peer_that_does_not_accept_compression_gets_raw_bytes(
     a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +225,7 @@ def test_a_peer_that_does_not_accept_compression_gets_raw_bytes(
     assert (b.heard.arrival().failed, a.throttle.sent_bytes >= len(TEXT)) == ((), True)
 
 
+@pytest.mark.costly
 def test_nothing_is_sampled_on_loopback(a: Node, b: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(compression, "sample_of")
     assert b.throttle.speed_to("a", 0, 0.0) is None

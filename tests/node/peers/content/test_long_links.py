@@ -158,6 +158,7 @@ def test_side_connections_need_a_running_upload_of_their_own_node_and_end_with_i
         pusher.close()
 
 
+@pytest.mark.costly
 def test_a_pull_reports_the_round_trip(a: Node, b: Node, record: Record) -> None:
     b.transfers.pulling.pull(Pull(1, 1, record, "a", ChunkRange(0, 1)))
     assert b.heard.pull_end(1).round_trip_ms == 150

@@ -15,6 +15,8 @@ from protocol.events import Pulled
 from protocol.values import ChunkRange, OfferItem, Record
 from tests.support.components.bulk_world import GENEROUS_SECONDS, MIB, Node, Wire, World, content_of, world_in
 
+pytestmark = pytest.mark.costly
+
 CHUNKS = 6
 
 
@@ -76,7 +78,6 @@ def test_a_downloader_serves_only_the_chunks_that_it_has(story: Story) -> None:
     assert story.pull(story.c, story.b, 1, 1).error == ""  # the connection is still usable
 
 
-@pytest.mark.costly
 def test_pieces_from_several_sources_form_one_artifact(story: Story) -> None:
     for first in range(CHUNKS):
         assert story.pull(story.b, story.a, first).error == ""

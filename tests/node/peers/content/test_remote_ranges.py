@@ -42,6 +42,7 @@ def lies(node: Node) -> None:
     node.blobs.open_blob = open_blob  # type: ignore[method-assign, assignment]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("size", "offset"), [(0, 5), (10, 0), (10, MIB - 5), (3 * MIB, MIB + 1), (100, 6 * MIB - 200), (9 * MIB, 0)]
 )
@@ -67,6 +68,7 @@ def test_empty_corrupt_and_unreachable_sources_are_skipped(world: World) -> None
         b.transfers.elsewhere(record, []).read(1, 0)
 
 
+@pytest.mark.costly
 def test_a_span_counts_only_if_a_holder_with_another_store_confirms_it(world: World) -> None:
     a, b, c, d = (world.node(name) for name in "abcd")
     record, span = a.blobs.hold(CONTENT), (MIB + 5, MIB + 100_005)

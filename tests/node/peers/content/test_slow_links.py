@@ -12,13 +12,14 @@ from protocol.effects import Fetch, MeasureSends, PauseSends
 from protocol.values import NO_DIGEST
 from tests.support.components.bulk_world import GENEROUS_SECONDS, MIB, Node, Pusher, content_of, parcels, push
 
+pytestmark = pytest.mark.costly
+
 
 @pytest.fixture(autouse=True)
 def complete_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(throttle, "PAUSED_BYTES_PER_SECOND", 1)
 
 
-@pytest.mark.costly
 def test_a_game_passes_paused_uploads_that_occupy_all_threads(a: Node, b: Node) -> None:
     large = [a.blobs.hold(content_of(MIB + number)) for number in range(1, THREADS + 1)]
     game = a.blobs.hold(content_of(20_000))

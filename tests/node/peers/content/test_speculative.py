@@ -266,6 +266,7 @@ def test_speculative_uploads_of_a_repeatedly_rewritten_file_are_limited(tmp_path
     assert sent_chunks == 1200
 
 
+@pytest.mark.costly
 def test_a_save_similar_to_the_previous_one_is_not_sent_speculatively(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     context: Any = SimpleNamespace(
@@ -306,6 +307,7 @@ def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Growi
     return guessing, look
 
 
+@pytest.mark.costly
 def test_a_preallocated_file_is_sent_as_far_as_it_is_filled(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     _, look = looking(bench)
@@ -364,6 +366,7 @@ def test_a_complete_file_is_followed_only_if_it_is_still_being_hashed(tmp_path: 
     assert [file.settled for file in look("models/x.pth")] == ([] if ends_early else [24])
 
 
+@pytest.mark.costly
 def test_shards_under_temporary_names_are_compared_with_their_last_save(tmp_path: Path) -> None:
     bench, barred = Bench(tmp_path), []
     _, look = looking(bench)

@@ -48,6 +48,7 @@ def both_hold(pair: Pair, content: bytes = OLD, name: str = "model/best.pth") ->
     return holds_older(pair[0], content, name)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("before", "name"),
     [("model/best.pth", "model/best.pth"), ("model/step-900.pt", "model/step-1000.pt")],
@@ -62,6 +63,7 @@ def test_changing_one_percent_of_the_elements_sends_three_percent_of_the_bytes(
     assert payload < SMALL
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [5 * MIB + 7, len(OLD) + 100, len(OLD) + 2 * MIB])
 def test_the_two_versions_may_differ_in_size(pair: Pair, size: int) -> None:
     both_hold(pair)
@@ -108,11 +110,13 @@ def test_the_accepted_delta_size_falls_with_the_link_speed() -> None:
     assert PERCENT_MAX > percent_worth(125e6) > percent_worth(500e6) > percent_worth(1250e6) == 0
 
 
+@pytest.mark.costly
 def test_a_holder_without_the_base_sends_whole_chunks(pair: Pair) -> None:
     holds_older(pair[0], OLD, "model/step-1.pt")
     assert fetched(pair, NEW, "model/step-2.pt") == (NEW, len(NEW))
 
 
+@pytest.mark.costly
 def test_a_busy_holder_without_the_base_is_asked_once_and_fails_no_pull(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +130,7 @@ def test_a_busy_holder_without_the_base_is_asked_once_and_fails_no_pull(
     assert pair[1].port.accepted == 3  # the rejection closed no connection
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
 def test_a_corrupt_base_causes_a_refetch_and_blames_nobody(pair: Pair, side: int) -> None:
     path = pair[side].blobs.path(both_hold(pair))
@@ -153,6 +158,7 @@ def test_a_base_truncated_during_the_transfer_falls_back_to_whole_chunks(
     assert [report for report in pair[1].heard.reports if report.event == "blob_changed"] == []
 
 
+@pytest.mark.costly
 def test_a_holder_with_a_corrupt_new_version_is_still_detected(pair: Pair) -> None:
     both_hold(pair)
     record = pair[1].blobs.hold(NEW, "model/best.pth")
@@ -226,6 +232,7 @@ def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: Wor
 # --- the wire ---
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("first", "count", "status"), [(0, 0, 400), (9, 1, 400), (8, 2, 400), (0, 1, 404)])
 def test_requests_for_missing_chunks_or_bases_are_rejected(pair: Pair, first: int, count: int, status: int) -> None:
     digest, older = pair[1].blobs.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
@@ -286,6 +293,7 @@ def test_an_invalid_frame_header_ends_the_stream_before_its_payload_is_read(pack
         read(Body(struct.pack("<BI", packed, length) + bytes(2000)), OLD, 1000)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("window_log", "unpacked"), [(20, True), (26, False)])
 def test_decompression_is_limited_to_one_chunk_whatever_the_frame_declares(window_log: int, unpacked: bool) -> None:
     parameters = zstandard.ZstdCompressionParameters(compression_level=1, window_log=window_log)

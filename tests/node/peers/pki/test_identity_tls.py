@@ -79,6 +79,7 @@ def test_a_dialler_refuses_an_expired_listener_before_it_sends_anything(a: Node,
     assert meeting.server != b"tome"
 
 
+@pytest.mark.costly
 def test_a_certificate_from_the_future_is_refused_but_ten_minutes_of_clock_error_are_not(a: Node, b: Node) -> None:
     a.now = NOW - 600
     assert meet(a.contexts.server(ALPN), b.contexts.client(ALPN)).server == b"tome"
@@ -88,6 +89,7 @@ def test_a_certificate_from_the_future_is_refused_but_ten_minutes_of_clock_error
     assert "compare the clocks" in message
 
 
+@pytest.mark.costly
 def test_a_revoked_node_is_refused_from_the_next_handshake_and_may_rejoin(tmp_path: Path, a: Node, b: Node) -> None:
     server = a.contexts.server(ALPN)
     assert meet(server, b.contexts.client(ALPN)).server == b"tome"
@@ -155,6 +157,7 @@ def test_older_tls_is_refused(a: Node, b: Node) -> None:
     assert meeting.client_says[0] == "protocol"
 
 
+@pytest.mark.costly
 def test_a_renewed_certificate_is_shown_in_the_next_handshake_of_the_same_contexts(a: Node, b: Node) -> None:
     listening, dialling, joining = a.contexts.server(ALPN), b.contexts.client(ALPN), a.contexts.join_server()
     before = describe(meet(listening, dialling).seen_by_server or b"").serial
@@ -201,6 +204,7 @@ def test_a_reload_of_a_damaged_folder_is_refused_and_the_old_certificate_stays_i
     assert meet(a.contexts.server(ALPN), dialling).server == b"tome"
 
 
+@pytest.mark.costly
 def test_a_joiner_fetches_the_authority_then_speaks_only_to_the_pinned_issuer(tmp_path: Path, a: Node, b: Node) -> None:
     first = meet(a.contexts.join_server(), unverified_join_context())
     assert (first.server, first.client, first.alpn) == (b"tome", b"from", JOIN_ALPN)

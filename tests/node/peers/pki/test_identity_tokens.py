@@ -103,6 +103,7 @@ def test_a_cut_or_mistyped_token_is_refused_at_every_place(book: TokenStore) -> 
             parse_token(word[:position] + other + word[position + 1 :])
 
 
+@pytest.mark.costly
 @given(st.text())
 @example("0/")
 def test_arbitrary_text_raises_only_token_errors(text: str) -> None:

@@ -40,6 +40,7 @@ def test_other_users_can_traverse_a_new_directory_but_not_list_or_write_it(tmp_p
     assert mode(tmp_path / "first/identity") == 0o700
 
 
+@pytest.mark.costly
 def test_the_manifest_and_its_sidecars_are_private(tmp_path: Path) -> None:
     path = tmp_path / "manifest.db"
 

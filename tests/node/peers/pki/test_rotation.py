@@ -158,6 +158,7 @@ def test_a_token_pins_the_authority_that_signs(fleet: Fleet) -> None:
     assert pinned_join_context(issuer.ca_pem, issuer.ca_pin, "a", lambda: fleet.now).verify_mode
 
 
+@pytest.mark.costly
 def test_a_crash_between_the_files_of_a_renewal_leaves_a_whole_identity(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -84,6 +84,7 @@ def test_a_hello_that_never_ends_is_refused_at_the_bound() -> None:
         parse(endless[:HELLO_BYTES_MAX])
 
 
+@pytest.mark.costly
 @given(st.binary(max_size=600))
 @example(HELLO)
 def test_arbitrary_bytes_are_parsed_refused_or_incomplete(content: bytes) -> None:
@@ -95,6 +96,7 @@ def test_arbitrary_bytes_are_parsed_refused_or_incomplete(content: bytes) -> Non
         assert found is None or isinstance(found, ClientHello)
 
 
+@pytest.mark.costly
 @given(st.integers(0, len(HELLO) - 1), st.integers(0, 255))
 def test_a_corrupted_hello_raises_no_unexpected_error(position: int, value: int) -> None:
     changed = bytearray(HELLO)

@@ -60,6 +60,7 @@ def over(raw: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
 # --- dispatch -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 def test_one_port_routes_to_web_bulk_and_join_by_alpn(a: Identity, b: Identity) -> None:
     def bulk(sock: socket.socket, address: str) -> None:
         with node.contexts.server([BULK_ALPN]).wrap_socket(sock, server_side=True) as tls:
@@ -159,6 +160,7 @@ def test_stopping_ends_bulk_threads_that_wait_for_their_peer(a: Identity, b: Ide
 # Unauthenticated clients
 
 
+@pytest.mark.costly
 def test_unauthenticated_clients_are_rejected_and_logged(a: Identity, b: Identity, tmp_path: Path) -> None:
     foreign = issuer_identity(tmp_path / "foreign", "b")  # the same cluster name and node name, another authority
     old = joined(tmp_path / "old", a, "old", now=NOW - 80 * DAY_SECONDS)
@@ -211,6 +213,7 @@ def test_plain_http_and_garbage_are_closed_and_logged(a: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_repeated_rejections_of_one_client_are_logged_once(a: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
@@ -306,6 +309,7 @@ def test_a_crowd_of_half_open_connections_is_bounded_and_the_port_recovers(a: Id
     run(story)
 
 
+@pytest.mark.costly
 def test_bulk_threads_are_bounded(a: Identity, b: Identity) -> None:
     def bulk(sock: socket.socket, address: str) -> None:
         with node.contexts.server([BULK_ALPN]).wrap_socket(sock, server_side=True) as tls:
@@ -365,6 +369,7 @@ def test_without_a_host_the_node_listens_on_every_address(a: Identity, b: Identi
 # --- renewal --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 def test_a_certificate_is_renewed_over_its_own_connection_without_a_restart(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as issuer, Node(b) as member:
@@ -384,6 +389,7 @@ def test_a_certificate_is_renewed_over_its_own_connection_without_a_restart(a: I
     run(story)
 
 
+@pytest.mark.costly
 def test_a_renewal_that_no_issuer_grants_keeps_the_old_certificate(a: Identity, b: Identity, tmp_path: Path) -> None:
     c = joined(tmp_path / "c", a, "c")
 
@@ -405,6 +411,7 @@ def test_a_renewal_that_no_issuer_grants_keeps_the_old_certificate(a: Identity, 
     run(story)
 
 
+@pytest.mark.costly
 def test_an_invalid_or_oversized_signing_request_is_refused(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:

@@ -29,6 +29,7 @@ from tests.support.components.net import (  # noqa: F401 - fixtures
 CONTENT = hashlib.shake_128(b"content").digest(2 * CHUNK_BYTES + 12345)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("header", "status", "first", "end"),
     [
@@ -87,6 +88,7 @@ def test_invalid_blob_requests_get_an_error_message(a: Identity, b: Identity) ->
     run(story)
 
 
+@pytest.mark.costly
 def test_an_empty_blob_is_served(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
@@ -123,6 +125,7 @@ def test_a_file_that_changes_while_it_is_sent_is_cut_short_and_never_wrong(
     run(story)
 
 
+@pytest.mark.costly
 def test_blob_downloads_are_rate_limited(a: Identity, b: Identity) -> None:
     asked: list[tuple[str, str]] = []
     paced: list[int] = []
@@ -145,6 +148,7 @@ def test_blob_downloads_are_rate_limited(a: Identity, b: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_a_chunk_list_is_served_in_pages(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:
@@ -166,6 +170,7 @@ def test_a_chunk_list_is_served_in_pages(a: Identity, b: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_metrics_and_health_are_for_members(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as node:

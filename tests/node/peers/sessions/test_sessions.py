@@ -21,6 +21,7 @@ def dialling() -> list[str]:
     return [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("dial-")]
 
 
+@pytest.mark.costly
 def test_a_dialled_session_comes_up_at_both_ends_and_carries_messages_both_ways_in_order(
     a: Identity, b: Identity
 ) -> None:
@@ -46,6 +47,7 @@ def test_a_dialled_session_comes_up_at_both_ends_and_carries_messages_both_ways_
     run(story)
 
 
+@pytest.mark.costly
 def test_a_hangup_comes_after_everything_that_was_sent(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
@@ -80,6 +82,7 @@ def test_round_trips_are_measured(a: Identity, b: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("turn", range(12))
 def test_when_both_dial_at_once_one_session_stays_and_both_ends_use_the_same(
     a: Identity, b: Identity, turn: int
@@ -124,6 +127,7 @@ def test_a_simultaneous_dial_from_the_larger_id_is_rejected(a: Identity, b: Iden
     run(story)
 
 
+@pytest.mark.costly
 def test_a_simultaneous_dial_from_the_smaller_id_replaces_the_session(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
@@ -138,6 +142,7 @@ def test_a_simultaneous_dial_from_the_smaller_id_replaces_the_session(a: Identit
     run(story)
 
 
+@pytest.mark.costly
 def test_a_restarted_peer_replaces_its_half_open_session(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
@@ -157,6 +162,7 @@ def test_a_restarted_peer_replaces_its_half_open_session(a: Identity, b: Identit
     run(story)
 
 
+@pytest.mark.costly
 def test_a_new_instance_is_rejected_and_logged_if_the_old_one_responds(a: Identity, b: Identity) -> None:
     why = "another machine runs as b and answers"
 
@@ -180,6 +186,7 @@ def test_a_new_instance_is_rejected_and_logged_if_the_old_one_responds(a: Identi
     run(story)
 
 
+@pytest.mark.costly
 def test_a_rejected_new_instance_leaves_the_old_session_up(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(b, turns_away=lambda event: "it answers") as second, raw_session(second, a) as older:
@@ -194,6 +201,7 @@ def test_a_rejected_new_instance_leaves_the_old_session_up(a: Identity, b: Ident
     run(story)
 
 
+@pytest.mark.costly
 def test_a_new_instance_is_admitted_if_the_core_does_not_answer(a: Identity, b: Identity) -> None:
     async def story() -> None:
         limits = SessionLimits(challenge_seconds=0.1)
@@ -207,6 +215,7 @@ def test_a_new_instance_is_admitted_if_the_core_does_not_answer(a: Identity, b: 
     run(story)
 
 
+@pytest.mark.costly
 def test_a_dial_long_after_the_session_began_replaces_it_because_its_peer_must_have_lost_it(
     a: Identity, b: Identity
 ) -> None:
@@ -280,6 +289,7 @@ def test_a_node_does_not_dial_itself(a: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_a_node_other_than_the_dialled_one_receives_nothing(a: Identity, b: Identity, tmp_path: Path) -> None:
     c = joined(tmp_path / "c", a, "c")
 

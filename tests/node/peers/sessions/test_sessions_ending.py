@@ -33,6 +33,7 @@ async def last_word(connection: aiohttp.ClientWebSocketResponse[Any]) -> str:
             return ""
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("refused_by", ["dialler", "acceptor"])
 def test_a_revoked_node_gets_no_session_and_loses_the_one_it_has(a: Identity, b: Identity, refused_by: str) -> None:
     async def story() -> None:
@@ -70,6 +71,7 @@ def test_the_heartbeat_ends_the_session_of_a_certificate_that_expired_meanwhile(
     run(story)
 
 
+@pytest.mark.costly
 def test_a_silent_peer_is_disconnected(a: Identity, b: Identity) -> None:
     limits = SessionLimits(heartbeat_seconds=0.1, silent_seconds=0.5, close_seconds=0.2)
 
@@ -127,6 +129,7 @@ def test_the_dialler_checks_the_hello_too(a: Identity, b: Identity) -> None:
     run(story)
 
 
+@pytest.mark.costly
 def test_messages_of_a_later_version_are_ignored_and_reported_once(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, raw_session(first, b) as newer:
@@ -141,6 +144,7 @@ def test_messages_of_a_later_version_are_ignored_and_reported_once(a: Identity, 
     run(story)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(6))
 def test_random_frames_end_the_session_and_nothing_else(a: Identity, b: Identity, seed: int) -> None:
     async def story() -> None:
@@ -158,6 +162,7 @@ def test_random_frames_end_the_session_and_nothing_else(a: Identity, b: Identity
     run(story)
 
 
+@pytest.mark.costly
 def test_an_oversized_frame_ends_the_session_and_the_largest_allowed_one_does_not(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, raw_session(first, b) as large:
@@ -174,6 +179,7 @@ def test_an_oversized_frame_ends_the_session_and_the_largest_allowed_one_does_no
     run(story)
 
 
+@pytest.mark.costly
 def test_text_frames_and_a_second_hello_end_the_session(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first:
@@ -190,6 +196,7 @@ def test_text_frames_and_a_second_hello_end_the_session(a: Identity, b: Identity
     run(story)
 
 
+@pytest.mark.costly
 def test_three_unreadable_messages_in_a_minute_ban_the_peer(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
@@ -210,6 +217,7 @@ def test_three_unreadable_messages_in_a_minute_ban_the_peer(a: Identity, b: Iden
     run(story)
 
 
+@pytest.mark.costly
 def test_an_unreachable_peer_is_logged_once_with_its_address_until_it_connects(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a) as first, Node(b) as second:
@@ -318,6 +326,7 @@ def test_a_node_with_a_backlog_pauses_reading_until_it_has_caught_up(a: Identity
     run(story)
 
 
+@pytest.mark.costly
 def test_a_stream_of_rows_ends_when_the_session_does(a: Identity, b: Identity) -> None:
     async def story() -> None:
         limits = SessionLimits(close_seconds=0.2, window_bytes=64 << 20)
@@ -360,6 +369,7 @@ def test_a_handler_exception_ends_the_session_and_is_logged(a: Identity, b: Iden
     run(story)
 
 
+@pytest.mark.costly
 def test_stopping_closes_sessions_cleanly_and_refuses_new_ones(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(b) as second:
