@@ -20,7 +20,7 @@ from simulations.fakes.node import SimNode
 LEAKING_ROUNDS = 3  # a table of a few fixed keys may get one or two of them late
 CAPPED = {  # caches that take longer than a run to reach their limits
     "core.outbound._given_up": outbound.GIVEN_UP_MAX,
-    "core.predecessors._sessions": predecessors.NAMES_MAX,
+    "core.predecessors._agents": predecessors.NAMES_MAX,
     "core.policy.lineages._newest": lineage.REMEMBERED_MAX,
 }
 
