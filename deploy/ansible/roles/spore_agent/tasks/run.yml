@@ -10,11 +10,12 @@
         daemon_reload: true
 
     # If a mount fails at boot, so does the agent's start. systemd starts the units that a mount wants once it appears.
-    - name: Start the service whenever the root's shared volume is mounted
+    - name: Start the service whenever the root's shared volume is mounted  # noqa: risky-shell-pipe (a case pattern)
       ansible.builtin.shell:
         cmd: |
           root={{ spore_agent_root | quote }}
-          case $(findmnt --noheadings --output FSTYPE --target "$root" | tail -n 1) in
+          types=$(findmnt --noheadings --raw --output FSTYPE --target "$root")
+          case ${types##*[[:space:]]} in  # the last of stacked mounts, such as autofs and nfs
             nfs* | virtiofs | cifs | smb* | ceph | lustre | beegfs | gpfs | fuse.*) ;;
             *) exit 0 ;;
           esac
