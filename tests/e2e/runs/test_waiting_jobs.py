@@ -16,11 +16,13 @@ from tests.support.clusters import late_threads, released
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running, started
 from tests.support.clusters.saving_jobs import train
 from tests.support.disks.folders import write_folder
+from tests.support.disks.trees import write
 from tests.support.lengths import scaled
 from tests.support.programs.checkpoints import COMPLETE
 
 pytestmark = pytest.mark.processes
 GAVE_UP = "has 1 of 2 receipts, and no other store can accept it now"
+NO_EVENTS = "from node.base.files import inotify; inotify.Notifications.watch = lambda *_: None"
 SHIPPED_INTERVALS = dict.fromkeys(("auto_sync_interval_seconds", "gossip_interval_seconds", "settle_seconds"))
 
 
@@ -70,6 +72,16 @@ def test_a_wait_ends_early_if_too_few_nodes_are_up() -> None:
         name = "checkpoint/checkpoints/checkpoint-500"  # the wait itself ingests it
         with pytest.raises(CommandError, match=GAVE_UP):
             fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS, give_up=True)
+
+
+@pytest.mark.ci
+def test_a_wait_finds_a_directory_whose_events_have_not_arrived(tmp_path: Path) -> None:
+    write(tmp_path / "sitecustomize.py", NO_EVENTS)
+    with running(env={"PYTHONPATH": str(tmp_path)}, auto_sync_interval_seconds=3600) as fleet:
+        fleet.spore("a", "flush")  # the first scan has ended
+        write_folder(fleet.nodes["a"].root / "checkpoints/checkpoint-500", COMPLETE["Hugging Face Trainer"][1])
+        name = "checkpoint/checkpoints/checkpoint-500"
+        assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["copies"] >= 2
 
 
 @pytest.fixture
