@@ -238,7 +238,7 @@ class Policy:
             return None
         kind = self.ctx.kind(record.name)
         versions = self.ctx.versions(record.name)
-        is_cut_replica = withholding.is_cut_off(record) and not self.was_written_here(record)
+        is_cut_replica = withholding.may_be_half_written(self.ctx, record) and not self.was_written_here(record)
         if is_cut_replica or withholding.is_passed_over(record, versions):
             return None
         eligible = (version for version in versions if not withholding.is_passed_over(version, versions))

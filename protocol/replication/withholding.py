@@ -9,8 +9,8 @@
 The origin decides, so older releases see only ordinary conflict copies. A cut-off file has its own label, because it
 must not succeed its writer's last whole version either.
 
-If the origin knows no whole version, its cut-off file gets the name, with `CUT_MARK`. The other nodes store it, but
-never at the name's path. If a whole version exists after all, they keep that one there (`is_passed_over`).
+If the origin knows no whole version, its cut-off file gets the name, with `CUT_MARK`. If one exists after all, the
+other nodes keep that at the name's path (`is_passed_over`). An NFS group's cut-off file never gets the path there.
 """
 
 from __future__ import annotations
@@ -123,8 +123,8 @@ def report_ignored_link(ctx: Context, put: Put) -> None:
 
 
 def report_undelivered(ctx: Context, put: Put) -> None:
-    """Tell a writer that a cut-off file gets its name, but reaches no program on another node."""
-    if CUT_MARK in put.meta and WITHHELD_MARK not in put.meta:
+    """Tell a group's member that a cut-off file gets its name, but reaches no program on another node."""
+    if CUT_MARK in put.meta and WITHHELD_MARK not in put.meta and ctx.fleet.nfs_members(ctx.node):
         why = "other nodes store it, but do not put it at its path until it is written to its end"
         ctx.report("warning", "not_published", f"{called(put.name)} is cut off or damaged; {why}")
 
@@ -142,9 +142,12 @@ def describe(ctx: Context, copy: Record) -> str:
 # --- the file at a name's path ---
 
 
-def is_cut_off(version: Record) -> bool:
-    """Whether a version is known to be cut off, so that no program may find it as a replica."""
-    return CUT_MARK in version.meta
+def may_be_half_written(ctx: Context, version: Record) -> bool:
+    """Whether a version is cut off and comes from an NFS group, whose members cannot see every host's writers.
+
+    Elsewhere the writer has closed the file, so its format may just be another one than its name suggests.
+    """
+    return CUT_MARK in version.meta and bool(ctx.fleet.nfs_members(version.origin))
 
 
 def has_whole(versions: Sequence[Record]) -> bool:

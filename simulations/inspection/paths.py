@@ -44,7 +44,7 @@ class PathComparison:
                     self.at_path.setdefault(path, []).append(version)
 
     def differences(self) -> Iterator[tuple[str, Failure]]:
-        newest = [versions[0] for versions in self.live.values() if versions and CUT_MARK not in versions[0].meta]
+        newest = [versions[0] for versions in self.live.values() if versions and not self._is_half(versions[0])]
         indexes = self._newest_snapshots()
         for store, nodes in self.roots.items():
             if self._has_old_agent(store):
@@ -159,11 +159,15 @@ class PathComparison:
         blobstore = self.roots[store][0].blobstore
         return blobstore.accepting and blobstore.has_space(version.size)
 
+    def _is_half(self, version: Record) -> bool:
+        """Whether a version is an NFS group's cut-off file, which must reach no other root's path."""
+        return CUT_MARK in version.meta and self.fleet.host(version.origin).nfs_group is not None
+
     # --- extra files ---
 
     def _is_extra(self, store: StoreDisk, path: str, file: SimFile) -> bool:
         live = self._live_in(path, file)
-        if live and all(CUT_MARK in each.meta for each in live):
+        if live and all(map(self._is_half, live)):
             return not self._is_users_own(store, path, file)
         if live or self._has_missed_deletion(store, path):
             return False

@@ -136,7 +136,7 @@ def test_neither_a_checksum_nor_a_cut_off_file_displaces_a_model() -> None:
     loop.write(path_of(2))
     loop.trainer.watcher.cut.add(loop.digests[path_of(2)])
     loop.wait(15)
-    assert loop.paths() == {path_of(1), path_of(2, "pth.sha256")}
+    assert loop.paths() == {path_of(1), path_of(2), path_of(2, "pth.sha256")}
 
 
 def test_a_fixed_name_stays_and_gets_an_older_model_that_is_copied_to_it() -> None:

@@ -12,7 +12,7 @@ from protocol.composites import is_index
 from protocol.names import FOLDER_KIND, INDEX_KIND, called, folder_name
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.control_records import broadcast_name, pin_name
-from protocol.replication.withholding import is_cut_off
+from protocol.replication.withholding import is_passed_over, may_be_half_written
 from protocol.streams.marks import is_directory, is_paged, original_of, size_of
 from protocol.streams.view import StreamView
 from protocol.values import Record, State
@@ -98,7 +98,8 @@ def _versions_of(view: StreamView, replicas: Replicas, name: str) -> list[Record
         found = view.snapshots(name)
     for versions in (view.ctx.versions(name), view.ctx.versions(folder_name(name))):
         if versions and versions[0].state is State.LIVE:
-            found += [each for each in versions if each.state is State.LIVE and not is_cut_off(each)]
+            live = [each for each in versions if each.state is State.LIVE and not is_passed_over(each, versions)]
+            found += [each for each in live if not may_be_half_written(view.ctx, each)]
     return sorted(found, key=lambda each: each.order, reverse=True)
 
 

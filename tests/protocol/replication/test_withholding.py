@@ -40,9 +40,11 @@ def test_a_cut_off_file_gets_a_name_without_a_whole_version() -> None:
     assert [alpha.accepted(NAME, number, meta=(CUT_MARK,)).name for number in (5, 6)] == [NAME, NAME]
 
 
-def test_a_cut_off_first_version_is_stored_but_not_delivered() -> None:
-    (publish,) = only(ready().arrives("beta", record(NAME, 5, meta=(CUT_MARK,))), f.Publish)
-    assert publish.items[0].path is None
+@pytest.mark.parametrize(("group", "path"), [("beta", None), (None, PATH)])
+def test_a_cut_off_first_version_is_delivered_unless_a_group_wrote_it(group: str | None, path: str | None) -> None:
+    alpha = ready(Host("beta", nfs_group=group))
+    (publish,) = only(alpha.arrives("beta", record(NAME, 5, meta=(CUT_MARK,))), f.Publish)
+    assert publish.items[0].path == path
 
 
 def test_a_whole_version_keeps_its_path_if_the_writer_of_a_cut_off_one_did_not_know_it() -> None:
