@@ -22,7 +22,7 @@ from tests.support.programs.checkpoints import COMPLETE
 
 pytestmark = pytest.mark.processes
 GAVE_UP = "has 1 of 2 receipts, and no other store can accept it now"
-NO_EVENTS = "from node.base.files import inotify; inotify.Notifications.watch = lambda *_: None"
+NO_EVENTS = "from node.base.host import inotify; inotify._decode = lambda _: []"
 SHIPPED_INTERVALS = dict.fromkeys(("auto_sync_interval_seconds", "gossip_interval_seconds", "settle_seconds"))
 
 
