@@ -28,7 +28,6 @@ def waiter(fleet, node, glob):
     return partial(spore.arrival, glob, timeout=GENEROUS_SECONDS, directory=fleet.nodes[node].folder)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("node", ["a", "b"])
 def test_each_promotion_and_a_rollback_arrive_once(fleet, node):
     name = f"model/models/for-{node}.pth"

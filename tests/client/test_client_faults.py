@@ -95,7 +95,6 @@ def restarted(fleet: LocalFleet, node: str) -> None:
     fleet.start(node)
 
 
-@pytest.mark.ci
 def test_put_and_get_restart_when_the_agent_is_killed_midway(fleet: LocalFleet) -> None:
     folder, beginnings = write_folder(Path("large"), {"weights": os.urandom(12 << 20)}), []
 

@@ -127,7 +127,6 @@ def test_a_real_trainer_resumes_on_a_new_node_after_its_node_dies(client: Path, 
         assert ends == f"ends at {last + 40}"
 
 
-@pytest.mark.ci
 def test_the_callback_keeps_the_sigterm_checkpoint_the_best_one_and_the_final_model(
     fleet: LocalFleet, client: Path, tmp_path: Path
 ) -> None:

@@ -44,7 +44,7 @@ from tests.support.disks.folders import write_folder
 from tests.support.paths import ROOT
 from tests.support.programs.checkpoints import COMPLETE
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes, pytest.mark.release("upgrades")]
+pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 FOUR = {**HOSTS, "d": {"provider": "four"}}
 CHECKPOINT = COMPLETE["Hugging Face Trainer"][1]
 RELEASED, TODAY = ("a", "b"), ("c", "d")
@@ -247,6 +247,7 @@ HOSTS_FILES = {
 }
 
 
+@pytest.mark.ci
 def test_an_unchanged_hosts_file_has_the_same_config_hash_in_both_versions(released_code: Path, tmp_path: Path) -> None:
     """Nodes with different config hashes evict nothing, so a half-upgraded cluster would fill its disks."""
     files = [tmp_path / "released-example.yaml"]

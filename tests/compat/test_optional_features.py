@@ -14,13 +14,14 @@ from storage import files
 from storage.files import FileLayer
 from tests.tools.optional_features import in_the_product, is_optional, unguarded
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 
 def test_every_optional_feature_has_a_fallback() -> None:
     assert in_the_product() == []
 
 
+@pytest.mark.ci
 def test_the_check_finds_unguarded_uses_and_accepts_guarded_ones() -> None:
     source = """from os import memfd_create
 def guarded():
@@ -36,6 +37,7 @@ def bare(connection):
     ]
 
 
+@pytest.mark.ci
 def test_the_kernel_still_copies_when_python_has_no_copy_file_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -48,6 +50,7 @@ def test_the_kernel_still_copies_when_python_has_no_copy_file_range(
     assert (tmp_path / "target").read_bytes() == b"\x00\x006789"
 
 
+@pytest.mark.ci
 def test_staged_bytes_are_copied_when_the_c_library_has_no_copy_file_range_either(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,7 +39,6 @@ def agree_on(fleet: LocalFleet, node: str) -> str:
     return str(current)
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=[released.BEFORE_HOLDS, released.BEFORE_ROLES])
 @pytest.mark.parametrize("commit", [released.BEFORE_HOLDS, released.BEFORE_ROLES, released.BEFORE_AGES])
 def test_both_releases_continue_each_other_and_a_hold_survives_the_older_writer(commit: str, tmp_path: Path) -> None:

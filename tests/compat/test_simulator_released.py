@@ -192,7 +192,6 @@ def test_the_first_writer_counts_as_a_holder_when_a_released_node_puts_the_same_
 # --- without git history ---
 
 
-@pytest.mark.ci
 def test_without_git_history_the_scenario_fails_with_a_one_line_error(tmp_path: Path) -> None:
     for package in ("protocol", "simulations", "node"):
         shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))

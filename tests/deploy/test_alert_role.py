@@ -17,7 +17,6 @@ from tests.support.servers.webhooks import SECRET
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
 def test_only_persistent_nodes_get_the_url(tmp_path: Path) -> None:
     url = f"https://example.com/{SECRET}?a=1&b=2"
     for name in ("kept", "rented"):

@@ -23,7 +23,7 @@ from tests.support.components.command_line import until
 from tests.support.known_faults import known_fault
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 CHART = ROOT / "deploy/helm/spore"
 OLDEST = "1.29"
@@ -69,6 +69,7 @@ def test_the_chart_matches_the_kubernetes_schemas(manifests: str, tmp_path: Path
     assert "set `image`" in helm("template", "spore", values={}).stderr
 
 
+@pytest.mark.ci
 def test_every_container_is_unprivileged_and_limited(manifests: str) -> None:
     for pod in (pod_of(manifests, "StatefulSet"), pod_of(manifests, "Job")):
         assert pod["securityContext"]["runAsNonRoot"]
@@ -78,6 +79,7 @@ def test_every_container_is_unprivileged_and_limited(manifests: str) -> None:
     assert "SPORE_TOKEN" not in str(pod_of(manifests, "Job")["containers"])
 
 
+@pytest.mark.ci
 def test_an_upgrade_never_changes_the_pod_of_an_existing_job() -> None:
     def job(**changes: Any) -> tuple[str, Spec]:
         rendered = yaml.safe_load_all(helm("template", "spore", values=VALUES | changes).stdout)
@@ -89,11 +91,13 @@ def test_an_upgrade_never_changes_the_pod_of_an_existing_job() -> None:
     assert job(image="spore:2", sidecar=VALUES["sidecar"] | {"image": "spore"}) == job()
 
 
+@pytest.mark.ci
 def test_a_pod_waits_until_its_files_are_safe(manifests: str) -> None:
     (trainer,) = pod_of(manifests, "Job")["containers"]
     assert {"name": "SPORE_SAFE_WAIT", "value": "24h"} in trainer["env"]
 
 
+@pytest.mark.ci
 def test_a_value_reaches_the_trainer_as_it_was_written_or_is_refused() -> None:
     def render(*options: str, **run: Any) -> subprocess.CompletedProcess[str]:
         return helm("template", "spore", *options, values=VALUES | {"runs": {"run7": RUN | run}})
@@ -106,6 +110,7 @@ def test_a_value_reaches_the_trainer_as_it_was_written_or_is_refused() -> None:
     assert "runs.run7.env[SHARE] in quotes" in render(command="train", env={"SHARE": 1.0}).stderr
 
 
+@pytest.mark.ci
 def test_each_run_gets_a_valid_job_name_and_label() -> None:
     names = ["lr_1", "lr-1", "LR_1", "sweep/lr=0._1_", "x" * 70]
     done = helm("template", "spore", values=VALUES | {"runs": dict.fromkeys(names, VALUES["runs"]["run7"])})
@@ -116,6 +121,7 @@ def test_each_run_gets_a_valid_job_name_and_label() -> None:
         assert re.fullmatch(r"[^\W_][\w.-]{0,61}[^\W_]", job["labels"]["app.kubernetes.io/part-of"])
 
 
+@pytest.mark.ci
 def test_the_trainer_has_a_user_name(manifests: str) -> None:
     (trainer,) = pod_of(manifests, "Job")["containers"]
     assert {"name": "USER", "value": "spore"} in trainer["env"]
@@ -223,6 +229,7 @@ def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(mani
     assert "spore-1.spore.default.svc:7946" in kubelet.spore("peers", "--json")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("word", ["2.0", "no"])
 def test_an_unquoted_word_is_passed_as_typed_or_refused(tmp_path: Path, word: str) -> None:
     typed = tmp_path / "values.yaml"

@@ -107,7 +107,6 @@ def install_collection(work: Path, source: str) -> Path:
     return work / "ansible/collections/ansible_collections/spore/fleet"
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("source", ["file", pytest.param("git", marks=pytest.mark.soak)])
 def test_the_installed_collection_needs_no_checkout(tmp_path: Path, source: str) -> None:
     collection = install_collection(tmp_path, source)

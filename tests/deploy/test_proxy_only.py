@@ -20,7 +20,6 @@ pytestmark = pytest.mark.root
 PASSWORD = "hunter2"
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("downloader", "silently"),
     [("curl", False), *(pytest.param(name, True, marks=pytest.mark.soak) for name in ("curl", "wget", "busybox"))],

@@ -38,7 +38,6 @@ def hosts_file(fleet: LocalFleet, node: str = "a") -> str:
     return (fleet.folder / node / "distributed_hosts.yaml").read_text()
 
 
-@pytest.mark.ci
 def test_only_site_replaces_a_change_made_on_the_cluster_and_says_so(fleet: LocalFleet) -> None:
     inventory = hosts_file(fleet)
     publish(fleet, inventory)

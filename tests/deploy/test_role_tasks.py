@@ -46,7 +46,6 @@ def play(prefix: Path, tasks: str, **variables: object) -> subprocess.CompletedP
     return subprocess.run(command, cwd=prefix, input="", capture_output=True, text=True, check=False)
 
 
-@pytest.mark.ci
 @pytest.mark.root
 def test_a_stopped_agent_is_started_and_does_not_count_as_drained_if_that_fails(prefix: Path) -> None:
     done = play(prefix, "drain", spore_agent_account={"launcher": ["sh", "-c", 'echo "cannot $1"; exit 1']})

@@ -112,7 +112,6 @@ def learner_step(fleet: LocalFleet, step: int) -> Files:
     return below(f"step_{step}", weights)
 
 
-@pytest.mark.ci
 def test_a_learner_deletes_steps_and_reuses_their_numbers() -> None:
     with fleet_of("A learner with Hugging Face weights", learner="training", a="selfplay", b="selfplay") as fleet:
         learner = fleet.nodes["learner"].root

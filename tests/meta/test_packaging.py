@@ -69,7 +69,6 @@ def test_the_command_is_installed_and_can_be_called() -> None:
     assert callable(command.load())
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=["protocol.py", "simulations*"])
 @pytest.mark.system
 @pytest.mark.parametrize("shadow", ["node.py", "protocol.py", "storage/__init__.py", "simulations/__init__.py"])

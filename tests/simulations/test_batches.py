@@ -93,7 +93,6 @@ def test_trainers_get_a_game_in_seconds_and_other_hosts_in_few_commits():
     assert fleet.nodes["other0"].meter.commits - commits <= 4
 
 
-@pytest.mark.ci(cases=["2"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", range(3))
 def test_a_read_on_any_node_sees_what_was_confirmed_before_it(seed):

@@ -42,7 +42,6 @@ def test_no_trace_depends_on_the_hash_seed() -> None:
     assert said == other
 
 
-@pytest.mark.ci
 @pytest.mark.system
 def test_equal_seeds_give_equal_reports_and_others_do_not() -> None:
     assert run("crash", seed=5) == run("crash", seed=5)

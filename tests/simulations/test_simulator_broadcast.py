@@ -21,7 +21,6 @@ def broadcast(nodes: int, seed: int, gigabytes: int = 4, deaths: int = 0) -> tup
     return world, world.clients.figures()
 
 
-@pytest.mark.ci(cases=["2"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_broadcast_takes_little_more_than_the_minimum_time(seed: int) -> None:

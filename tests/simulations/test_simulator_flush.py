@@ -57,7 +57,6 @@ def lost_sizes(rental: Rental, seed: int, has_hub: bool = True, other_bytes: int
     return [size for digest, size in sizes.items() if not any(each.store.holds(digest) for each in holders)]
 
 
-@pytest.mark.ci(cases=["2"])
 @pytest.mark.system
 @pytest.mark.slow(cases=["[4-9]", "1?"])
 @pytest.mark.release("shutdowns")
@@ -66,7 +65,6 @@ def test_a_backlog_of_four_fifths_of_the_true_uplink_is_never_lost(seed: int) ->
     assert lost_sizes(draw_rental(seed), seed) == []
 
 
-@pytest.mark.ci(cases=["60-saves2-lost2"])
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("games", "saves", "lost"), [(160, (), []), (30, (7 << 20,), []), (60, (10 << 20,), [10 << 20])]

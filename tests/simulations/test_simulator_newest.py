@@ -193,7 +193,6 @@ def test_a_reload_applies_the_setting_and_its_removal() -> None:
         loop.expect(*range(7 - (newest or 6), 7))
 
 
-@pytest.mark.ci(cases=["partition-1"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
 @pytest.mark.parametrize("scenario", ["crash", "partition"])

@@ -12,7 +12,6 @@ from simulations.world import World
 SWEEPS_MS = 90_000
 
 
-@pytest.mark.ci(cases=["1"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 80))])
 def test_no_replica_stays_at_a_former_path(seed: int) -> None:

@@ -53,7 +53,6 @@ def test_agents_that_miss_different_saves_of_one_directory_do_not_mix_them(monke
     assert world.jobs.rules.saves[-1] in world.jobs.rules.kept()
 
 
-@pytest.mark.ci
 def test_the_oracle_notices_a_part_that_only_the_hosts_of_its_job_have() -> None:
     for seed in SEEDS:  # the first one that ends with a kept save
         world = build_case(Case("shards", seed, nodes=4, faults=()))

@@ -95,7 +95,6 @@ def test_the_snapshot_before_a_gradual_deletion_keeps_its_copies(monkeypatch) ->
     assert job.node.core.streams.is_durable(fullest[job.source])
 
 
-@pytest.mark.ci
 def test_the_oracle_notices_a_part_that_vanishes_from_all_disks() -> None:
     for seed in SEEDS:  # the first one that ends with a kept snapshot
         world = build_case(Case("streams", seed, nodes=4, faults=()))

@@ -27,7 +27,6 @@ WEIGHTS = tuple(Random(index).randbytes(MINIATURE_BYTES) for index in range(CHUN
 TRAINED = tuple(changed(chunk, 1, Random(chunk)) for chunk in WEIGHTS)
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=["swarm-*"])
 @pytest.mark.system
 @pytest.mark.parametrize(

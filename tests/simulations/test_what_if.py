@@ -53,7 +53,6 @@ def test_a_leaving_node_may_list_a_conflict_copy_under_its_new_name() -> None:
     assert run("swarm", seed=700186).violations == ()
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=["spot-storm", "nfs-fleet", "deletes", "rolling-restart", "flaky-wan"])
 @pytest.mark.system
 @pytest.mark.parametrize(

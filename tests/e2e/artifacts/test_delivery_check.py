@@ -65,7 +65,6 @@ def test_a_sync_fails_on_a_node_that_cannot_learn_of_newer_files() -> None:
         assert "[peer_unreachable]" in cut_off.stderr
 
 
-@pytest.mark.ci
 def test_a_trainer_reports_which_files_it_lacks_and_why() -> None:
     (port,) = free_ports(1)
     hosts = {"a": {}, "b": {**TRAINER, "max_bytes": "3 MB", "metrics_port": port}}

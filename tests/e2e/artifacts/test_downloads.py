@@ -75,7 +75,6 @@ def kill_midway(fleet: LocalFleet, top: Path, *words: str) -> Path:
     return large_files(top)[0]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("words", [("get", "file/step", "-o"), ("get", "file/two.bin", "-o"), ("restore", "step")])
 def test_a_killed_download_continues_in_its_destination(fleet: LocalFleet, tmp_path: Path, words: tuple[str]) -> None:
     back = tmp_path / "back"

@@ -31,7 +31,6 @@ def test_flush_reports_a_directory_that_it_could_not_ingest() -> None:
         assert f"{STEP}: is incomplete" in result.stderr
 
 
-@pytest.mark.ci
 def test_a_checkpoint_is_intact_on_other_nodes_after_its_machine_is_lost(tmp_path: Path) -> None:
     with running() as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES)
@@ -118,7 +117,6 @@ def test_a_checkpoint_that_is_first_seen_during_its_deletion_is_not_published() 
         assert not fleet.where("a", NAME)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("killed", ["a", "b"])
 def test_a_partial_checkpoint_is_never_published(killed: str) -> None:
     """The writer or a receiver is killed before the checkpoint is complete."""

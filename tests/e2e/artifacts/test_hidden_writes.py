@@ -114,7 +114,6 @@ def test_a_changed_file_in_a_partly_deleted_checkpoint_is_found(fleet: LocalFlee
     folder.rmdir()
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("how", ["closed", "still open", "through a link", "during a restart"])
 def test_a_write_that_keeps_size_and_time_is_found(fleet: LocalFleet, how: str) -> None:
     folder = f"runs/{how.replace(' ', '-')}"
@@ -161,7 +160,6 @@ def test_verify_keeps_a_write_that_kept_size_and_time(fleet: LocalFleet) -> None
     assert_replicated(fleet, largest)
 
 
-@pytest.mark.ci
 def test_mapped_writes_to_a_root_in_memory_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     with folder_in_memory() as folder:
         monkeypatch.setattr(tempfile, "tempdir", str(folder))

@@ -57,7 +57,6 @@ def planned(fleet: LocalFleet, name: str, asked: str) -> set[str]:
     return set()
 
 
-@pytest.mark.ci
 def test_the_holders_match_the_plan_and_every_skipped_node_has_a_reason(fleet: LocalFleet) -> None:
     put(fleet, "a", "model", "best.pth", 2)
     for node in "abcd":  # every node gives the same plan once it knows of the copies
@@ -160,7 +159,6 @@ def copied(there: Path) -> dict[str, bytes]:
     return {path.name.rpartition(".")[0]: path.read_bytes() for path in there.rglob("*.????????????")}
 
 
-@pytest.mark.ci
 def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_path: Path) -> None:
     """The node also backs up artifacts that it does not store. An excluded node makes no backups, but its artifacts are
     backed up.

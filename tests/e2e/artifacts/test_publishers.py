@@ -113,7 +113,6 @@ def test_a_players_puts_and_databases_are_kept_and_not_published(fleet: LocalFle
         assert fleet.where("c", "model/models/elo.db") is None
 
 
-@pytest.mark.ci
 def test_trainers_promote_in_turn_and_roll_back(fleet: LocalFleet) -> None:
     first, second = model(), model()
     for node, content in (("a", first), ("b", second), ("a", first), ("b", model())):

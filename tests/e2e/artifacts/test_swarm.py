@@ -13,7 +13,7 @@ from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holds, plain, running, started, written
 from tests.support.clusters.payloads import sent_payload, staged_bytes
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 MIB = 1 << 20
 SIZE = 40 * MIB
 SLOW = "8 MB/s"  # an upload from one node takes five seconds, which is long enough to interrupt it
@@ -35,6 +35,7 @@ def has_part(fleet: LocalFleet, node: str, path: str, share: float) -> None:
     )
 
 
+@pytest.mark.ci
 def test_a_push_to_two_nodes_uploads_about_one_copy_from_the_source() -> None:
     with limited("abc") as fleet:
         content = os.urandom(SIZE)

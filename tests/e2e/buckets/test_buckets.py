@@ -42,7 +42,6 @@ def all_can_upload(fleet: LocalFleet, count: int) -> None:
     fleet.until(lambda: all(bucket_of(fleet, n)["uploaders"] == count for n in names), "all know", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
 def test_the_cheapest_node_uploads_each_version_once_and_a_new_cluster_restores_all(store: Store) -> None:
     url, hosts = f"{store.new_bucket()}/fleet", {**HOSTS, "b": {"provider": "two", "egress_price": 0.01}}
     folder = {"config.json": b"{}", "model.safetensors": safetensors({"w": 100_000})}

@@ -83,7 +83,6 @@ def held(world: World, when: Callable[[Asked], object]) -> tuple[threading.Event
     return reached, released
 
 
-@pytest.mark.ci
 def test_nodes_share_the_work_on_files_and_one_large_object_in_both_directions(world: World) -> None:
     size = sum(map(len, (FILES | LARGE).values()))
     up = world.transfer(fill(world.folder / "a", FILES | LARGE), world.url, "--nodes", "gpu-*", "--json").report()

@@ -105,7 +105,6 @@ def check(versions: list[Path]) -> None:
     assert before > 0
 
 
-@pytest.mark.ci
 def test_every_version_of_a_live_database_arrives_intact(tmp_path: Path) -> None:
     check(collect(8, tmp_path))
 

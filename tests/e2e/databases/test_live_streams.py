@@ -60,7 +60,6 @@ def keeps_apart(fleet: LocalFleet, dump: str) -> None:
     fleet.until(is_kept, "the rows from before the reset are kept", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
 def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_its_machine() -> None:
     with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
         writer.path.parent.mkdir()

@@ -49,7 +49,6 @@ def test_a_replica_at_a_watched_path_is_ingested_only_after_a_real_edit():
         assert reader.run(COUNT) == [[4]]
 
 
-@pytest.mark.ci
 def test_the_nodes_of_a_shared_root_update_one_file_in_turn(tmp_path):
     trainer = {"role": "training", "root": str(tmp_path)}
     with (

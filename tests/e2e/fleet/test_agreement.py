@@ -18,7 +18,7 @@ from node.config import HOSTS_FILE_NAME
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, durable, holds, running, started, written
 from tests.support.clusters.netns import Machines, machines, spread
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 RECORDS, PORT = 500, 7946
 HALVES = (("a", "b"), ("c", "d"))
 
@@ -135,6 +135,7 @@ def copied(fleet: LocalFleet, name: str) -> str:
     return twin
 
 
+@pytest.mark.ci
 def test_a_clone_of_a_running_node_is_rejected_and_reports_it() -> None:
     with running() as fleet:
         twin = copied(fleet, "c")

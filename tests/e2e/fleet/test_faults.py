@@ -212,7 +212,6 @@ def test_a_file_that_changes_during_its_upload_becomes_a_new_version_and_corrupt
 # --- disks ---
 
 
-@pytest.mark.ci
 @pytest.mark.root
 def test_a_node_with_a_full_disk_rejects_replicas_with_a_reason_is_replaced_and_still_uploads(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small", 64) as disk:

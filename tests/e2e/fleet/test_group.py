@@ -11,7 +11,7 @@ import pytest
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, plain, running, started, written
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 PAIR = ("b", "c")  # while it is up, the first in name order receives for both
 
 
@@ -47,6 +47,7 @@ def test_a_version_that_one_member_receives_replaces_the_one_that_another_publis
     durable(fleet, "a", "checkpoint/checkpoints/step", plain(second))
 
 
+@pytest.mark.ci
 def test_a_users_file_in_a_shared_root_is_kept_whichever_member_receives_the_next_version(
     fleet: LocalFleet, shared: Path
 ) -> None:

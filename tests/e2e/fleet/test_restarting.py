@@ -26,7 +26,7 @@ from tests.support.clusters.agents import (
 )
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 BUGGY_AGENT = """
 import os, sys
 from node.cli import main
@@ -83,6 +83,7 @@ def test_sigterm_during_a_restart_still_runs_the_final_flush() -> None:
         durable(fleet, "b", "model/models/last.pth", plain(content))
 
 
+@pytest.mark.ci
 def test_an_agent_whose_store_was_removed_returns_with_a_new_store() -> None:
     with running({"a": {}}) as fleet:
         before = fleet.ask("a", "status")["store"]["uuid"]

@@ -29,7 +29,6 @@ def state_of(fleet: LocalFleet, asked: str, node: str) -> str:
     return next(str(row["state"]) for row in fleet.ask(asked, "peers") if row["node"] == node)
 
 
-@pytest.mark.ci
 def test_a_drained_node_has_no_needed_copies_and_can_be_removed_permanently() -> None:
     """The node's replicas are moved to other nodes before it is removed. Rejoining makes it a member again."""
     with running(FOUR) as fleet:

@@ -78,7 +78,6 @@ def spore(*arguments: object) -> None:
     assert process.wait(COMMAND_SECONDS_MAX) == 0, log.read_text()
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("command", ["mirror", "fetch", "send"])
 def test_a_copy_equals_that_of_rsync(ours: Path, seed: int, command: str) -> None:
     random, source, theirs = Random(f"{command} {seed}"), ours.with_name("tree"), ours.with_name("theirs")

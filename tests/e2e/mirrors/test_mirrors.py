@@ -180,7 +180,6 @@ def test_a_member_of_the_agents_group_has_only_guest_access(fleet: LocalFleet) -
         os.seteuid(0)
 
 
-@pytest.mark.ci
 def test_a_background_mirror_survives_restarts_reboots_and_pauses_and_follows_the_hosts_file(source: Path) -> None:
     shared = source.parent / "shared"
     hosts = {**HOSTS, "gpu-2": {"ephemeral": True}}
@@ -254,7 +253,6 @@ def test_a_released_agent_on_either_side_is_reported(released_code: Path, source
             fleet.kill(asker)
 
 
-@pytest.mark.ci
 def test_over_ssh_neither_side_needs_an_agent(source: Path) -> None:
     there, back = source.parent / "$(echo it's) `here`", source.parent / "back"
     place = f"{getpass.getuser()}@127.0.0.1:{there}/"

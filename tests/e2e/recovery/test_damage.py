@@ -122,7 +122,6 @@ def test_a_manifest_is_not_rebuilt_under_a_running_agent(fleet: LocalFleet) -> N
     assert "is running; stop it" in done.stderr
 
 
-@pytest.mark.ci
 def test_a_manifest_is_rebuilt_from_files_and_peers_and_old_versions_never_win(fleet: LocalFleet) -> None:
     first, new, own, unheard = (os.urandom(size) for size in (80_000, 90_000, 150_000, 70_000))
     for name in ("step", "other"):

@@ -114,7 +114,6 @@ def test_a_plain_copy_of_a_data_directory_works_at_once(old):
         assert_next_attempt_resumes(fleet)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "loss", ["rolled back", "release 0.4.0", *(pytest.param(x, marks=soak) for x in ("deleted", "damaged"))]
 )
@@ -138,7 +137,6 @@ def test_a_lost_manifest_is_filled_before_the_first_answer(old, loss):
         assert fleet.spore("home", "safe", check=False).returncode == 1
 
 
-@pytest.mark.ci
 def test_a_new_cluster_with_other_names_and_kinds_imports_an_old_root(old, monkeypatch):
     monkeypatch.setattr(local_fleet, "CLUSTER", "another")
     with new_cluster("new", {}) as fleet:

@@ -358,7 +358,6 @@ def test_damage_to_a_root_costs_only_the_files_that_it_touches(disk, tmp_path, s
         check_damaged(source, "run7", disk.directories["run7"], tmp_path / "case", seed)
 
 
-@pytest.mark.ci
 @pytest.mark.system
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 def test_damage_to_a_downloaded_bucket_costs_only_the_files_that_it_touches(store, tmp_path, seeds):

@@ -133,7 +133,6 @@ def test_a_guest_reads_no_trash_and_purges_nothing():
 CASES = [(rule, share) for rule in wrong_rules.RULES for share in (0, 0.5)]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("rule", "kept_share"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.soak) for case in CASES[1:])]
 )

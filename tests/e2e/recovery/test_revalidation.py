@@ -14,7 +14,7 @@ import pytest
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holders, holds, running, started, written
 from tests.support.disks.folders import read_folder, write_folder
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 
 STEP = "checkpoints/step-1"
 SECTIONS = {"kinds": {"step": {"folders": ["checkpoints/step-*"], "complete": "DONE"}}}
@@ -50,6 +50,7 @@ def test_replicas_survive_their_deletion_and_the_loss_of_the_manifest(tmp_path: 
         assert [durable(fleet, "b", name)["versions"] for name in names] == [1] * len(names)
 
 
+@pytest.mark.ci
 def test_replicas_of_private_files_are_private() -> None:
     with running(sections=SECTIONS) as fleet:
         a, b = fleet.nodes["a"].root, fleet.nodes["b"].root

@@ -104,7 +104,6 @@ def test_a_restart_from_zero_is_protected_although_the_agent_restarts_before_the
         )
 
 
-@pytest.mark.ci
 @set_ups(ci="fleet")
 def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_up, machine):
     in_directory(machine, "zero")
@@ -132,7 +131,6 @@ def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_
     assert "snapshot_retired" in log
 
 
-@pytest.mark.ci
 @set_ups(ci="fleet")
 def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, machine, tmp_path):
     in_directory(machine, "held")
@@ -152,7 +150,6 @@ def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, 
     ]  # two starts
 
 
-@pytest.mark.ci
 @set_ups(ci="fleet", without="to")
 def test_a_name_is_not_taken_silently(set_up, machine, tmp_path):
     in_directory(machine, "alice")

@@ -53,7 +53,6 @@ def files_in(folder: Path) -> dict[str, str]:
     return {name: path.read_text() for name, path in found.items()}
 
 
-@pytest.mark.ci
 def test_later_attempts_get_the_first_version_until_the_user_asks_for_the_newest(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
@@ -167,6 +166,7 @@ def test_an_input_is_not_put_into_the_root(tmp_path: Path) -> None:
         assert "name a directory outside it" in machine.said()
 
 
+@pytest.mark.ci
 def test_all_hosts_of_a_job_get_the_same_version(fleet: LocalFleet, tmp_path: Path) -> None:
     publish(fleet, tmp_path / "job", "code/job", {"version": "1"})
     token = fleet.ask("a", "token", ttl_seconds=3600, uses=2, ephemeral=True)["token"]

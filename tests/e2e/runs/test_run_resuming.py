@@ -46,7 +46,6 @@ def events_in(file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
-@pytest.mark.ci
 @set_ups(ci="to")
 def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(machine: Machine, tmp_path: Path) -> None:
     command, file = [sys.executable, "-c", TRAIN, machine.outputs], tmp_path / "events"

@@ -161,7 +161,6 @@ def recovered(fleet, user, folder):
     return {path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("seed", [3, *(pytest.param(4 + n, marks=pytest.mark.soak) for n in range(scaled(30)))])
 def test_every_file_comes_back_from_a_machine_that_was_called_safe(fleet, tmp_path, seed):
     with Shell(tmp_path / "disk") as machine:

@@ -53,7 +53,6 @@ def copied_games(fleet: LocalFleet, node: str) -> int:
     return games_in(copy) if copy.exists() else 0
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "command", [["flush"], ["wait", f"game/a/{GAMES}", "--copies", "2"], ["safe"], ["drain", "--copies", "2"]]
 )
@@ -140,7 +139,6 @@ def test_continuous_writes_do_not_block_a_flush(fleet: LocalFleet) -> None:
     assert committed(fleet, "games/busy.db")
 
 
-@pytest.mark.ci
 def test_destroying_a_machine_that_was_reported_safe_loses_nothing() -> None:
     with running() as others:
         answers = [ended(others, f"spot-{number}", Random(number), 2.0) for number in range(3)]

@@ -174,7 +174,6 @@ def test_an_old_file_that_was_moved_into_an_incomplete_replica_is_not_safe(name,
             refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
 
 
-@pytest.mark.ci
 @pytest.mark.root
 @pytest.mark.parametrize("path", [PATH, "games/live.db"])
 def test_a_file_that_cannot_be_recorded_on_a_full_disk_is_not_safe_until_there_is_space(tmp_path, path):
@@ -197,7 +196,6 @@ def test_a_file_that_cannot_be_recorded_on_a_full_disk_is_not_safe_until_there_i
                 fleet.stop()
 
 
-@pytest.mark.ci
 def test_a_group_needs_a_copy_outside_it_and_every_member_is_checked():
     hosts = {"a": {}, "gpu-1": {"ephemeral": True}, "gpu-2": {"ephemeral": True}}
     with running(hosts) as fleet:

@@ -61,7 +61,6 @@ def read_until(terminal: int, text: bytes) -> None:
         shown += os.read(terminal, 65_536)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("shell", completion.SHELLS)
 def test_tab_completes_commands_options_and_names(agent: Agent, home: Path, shell: str) -> None:
     put(agent, "models/best.pth", b"x")

@@ -174,7 +174,6 @@ def hosts_file(folder: Path, ports: dict[str, int]) -> None:
     (folder / "distributed_hosts.yaml").write_text(yaml.safe_dump(content))
 
 
-@pytest.mark.ci
 @pytest.mark.processes
 def test_one_command_per_machine_starts_a_cluster_of_three(
     folders: dict[str, Path], node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

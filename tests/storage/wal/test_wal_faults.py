@@ -52,7 +52,6 @@ class Recorder:
         self.wal.release(ids)
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=["*-5-1", "*-28-3"])
 @pytest.mark.system
 @pytest.mark.parametrize("times", [1, 3])

@@ -27,7 +27,6 @@ def cut_releases(folder: Path) -> int:
     return sum(frame.end > end for frame in frames)
 
 
-@pytest.mark.ci
 def test_a_durable_file_that_its_user_deleted_just_before_the_cut_is_not_reported_as_lost() -> None:
     content = os.urandom(2 << 20)
     with running(copy_max="1 MiB") as fleet:

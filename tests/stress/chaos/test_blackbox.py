@@ -11,11 +11,12 @@ from tests.stress.blackbox import mistakes, sole_holder, training
 from tests.stress.blackbox.scenario import SHORT_PLAN, random_plan, run
 from tests.support.lengths import sampled
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes, pytest.mark.root, pytest.mark.release("blackbox")]
+pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.release("blackbox")]
 SOAK_ROUNDS = 20
 SOAK_MISTAKES = 8  # per run
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(1800)
 def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_data() -> None:
     outcome = run(1, SHORT_PLAN)

@@ -289,7 +289,6 @@ def run_scenario(folder: Path, seed: int, rounds: int) -> None:
             scenario.expect_none(scenario.stale_or_reported, "without obstacles, these files are stale or reported")
 
 
-@pytest.mark.ci
 def test_each_wanted_file_is_current_or_status_names_it(tmp_path: Path) -> None:
     run_scenario(tmp_path, seed=0, rounds=1)
 

@@ -47,7 +47,6 @@ pytestmark = [
 ]
 
 
-@pytest.mark.ci
 def test_a_restore_equals_the_source_whenever_the_node_is_safe() -> None:
     _run_enclosed(seed=1, rounds=2)
 

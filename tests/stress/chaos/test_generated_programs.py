@@ -22,7 +22,7 @@ from tests.tools.built_bundle import built_bundle
 from tests.trainers import generated
 from tests.trainers.generated import LAST_WHOLE_STEP, MIXED_SEEDS, ORDERED_SEEDS, STEPS, BatchJob, Program
 
-pytestmark = [pytest.mark.ci, pytest.mark.system, pytest.mark.release("generated")]
+pytestmark = [pytest.mark.system, pytest.mark.release("generated")]
 
 EXIT_CODES = {"sigterm": 75, "sigkill": 137, "exception": 1}
 SITUATIONS = [
@@ -120,6 +120,7 @@ def test_a_generated_program_continues_from_its_last_whole_save(fleet, host, new
         assert has_step(fleet, name, seed, tmp_path / "seen", STEPS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "seed",
     [

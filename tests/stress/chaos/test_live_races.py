@@ -24,7 +24,6 @@ from tests.support.programs.random_writer import MODES, WrittenDatabase
 pytestmark = [pytest.mark.system, pytest.mark.release("kills")]
 
 
-@pytest.mark.ci
 @LENGTHS
 @pytest.mark.parametrize("style", MODES)
 def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path, style, snapshots):

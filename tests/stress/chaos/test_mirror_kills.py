@@ -55,7 +55,6 @@ class WriterAndReader:
             work()
 
 
-@pytest.mark.ci
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "kills", [10, pytest.param(scaled(1000), id="long", marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]

@@ -108,7 +108,6 @@ def survive(fleet: LocalFleet, folder: Path, script: str, notices: Sequence[int]
     print(f"{script}: {counts.total()} preemptions {dict(counts)}, {steps} steps, weights equal an uninterrupted run's")
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=["hugging_face-*", "with_lightning-*"])
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(

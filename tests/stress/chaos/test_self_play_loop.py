@@ -206,7 +206,6 @@ def run_loop(folder: Path, rounds: int, is_timed: bool) -> None:
             loop.read_all_games()
 
 
-@pytest.mark.ci
 def test_trainers_read_the_games_of_replaced_hosts_and_all_players_load_the_promoted_model(tmp_path: Path) -> None:
     run_loop(tmp_path, rounds=1, is_timed=False)
 

@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.root, pytest.mark.system]
 IN_CI = {"tunnel-root", "user-data-user"}
 
 
-@pytest.mark.ci
 @pytest.mark.slow(cases=sorted(CASES.keys() - IN_CI))
 @pytest.mark.release("shutdowns")
 @pytest.mark.parametrize("case", CASES)

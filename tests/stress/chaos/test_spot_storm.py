@@ -33,7 +33,6 @@ def storm(seed: int, nodes: int | None = None) -> int:
     return world.settled_ms - max(taken.values())
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("public_rentals")
 @pytest.mark.slow(cases=["2", "3", "4"])
 @pytest.mark.parametrize("seed", range(1, 5))

@@ -12,7 +12,6 @@ from tests.support.programs.browser import browser, chromium
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(chromium() is None, reason="chromium is not installed")]
 
 
-@pytest.mark.ci
 def test_the_dashboard_offers_an_invitation_and_names_a_node_that_differs() -> None:
     with running({"a": {}, "b": {}}) as fleet, browser() as chrome, chrome.tab(fleet.ask("a", "page")["url"]) as tab:
         tab.says("#fleet", "2 up")

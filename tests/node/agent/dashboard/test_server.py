@@ -177,7 +177,6 @@ def test_artifact_pages_list_files_and_directories_once_in_order(fleet: LocalFle
         assert found == (names if glob in (None, "*") else names[:7])
 
 
-@pytest.mark.ci
 def test_the_verdict_matches_spore_safe_even_for_a_last_copy() -> None:
     with running() as fleet, Visitor(fleet.ask("a", "page")["url"]).stream() as stream:
         written(fleet, "b", "models/best.pth", b"weights")

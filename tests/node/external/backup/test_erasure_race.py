@@ -26,7 +26,6 @@ ERASURE = Record(f"{erasure.ERASED}/{NAME}", OLD.hlc + 1, "here", NO_DIGEST, NO_
 NEW = Record(NAME, OLD.hlc + 2, "here", *digest_of(b"new"), 3)
 
 
-@pytest.mark.ci
 def test_a_version_that_is_uploaded_during_an_erasure_is_uploaded_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,7 +31,7 @@ from tests.support.core.cores import NOW, Bench, fleet, holding
 from tests.support.known_faults import known_fault
 from tests.support.servers.buckets import STORES, Store
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 DAY = 24 * 3600
 GAMES = Kind("game", paths=("games/**",), namespace="node", strategy="broadcast")
@@ -99,6 +99,7 @@ def test_a_game_file_is_reported_until_a_running_node_has_it(copy: BucketCopy, i
     assert alpha.survey.stranded() == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("known", [[], SNAPSHOT[1:], SNAPSHOT])
 def test_a_database_is_reported_until_running_nodes_have_it(copy: BucketCopy, known: list[Record]) -> None:
     alpha = Surveyor(copy)
@@ -110,12 +111,14 @@ def test_a_database_is_reported_until_running_nodes_have_it(copy: BucketCopy, kn
     assert alpha.survey.stranded() == []
 
 
+@pytest.mark.ci
 def test_a_kind_that_no_node_wants_causes_only_a_warning(copy: BucketCopy) -> None:
     alpha = Surveyor(copy, Kind("game", namespace="node"))
     alpha.upload(GAME)
     assert [problem.severity for problem in alpha.problems()] == ["warning"]
 
 
+@pytest.mark.ci
 def test_data_that_adopt_would_skip_is_not_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     copy.bucket.put(f"{copy.keys.prefix}game/gamma/foreign.txt", b"text")
@@ -127,6 +130,7 @@ def test_data_that_adopt_would_skip_is_not_reported(copy: BucketCopy) -> None:
     assert alpha.problems() == []
 
 
+@pytest.mark.ci
 def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketCopy, monkeypatch) -> None:
     alpha = Surveyor(copy, replace(GAMES, expire_after_seconds=60))
     delivered, expired = (replace(GAME, name=f"game/gamma/games/{name}.npz") for name in "ab")
@@ -141,6 +145,7 @@ def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketC
     assert alpha.problems() == []
 
 
+@pytest.mark.ci
 def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     alpha.learn("beta", Record(GAME.name, GAME.hlc - 1, "gamma", *digest_of(b"0"), 1))
@@ -150,6 +155,7 @@ def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
         assert problems
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("folder", ["", "games"])
 @pytest.mark.parametrize(
     ("expire_after", "age"),
@@ -167,6 +173,7 @@ def test_unknown_data_is_not_read_if_its_age_explains_it(
     assert alpha.problems(age) == []
 
 
+@pytest.mark.ci
 def test_a_node_withdraws_its_findings_when_another_takes_over(copy: BucketCopy, monkeypatch) -> None:
     monkeypatch.setattr(survey, "PAUSE_SECONDS", 0)
     alpha = Surveyor(copy)
@@ -178,6 +185,7 @@ def test_a_node_withdraws_its_findings_when_another_takes_over(copy: BucketCopy,
     assert alpha.survey.stranded() == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_guest", [False, True])
 def test_a_guest_knows_too_few_records_to_survey(is_guest: bool) -> None:
     bench = Bench().boot()
@@ -187,6 +195,7 @@ def test_a_guest_knows_too_few_records_to_survey(is_guest: bool) -> None:
     assert Uploads._is_surveyor(uploads) is not is_guest
 
 
+@pytest.mark.ci
 def test_foreign_objects_delay_the_next_survey_by_a_day_at_most(copy: BucketCopy, monkeypatch) -> None:
     monkeypatch.setattr(survey, "READ_SECONDS", 58 * DAY)
     alpha = Surveyor(copy)
@@ -201,6 +210,7 @@ def test_foreign_objects_delay_the_next_survey_by_a_day_at_most(copy: BucketCopy
         assert copy.bucket.stat.call_count == 1
 
 
+@pytest.mark.ci
 def test_a_listing_confirms_no_object_that_was_overwritten(copy: BucketCopy, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(Uploads, "path_of", lambda *_: GAME.name)
     monkeypatch.setattr("node.external.backup.sending.BucketIo._open", lambda _: copy)

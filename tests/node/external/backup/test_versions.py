@@ -21,7 +21,6 @@ from tests.support.servers.sshd import sshd_in
 NAME = "game/beta/games/play.db"
 
 
-@pytest.mark.ci
 @pytest.mark.system
 def test_the_whole_copies_of_a_live_database_level_off(tmp_path, monkeypatch):
     there, database = tmp_path / "backup", tmp_path / "play.db"

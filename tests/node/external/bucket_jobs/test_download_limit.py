@@ -13,7 +13,6 @@ from tests.support.servers.buckets import s3_store
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
 def test_all_streams_of_a_download_share_the_limit(tmp_path, monkeypatch):
     grants = []
     monkeypatch.setattr(Throttle, "take", lambda throttle, count, flow: grants.append((throttle, count)))

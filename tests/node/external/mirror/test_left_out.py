@@ -61,7 +61,6 @@ def test_latest_only_thins_only_the_files_within_runs(project, tmp_path):
     assert "nets/mobilenet_v2: it is not sent" in spore("send", "nets", "--newest-only", "--ssh", LOCAL_SSH).stdout
 
 
-@pytest.mark.ci
 @pytest.mark.system
 def test_the_artifacts_of_a_real_offline_run_are_named_with_their_paths(project, tmp_path):
     env = os.environ | {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_DATA_DIR": str(tmp_path)}

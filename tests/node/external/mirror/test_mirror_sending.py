@@ -77,7 +77,6 @@ def test_only_names_with_a_newer_series_member_are_superseded() -> None:
     assert superseded(names, SERIES) == versions | {"checkpoint-500"}
 
 
-@pytest.mark.ci
 @pytest.mark.processes
 def test_each_target_gets_its_missing_files_independently(project: Path) -> None:
     targets = {"laptop": {"node": "b", "path": "proj"}, "backup": {"node": "c", "paths": {"wandb": "runs"}}}
@@ -111,7 +110,6 @@ def test_the_config_of_hpc_sweep_manager_works_unchanged(project: Path) -> None:
     assert set(read(laptop)) == {*NEWEST, f"{SWEEP}/sweep_config.yaml"}
 
 
-@pytest.mark.ci
 @pytest.mark.processes
 def test_complete_artifacts_are_delivered_even_after_their_origin_is_gone(tmp_path: Path) -> None:
     hosts = {"keeper": {}, "spot": {}, "laptop": {"address": None, "excluded": True}}
