@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Coroutine, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -84,5 +84,7 @@ class IngestContext(Protocol):
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool: ...
 
     async def wait_for_space(self) -> None: ...
+
+    def committed(self) -> Awaitable[None]: ...
 
     def put(self, name: str, taken: Ingested, known: bool) -> None: ...

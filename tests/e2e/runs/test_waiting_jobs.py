@@ -83,6 +83,10 @@ def test_a_wait_finds_a_directory_whose_events_have_not_arrived(tmp_path: Path) 
         name = "checkpoint/checkpoints/checkpoint-500"
         assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["copies"] >= 2
 
+        write(fleet.nodes["a"].root / "checkpoints/checkpoint-500/results.json", "{}")
+        fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)
+        assert len(fleet.ask("a", "versions", name=name)) == 2
+
 
 @pytest.fixture
 def older_fleet(tmp_path: Path) -> Iterator[LocalFleet]:

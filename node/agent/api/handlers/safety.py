@@ -7,7 +7,6 @@ delay it.
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -108,9 +107,6 @@ class SafetyHandler:
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
         """Ingest an artifact's file. Return its newest version, and why a later write is pending. Raises ApiError."""
         late = await self._ingest_name(name, seconds)
-        manifest = self.agent.manifest
-        if not late and not manifest.versions(record_name(manifest, called(name))):
-            late = await self._ingest_unnoticed_folder(name, seconds)
         try:
             # Resolve the name again: it may have been ingested just now.
             return newest_of(self.agent, record_name(self.agent.manifest, called(name))), late
@@ -275,27 +271,15 @@ class SafetyHandler:
         return late
 
     async def _ingest_name(self, name: str, seconds: float) -> dict[str, Reason]:
-        """Ingest only this artifact's file, which may just have been written. Returns why it is still pending."""
+        """Ingest only this artifact's file or directory, which may be newly written. Returns why it is pending."""
         watcher = self.agent.ingestor.watcher
         kind = self.agent.fleet.kind_of(name)
-        path = self._path_of(name)
-        if kind is not None and watcher is not None and watcher.watches(path, kind.name):
-            return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
-        return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)
-
-    async def _ingest_unnoticed_folder(self, name: str, seconds: float) -> dict[str, Reason]:
-        """Scan the root if an unknown name has a directory there, whose events the watcher may not have handled yet."""
         path = self._path_of(name).rstrip("/")
-        if self.agent.fleet.kind_of(name) is None or not {"", ".."}.isdisjoint(path.split("/")):
-            return {}
-        seconds = seconds or INGEST_SECONDS_MAX
-        try:
-            async with asyncio.timeout(seconds * INGEST_SHARE):  # the root may hang
-                is_folder = await asyncio.to_thread(os.path.isdir, self.agent.ingestor.root / path)
-        except TimeoutError:
-            return {path: Reason(Code.TIMEOUT, "the root did not answer in time")}
-        late = await self._ingest_pending(seconds) if is_folder else {}
-        return {found: why for found, why in late.items() if found.rstrip("/") == path}
+        if kind is not None and watcher is not None and {"", ".."}.isdisjoint(path.split("/")):
+            may_be_folder = kind.folders or kind.usual_folders  # the watcher may not have handled its events yet
+            if may_be_folder or watcher.watches(path, kind.name):
+                return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
+        return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)
 
     def _path_of(self, name: str) -> str:
         """Return the path below the root at which this node's programs would write an artifact."""

@@ -574,6 +574,7 @@ class CheckpointIngestor:
         ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
         await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
+        await ingestor.committed()  # a barrier ends with this ingestion, and its caller then reads the manifest
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))
