@@ -107,7 +107,8 @@ class Replicas(Assembler):
         adjusted = []
         for item in items:
             note = self.files.notes.get(item.record.name) if item.path else None
-            may_be_lost = note is not None and note.stream in self.frozen and note.kept_label != kept_label(item.record)
+            session = (item.record.origin, kept_label(item.record))
+            may_be_lost = note is not None and note.stream in self.frozen and (note.origin, note.kept_label) != session
             if may_be_lost or (note is not None and note.order >= item.record.order):
                 adjusted.append(Publication(item.record, None))
                 continue
