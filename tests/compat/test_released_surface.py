@@ -127,7 +127,7 @@ def python_names() -> Table:
     return {name: described(getattr(spore, name)) for name in spore.__all__}
 
 
-# What the functions above import, and what older releases called it: the file that shows it, and the import.
+# For each import of the functions above: a file that identifies an older release, and that release's import.
 FORMER_IMPORTS = {
     "node.cli.app": {"node/cli/commands.py": "node.cli.commands"},
     "node.base.ipc.routes import ROUTES": {

@@ -192,6 +192,7 @@ def test_the_last_games_of_a_dead_member_arrive_exactly_once() -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.release("kernels")
 @pytest.mark.parametrize("dying", ["", "d", "e"])
 @pytest.mark.parametrize("options", MOUNTS)
 def test_every_game_of_two_members_arrives_exactly_once(options: str, dying: str) -> None:
@@ -209,6 +210,7 @@ def test_every_game_of_two_members_arrives_exactly_once(options: str, dying: str
 
 
 @pytest.mark.soak
+@pytest.mark.release("kernels")
 @pytest.mark.parametrize("options", MOUNTS)
 def test_safe_covers_the_games_that_the_other_member_has_just_played(options: str) -> None:
     """No scan is due, and the idle member has cached the attributes of both files."""
@@ -228,6 +230,7 @@ def test_safe_covers_the_games_that_the_other_member_has_just_played(options: st
 
 
 @pytest.mark.soak
+@pytest.mark.release("kernels")
 def test_the_lock_of_a_dead_writer_does_not_keep_its_last_game_from_the_trainer() -> None:
     """An NFS 3 server keeps that lock. A player holds it without a journal at the end of each commit."""
     with running("vers=3", auto_sync_interval_seconds=5) as cluster:
@@ -244,6 +247,7 @@ def test_the_lock_of_a_dead_writer_does_not_keep_its_last_game_from_the_trainer(
 
 
 @pytest.mark.soak
+@pytest.mark.release("kernels")
 @pytest.mark.parametrize("options", MOUNTS)
 def test_the_idle_member_leaves_a_half_written_file_to_its_writer(options: str) -> None:
     with running(options, auto_sync_interval_seconds=2) as cluster:
