@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections import deque
 
-from protocol.values import MODIFIED, SAVED, Hlc, Record, number_in
+from protocol.values import FIRST_STAMP, MODIFIED, SAVED, Hlc, Record, number_in, text_in
 
 COUNTER_BITS = 16
+AGAIN = 1 << (COUNTER_BITS - 1)  # set in the timestamps of re-recorded versions
 HLC_MAX = (1 << 63) - 1  # SQLite integers are signed; enough until the year 6429
 FOLLOWED_MAX = HLC_MAX - (1 << 40)  # the clock ignores higher timestamps, so that it can always advance
 UNHEARD = 1_000 << COUNTER_BITS  # skipped above a timestamp of an earlier run, which may have issued more
@@ -70,6 +71,15 @@ def saved_stamp(record: Record) -> Hlc:
     if modified is None or record.hlc < SCANNED_MAX or modified // 1_000_000 > stamp_ms(record.hlc) + FUTURE_MS_MAX:
         return record.hlc
     return max(modified // 1_000_000, 0) << COUNTER_BITS
+
+
+def first_stamp(record: Record) -> Hlc | None:
+    """Return the timestamp that ranks a change which was recorded again, or None (see replication/causality.py).
+
+    The field begins with its record's timestamp. It thus means nothing in the copy of a rollback or an undelete.
+    """
+    own, _, first = text_in(record.meta, FIRST_STAMP).partition("/")
+    return int(first) if first.isdecimal() and own == str(record.hlc) else None
 
 
 def age_ms(hlc: Hlc, now_ms: int) -> int:

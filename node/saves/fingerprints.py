@@ -66,6 +66,10 @@ class Fingerprints:
                     return True
         return False
 
+    def confirm(self, digest: Digest, folder: Path, tree: Tree) -> bool:
+        """Return whether the files that have a version's names and sizes provably have its content too."""
+        return self.exist(digest) and not self.contradict(digest, folder, tree)
+
     def _path(self, digest: Digest) -> Path:
         return self._trees.folder / f"{digest.hex()}.files.json"
 

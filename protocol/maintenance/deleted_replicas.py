@@ -10,8 +10,9 @@ from collections.abc import Iterable
 
 from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
 from protocol.replication.acceptance import Acceptance
+from protocol.replication.causality import contains
 from protocol.replication.cleanups import NOTHING
-from protocol.replication.path_rule import claims
+from protocol.replication.path_rule import claims, records_at
 from protocol.replication.removals import standing
 from protocol.replication.user_files import was_rescued
 from protocol.streams.view import StreamView
@@ -36,14 +37,17 @@ class DeletedReplicas:
             self._declare(name, hlc)
 
     def on_vacated(self, place: Place) -> None:
-        """Record the deletion of a replica, or of a predecessor's file that would otherwise return as one.
+        """Record the deletion of a replica, or of any other file that would return as one.
 
         spore retracts a copy before it deletes one itself.
         """
         if not self.ctx.holds(place.digest):
             return
-        for record in claims(self.ctx, place):
-            would_return = self.policy.lineages.is_from_predecessor(record) and self.policy.wants(record)
+        extensions = [record for record in records_at(self.ctx, place.path) if contains(record, place.digest)]
+        for record in dict.fromkeys([*claims(self.ctx, place), *extensions]):
+            is_other_writers = self.ctx.writer(record.origin) != self.ctx.writer(self.ctx.node)
+            is_foreign = is_other_writers or self.policy.lineages.is_from_predecessor(record)
+            would_return = is_foreign and self.policy.wants(record)
             if (place.published or would_return) and place.path in self.policy.paths(record):
                 self.note(record.name, record.hlc)
 

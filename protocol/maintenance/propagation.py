@@ -3,7 +3,9 @@
 The driver reports each path that it saw a user empty (`Vacated`). The name at that path is deleted if this node may
 publish the kind, and if one of these holds for the name's newest version or snapshot:
 
-- It was written in this root. That also applies to an ephemeral node and to a guest.
+- It was written in this root. That also applies to an ephemeral node and to a guest. A file that the first scans of
+  several roots have found counts as a replica in all of them.
+- It only repeats the bytes of this root's original, or adds files to that directory, and this node is persistent.
 - It was at that path, this node is persistent, and its role wants the kind. If the file was moved within the root, it
   must have a new name: the user may only have set a replica aside. A kind with `newest` is left out, because spore
   itself empties such paths. So is a root that also has an agent of release 0.6.0 or earlier.
@@ -21,13 +23,15 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
+from typing import NamedTuple
 
-from protocol.clock import HLC_MAX, stamp_ms
+from protocol.clock import HLC_MAX, SCANNED_MAX, stamp_ms
 from protocol.composites import artifact_name
 from protocol.events import Vacated, Withdrawn
 from protocol.maintenance.temporary_names import NAMES_MAX, TemporaryNames, is_live
-from protocol.names import PEERS_FOLDER, called, folder_name, is_folder, is_folder_path, kept_name
+from protocol.names import PEERS_FOLDER, called, folder_name, is_composite, is_folder, is_folder_path, kept_name
 from protocol.placement.ranking import wanted_by_role
+from protocol.replication.causality import contains
 from protocol.replication.lineage import is_database
 from protocol.replication.path_rule import names_at, records_at
 from protocol.replication.policy import Policy
@@ -50,6 +54,13 @@ class Removal:
     listed: Place | None  # the deleted file, if the manifest still has it because a commit has failed
 
 
+class Withdrawal(NamedTuple):
+    """The file that has last left a path, and its name's newest state at that time."""
+
+    place: Place
+    newest: Record
+
+
 class Propagation:
     """Turns the deletions and moves of users into tombstones."""
 
@@ -59,7 +70,7 @@ class Propagation:
         self.policy = policy
         self.backlog = policy.backlog
         self.waiting: OrderedDict[str, Removal] = OrderedDict()  # by name, in the order of their next check
-        self._withdrawn: OrderedDict[str, Record] = OrderedDict()  # by path: the version that has last left it
+        self._withdrawn: OrderedDict[str, Withdrawal] = OrderedDict()  # by path
         self._renamed: dict[str, None] = {}  # paths that may have a per-node name of each of several root peers
 
     # --- paths and names ---
@@ -97,16 +108,17 @@ class Propagation:
         """Remember which version a path had. A directory is withdrawn as soon as its first file is deleted."""
         place = event.place
         for newest in () if place.private or event.damaged else self.states_at(place.path):
-            if newest.digest == place.digest and self.ctx.holds(place.digest) and not self.policy.is_assembled(newest):
-                self._withdrawn[place.path] = newest
+            is_at_path = contains(newest, place.digest) and self.ctx.holds(place.digest)
+            if is_at_path and not self.policy.is_assembled(newest):
+                self._withdrawn[place.path] = Withdrawal(place, newest)
         if len(self._withdrawn) > NAMES_MAX:
             self._withdrawn.popitem(last=False)
 
     def on_vacated(self, event: Vacated) -> None:
         for newest in self.states_at(event.path):
             name = artifact_name(newest.name)
-            may_be_stale = not (event.moved or self.names.acceptance.healthy)  # a moved file may return unchanged
-            listed = self.ctx.catalog.place(event.path) if may_be_stale else None
+            withdrawal = self._withdrawn.get(event.path)
+            listed = withdrawal.place if withdrawal and not event.moved else None  # a moved file may return unchanged
             removal = Removal(event, newest, self.ctx.now_ms, self.ctx.clock.last, listed)
             self.waiting.pop(name, None)
             if event.moved or not self._settle(name, removal, []):
@@ -143,7 +155,8 @@ class Propagation:
             return True
         is_rental = self.ctx.host.ephemeral or self.ctx.scope is not None
         if not self._wrote(removal):
-            if is_rental or not self._wants(newest) or self._was_set_aside(removal):
+            is_entitled = self._wants(newest) or self._has_original(newest)
+            if is_rental or not is_entitled or self._was_set_aside(removal):
                 return True
             if not self._was_at(path, newest):
                 return self.ctx.now_ms - removal.reported_ms > CLEANUP_MS_MAX
@@ -157,7 +170,7 @@ class Propagation:
         if removal.event.parents:
             marks.append((DELETED_PARENTS, removal.event.parents))
         self.names.delete(name, *marks)
-        return True
+        return is_composite(newest.name)  # the next check repeats a tombstone whose commit has failed
 
     def _is_closed_original(self, record: Record) -> bool:
         is_closed = IN_ROOT_MARK in record.meta and OPEN_MARK not in record.meta and not is_live(record)
@@ -183,14 +196,26 @@ class Propagation:
         newest = removal.newest
         if self.ctx.fleet.is_for_replicas(removal.event.path) or not self.policy.lineages.knows(newest):
             return False
-        return IN_ROOT_MARK in newest.meta or is_live(newest) or self._withdrawn.get(removal.event.path) == newest
+        equal = (each for each in self.ctx.versions(newest.name) if each.digest == newest.digest)
+        if newest.hlc < SCANNED_MAX and not all(map(self.policy.was_written_here, equal)):
+            return False
+        return IN_ROOT_MARK in newest.meta or is_live(newest) or self._has_left(removal.event.path, newest)
+
+    def _has_left(self, path: str, newest: Record) -> bool:
+        return path in self._withdrawn and self._withdrawn[path].newest == newest
+
+    def _has_original(self, newest: Record) -> bool:
+        """Whether a program in this root wrote the content that the newest version repeats or extends."""
+        written = (each for each in self.ctx.versions(newest.name) if each.hlc >= SCANNED_MAX)
+        originals = (each for each in written if IN_ROOT_MARK in each.meta and self.policy.lineages.knows(each))
+        return any(contains(newest, each.digest) for each in originals)
 
     def _was_at(self, path: str, newest: Record) -> bool:
         """Whether a removed replica had the newest state.
 
         A root peer's replica may be missing from our manifest. Its state is certain only if the name has no other.
         """
-        if self._withdrawn.get(path) == newest or self.policy.cleanups.covers(newest):
+        if self._has_left(path, newest) or self.policy.cleanups.covers(newest):
             return True
         if is_live(newest) or is_database(newest):
             return False  # only a clean-up record tells a user's deletion of an assembled file from an agent's

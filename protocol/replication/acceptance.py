@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from protocol.clock import COUNTER_BITS, HLC_MAX, SCANNED_MAX, is_written_by, modified_ns, scanned, stamp_ms
+from protocol.clock import AGAIN, COUNTER_BITS, HLC_MAX, SCANNED_MAX, is_written_by, modified_ns, scanned, stamp_ms
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
@@ -22,7 +22,7 @@ from protocol.names import (
     check_publishable,
     is_composite,
 )
-from protocol.replication import found_files, protected_copies, withholding
+from protocol.replication import causality, found_files, protected_copies, withholding
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
 from protocol.replication.group import marked_for_group, may_use_name
 from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
@@ -41,6 +41,7 @@ from protocol.values import (
     NEW_FILE,
     NO_DIGEST,
     OPEN_MARK,
+    REWRITTEN_MARK,
     SPACE_MARK,
     STREAMED_MARK,
     Batch,
@@ -54,8 +55,6 @@ from protocol.values import (
     number_in,
 )
 from protocol.wire.fields import NUMBER_MAX
-
-AGAIN = 1 << (COUNTER_BITS - 1)  # set in the timestamps of re-recorded versions
 
 
 class Acceptance:
@@ -125,6 +124,9 @@ class Acceptance:
         if current is not None and current.hlc >= HLC_MAX:
             why = f"{put.name}: no timestamp can rank above that of {current.origin}'s version; use a new name"
             self._refuse(put.request, Reason(Code.CONFLICT, why))
+        elif current is not None and causality.is_rewrite(self.ctx, put, current):
+            hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc)
+            self._put_version(replace(put, meta=(*put.meta, REWRITTEN_MARK)), hlc, versions)
         elif current is not None and self._repeats(put, current) and self._kept_already(put, current):
             self._hold_again(put, current)
         elif current is not None and self._repeats(put, current) and self._may_log_again(current):
@@ -299,14 +301,25 @@ class Acceptance:
         """Whether a file's name was deleted after its last write."""
         return found_files.was_deleted(self.ctx, name, mtime_ns, self.lineages.earlier_run_ms)
 
-    def record_survivor(self, versions: list[Record]) -> bool:
-        """Record an unsent found file again, above a tombstone that it survives. Returns whether there is one."""
-        survivor = next(filter(self.backlog.is_unsent, found_files.survivors(self.ctx, versions)), None)
-        if survivor is not None and self.ctx.current(survivor.name) == versions[0]:
-            hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=versions[0].hlc)
-            rows = Rows((self.lineages.marked(replace(survivor, hlc=hlc), versions),))
-            self.ctx.commit(Batch(rows), lambda: self.tell(rows), lambda error: None)  # retention asks again
-        return survivor is not None
+    def record_survivor(self, versions: list[Record], last_change: Record | None) -> bool:
+        """Record a name's misplaced last change again, or else an unsent found file that survives a tombstone.
+
+        Returns whether there is such a record.
+        """
+        newest = versions[0]
+        found = next(filter(self.backlog.is_unsent, found_files.survivors(self.ctx, versions)), None)
+        if (last_change or found) and self.ctx.current(newest.name) != newest:
+            return True
+        if last_change is not None:
+            survivor = causality.recorded_above(last_change, newest)
+        elif found is not None:
+            hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=newest.hlc)
+            survivor = self.lineages.marked(replace(found, hlc=hlc), versions)
+        else:
+            return False
+        rows = Rows((survivor,))
+        self.ctx.commit(Batch(rows), lambda: self.tell(rows), lambda error: None)  # retention asks again
+        return True
 
     def _is_output(self, place: Place) -> bool:
         """Whether this node has no peers and the file is in a directory that a bucket backs up (its `folder` option).
@@ -336,7 +349,8 @@ class Acceptance:
 
     def _put_version(self, put: Put, hlc: int, versions: list[Record]) -> None:
         modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
-        meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified, *_new_file(put, versions))))
+        history = (*_new_file(put, versions), *causality.seen_by(self.ctx, put, versions))
+        meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified, *history)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
         if not is_composite(put.name):
             record = with_save_time(self.ctx, record)
@@ -539,7 +553,7 @@ class Acceptance:
         # A stream replaces only the versions that it descends from, so a predecessor's stays until it has its copy.
         newest = states_of(self.ctx, current.name)[0] if STREAMED_MARK in marks else current
         chain = current if descends(newest, current) else newest
-        meta = tuple(sorted([*lineage_fields(chain), *meant, *marks]))
+        meta = tuple(sorted([*lineage_fields(chain), *meant, *causality.inherited_by_tombstone(current, hlc), *marks]))
         tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
         conflict_copies = lacking(self.ctx, self.ctx.versions(current.name))  # other writers' versions are spared
         self._commit_bare(request, tombstone, conflict_copies)

@@ -11,8 +11,7 @@ A writer is a node, or all nodes that share a store (see writers.py). A replacem
 is a different writer (see lineage.py). A conflict copy has a path only in a per-node kind. Retention, repair and
 deletes treat it like any other name, so older releases keep it too.
 
-Versions have no parent links instead. The file at a path is usually a replica, so every version would appear to
-continue the last one.
+A version that its successor's host had at the path may need no conflict copy (see causality.py).
 """
 
 from __future__ import annotations
@@ -28,6 +27,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import name_apart
 from protocol.replication import withholding
+from protocol.replication.causality import has_seen
 from protocol.replication.lineage import descends, is_from_store, is_per_node_file, kept_label, session_of, states_of
 from protocol.replication.removals import removed_of
 from protocol.values import (
@@ -85,6 +85,11 @@ def continues(ctx: Context, newer: Record, version: Record) -> bool:
     return stamp_ms(newer.hlc) // 1000 > version.hlc
 
 
+def succeeds(ctx: Context, newer: Record, version: Record) -> bool:
+    """Whether `newer` continues `version`, or is another writer's change of it."""
+    return continues(ctx, newer, version) or (newer.order > version.order and has_seen(newer, version))
+
+
 def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
     """Return other writers' overwritten versions that still lack a conflict copy. `versions` is newest first."""
     if len(versions) < 2 or not are_kept(ctx, versions[0].name):
@@ -94,7 +99,7 @@ def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
         version
         for version in live
         if version.digest != versions[0].digest  # otherwise the name still has its data
-        and not any(continues(ctx, newer, version) for newer in live)
+        and not any(succeeds(ctx, newer, version) for newer in live)
         and not is_meant(ctx, versions, version)
         and conflict_of(ctx, version) is None
     ]
@@ -103,7 +108,7 @@ def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
 def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
     """Whether a delete covers a version, or the version was removed individually.
 
-    A tombstone covers the version that it names and older ones by the same writer. The deleter may not have known
+    A tombstone covers the version that it names, and those that this version succeeds. The deleter may not have known
     others.
     """
     if version in removed_of(versions):
@@ -113,7 +118,7 @@ def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
 
 
 def _means(ctx: Context, tombstone: Record, versions: Sequence[Record], version: Record) -> bool:
-    if tombstone.deletes(version.digest) and SPACE_MARK not in tombstone.meta:
+    if (tombstone.deletes(version.digest) and SPACE_MARK not in tombstone.meta) or has_seen(tombstone, version):
         return True
     if tombstone.deleted_version is None:  # from an older release: it covers all, unless it names other known data
         return not any(tombstone.deletes(known.digest) for known in versions)

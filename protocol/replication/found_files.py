@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from protocol.clock import DATED_MS_MIN, HLC_MAX, SCANNED_MAX, modified_ns, stamp_ms
+from protocol.clock import DATED_MS_MIN, HLC_MAX, SCANNED_MAX, first_stamp, modified_ns, stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, is_index, retirement_of
 from protocol.context import Context
 from protocol.replication.conflicts import conflict_of
@@ -57,12 +57,13 @@ def survivors(ctx: Context, versions: Sequence[Record]) -> list[Record]:
     return surviving
 
 
-def recorded_above(ctx: Context, found: Record) -> Record | None:
+def recorded_above(ctx: Context, survivor: Record) -> Record | None:
     """Return the version that has a survivor's content above the tombstone."""
-    newer = [each for each in ctx.versions(found.name) if each.order > found.order] if found.hlc < SCANNED_MAX else []
-    if not newer or newer[0].digest != found.digest or newer[0].origin != found.origin:
+    newer = [each for each in ctx.versions(survivor.name) if each.order > survivor.order]
+    if not newer or newer[0].digest != survivor.digest or newer[0].origin != survivor.origin:
         return None
-    return newer[0] if any(each.state is State.DELETED for each in newer) else None
+    is_repetition = survivor.hlc < SCANNED_MAX or first_stamp(newer[0]) is not None
+    return newer[0] if is_repetition and any(each.state is State.DELETED for each in newer) else None
 
 
 def was_deleted(ctx: Context, name: str, mtime_ns: int, watched_until_ms: int) -> bool:

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 
-from protocol.clock import SCANNED_MAX, stamp_ms, utc_label
+from protocol.clock import SCANNED_MAX, first_stamp, stamp_ms, utc_label
 from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, is_index
 from protocol.context import Context
 from protocol.events import Boot, Declare
@@ -188,11 +188,12 @@ class Lineages:
     def _is_missing_from_image(self, record: Record) -> bool:
         """Whether another session on this store wrote a state later than everything that the disk had at the start."""
         is_other_session = session_of(record) not in ("", self._session) and record.origin == self.ctx.node
-        return is_other_session and _store_of(record) == self._store and record.hlc > self._booted_hlc
+        is_later = (first_stamp(record) or record.hlc) > self._booted_hlc
+        return is_other_session and _store_of(record) == self._store and is_later
 
     def _was_set_back(self, state: Record) -> bool:
         stated = self.ctx.current(_set_back_name(state))
-        return stated is not None and state.hlc > (number_in(stated.meta, "after") or 0)
+        return stated is not None and (first_stamp(state) or state.hlc) > (number_in(stated.meta, "after") or 0)
 
     def note_identical(self, version: Record) -> None:
         """Note that this machine's file has exactly the content of a version, which proves that it continues it."""

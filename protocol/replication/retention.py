@@ -3,16 +3,16 @@
 A version is dropped without a tombstone in four cases:
 
 - At least `versions` newer ones exist, the newest is durable, and the version has a successor by its own writer or a
-  conflict copy (see conflicts.py).
+  conflict copy (see conflicts.py). A rewrite with equal bytes replaces the version that it repeats.
 - It is older than `expire_after` and is not the newest checkpoint of its series.
 - A user removed it (see removals.py).
 - It is a retired part or index of a stream (see retirements.py).
 
 A version that a run holds as an input is exempt from the first two.
 
-A tombstone drops every version below it, and is itself dropped after 120 days. By then a node that has not seen it has
-an expired certificate, and rejoins without its rows. Each node applies these rules to its committed rows, so all
-converge.
+A tombstone drops every version below it, once a write that it does not cover is recorded above it (see causality.py).
+It is itself dropped after 120 days. By then a node that has not seen it has an expired certificate, and rejoins without
+its rows. Each node applies these rules to its committed rows, so all converge.
 
 The file of a dropped version looks like a user's new file. Nothing is therefore dropped during its publication, or
 after a start until the root has been scanned, since a crash may have come between a rename and its commit.
@@ -30,8 +30,10 @@ from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
+from protocol.gossip.capabilities import REWRITES, Capabilities
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.names import is_composite
+from protocol.replication import causality
 from protocol.replication.conflicts import (
     ConflictCopies,
     are_kept,
@@ -41,6 +43,7 @@ from protocol.replication.conflicts import (
     exact_copies_of,
     is_void,
     outranked,
+    succeeds,
 )
 from protocol.replication.deletion import Deletions
 from protocol.replication.expiry import Expiry
@@ -83,7 +86,8 @@ class Retention:
         self._name_held = name_held
         self.review_paths: Callable[[str], None] = lambda name: None  # see `ReplicaPaths.review`
         self.keeps_path: Callable[[Record, Record], bool] = lambda version, newest: False  # likewise
-        self.record_survivor: Callable[[list[Record]], bool] = lambda versions: False  # see `Acceptance`
+        self.record_survivor: Callable[[list[Record], Record | None], bool] = lambda *_: False  # see `Acceptance`
+        self.capabilities = Capabilities(ctx, members)
         self.conflict_copies = ConflictCopies(ctx, members, announce)
         self.withdrawals = Withdrawals(ctx, members)
         self.expiry = Expiry(ctx)
@@ -184,7 +188,7 @@ class Retention:
             elif newest.conflict_of:  # its content may have arrived under the original name
                 self._name_held(newest)
             return True
-        if self.record_survivor(versions):
+        if self.record_survivor(versions, self._misplaced(versions)):
             return False
         conflicting = outranked(self.ctx, versions)
         has_conflict_copies = self.conflict_copies.complete(conflicting, self._lost_among(conflicting))
@@ -197,6 +201,14 @@ class Retention:
                 return False
             self._drop(drops, versions)
         return has_conflict_copies and not self._may_drop_later(name, len(versions) - len(drops))
+
+    def _misplaced(self, versions: list[Record]) -> Record | None:
+        """Return a name's last change if this node must record it again. A guest may record only its own changes."""
+        change = causality.misplaced(versions)
+        if change is None or (self.ctx.scope is not None and change.origin != self.ctx.node):
+            return None
+        is_gone = change.state is State.LIVE and (self._is_dropped_regardless(change) or self._lost_among([change]))
+        return None if is_gone else change
 
     def _awaits_replacement(self, version: Record, versions: list[Record]) -> bool:
         """Whether dropping a version now would empty a path that programs read, before its successor has arrived."""
@@ -250,7 +262,9 @@ class Retention:
         return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
 
     def _to_drop(self, versions: list[Record]) -> list[Record]:
-        """Return the versions that any of the rules drops."""
+        """Return the versions that any of the rules drops. None is dropped while the last change is misplaced."""
+        if self._misplaced(versions):
+            return []
         removed = removed_of(versions)
         dropped = [version for version in versions if version in removed or self._is_dropped_regardless(version)]
         remaining = [version for version in versions if version not in dropped] if dropped else versions
@@ -294,7 +308,12 @@ class Retention:
         newest = ranked[0]
         if is_passed_over(newest, ranked):
             return []
-        surplus = [rank for rank in range(keep, len(ranked)) if not is_held_version(self.ctx, ranked[rank])]
+        repeated = causality.rewritten(self.ctx, ranked)
+        if repeated and self.capabilities.known_to_lack(REWRITES):
+            repeated = []  # all nodes must keep the same rows
+        kept = [version for version in ranked if version not in repeated][:keep]
+        beyond = [rank for rank, version in enumerate(ranked) if version not in kept]
+        surplus = [rank for rank in beyond if not is_held_version(self.ctx, ranked[rank])]
         if backed_up := [ranked[rank] for rank in surplus if self.backlog.is_backed_up(ranked[rank])]:
             return backed_up
         if not surplus or (kind is not None and not self._is_durable(newest)):
@@ -307,7 +326,7 @@ class Retention:
         newer = ranked[:index]
         if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:
             return True
-        if any(continues(self.ctx, v, version) and self._is_durable(v) for v in newer):
+        if any(succeeds(self.ctx, v, version) and self._is_durable(v) for v in newer):
             return True
         conflict_copy = conflict_of(self.ctx, version)
         if conflict_copy is not None and (

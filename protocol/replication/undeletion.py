@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from protocol.clock import COUNTER_BITS, modified_ns, saved_stamp
+from protocol.clock import AGAIN, COUNTER_BITS, modified_ns, saved_stamp
 from protocol.context import Context
 from protocol.names import name_apart
-from protocol.replication.acceptance import AGAIN
 from protocol.replication.conflicts import set_apart
 from protocol.replication.removals import standing
 from protocol.values import DELETED_BYTES, LINK_MARK, MODIFIED, OPEN_MARK, SAVED, Hlc, Record

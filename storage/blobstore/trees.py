@@ -243,6 +243,11 @@ class Trees:
         now, whole = ({each for each in without_modes(of) if each[2] != "folder"} for of in (tree.listing, listing))
         return now < whole
 
+    def is_extension_of(self, digest: Digest, tree: Tree) -> bool:
+        """Return whether a directory has all entries of a version that was stored here, with their sizes, and more."""
+        listing = self.saved_listing(digest)
+        return listing is not None and set(without_modes(listing)) < set(without_modes(tree.listing))
+
     def is_replica_of(self, digest: Digest, mtime_ns: int, tree: Tree) -> bool:
         """Return whether a directory is a replica, possibly damaged, without new, larger or modified files.
 

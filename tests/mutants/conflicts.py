@@ -4,7 +4,34 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
+CAUSALITY = "protocol/replication/causality.py"
+CAUSALITY_TESTS = "-x tests/protocol/replication/test_causality.py"
+
 CONFLICT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "lets a tombstone cover a write that its host had not seen",
+        CAUSALITY,
+        "    return last if causal_order(last) > causal_order(newest) else None",
+        "    return None",
+        CAUSALITY_TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "makes no version for a rewrite with equal bytes",
+        CAUSALITY,
+        "    return put.place.mtime_ns != modified_ns(current)",
+        "    return False",
+        CAUSALITY_TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "keeps no conflict copy of a version that the next writer never had at its path",
+        CAUSALITY,
+        "        if not (is_extended or _was_overwritten(ctx, put, version)):",
+        "        if False:",
+        CAUSALITY_TESTS,
+    ),
     Mutant(
         LOSING,
         "treats any file at the path as a replica and overwrites a user's file",

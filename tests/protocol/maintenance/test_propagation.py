@@ -257,3 +257,13 @@ def test_a_root_peer_whose_release_is_not_known_yet_does_not_count_as_older() ->
     )
     alpha.core.ctx.catalog.forget()
     assert not alpha.core.capabilities.has_older_root_peer()
+
+
+def test_a_deletion_spreads_although_the_first_commit_of_its_tombstone_fails() -> None:
+    alpha = holder(role="training")
+    alpha.done(e.Withdrawn(place("x", 5), "a user removed it"))
+    alpha.handle(e.Vacated("x", NOW))
+    alpha.fail("the disk is full")
+    for _ in range(30):
+        alpha.tick()
+    assert is_deleted(alpha)

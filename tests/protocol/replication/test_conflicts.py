@@ -193,12 +193,12 @@ def test_a_conflict_copy_of_concurrently_deleted_data_is_dropped_once_it_has_no_
     alpha.accepted(NAME, 6)
     alpha.told("beta", deleted_by("beta", NAME, theirs, at_ms=alpha.now_ms + 9))
     alpha.tick()
-    ours = (f"{NAME}~alpha", "alpha")  # the deleter did not know this one either
-    assert names(alpha, f"{NAME}~") == [ours, (f"{NAME}~beta", "beta")]
+    ours = (NAME, "alpha")  # the deleter did not know this one
+    assert names(alpha, NAME) == [ours, (f"{NAME}~beta", "beta")]
     alpha.told("beta", *(holding(node, 5, seq=NOW << 17, present=False) for node in HOLDERS))
     alpha.core.retention.committed(set_apart(theirs, "beta"))  # as each sweep does
     alpha.tick()
-    assert names(alpha, f"{NAME}~") == [ours]
+    assert names(alpha, NAME) == [ours]
 
 
 def test_a_delete_spares_a_newer_version_and_file_that_the_deleter_did_not_know() -> None:
@@ -207,9 +207,9 @@ def test_a_delete_spares_a_newer_version_and_file_that_the_deleter_did_not_know(
     ours = alpha.accepted(NAME, 6)
     alpha.told("beta", deleted_by("beta", NAME, older, at_ms=alpha.now_ms + 9))
     assert [unlink.places for _ in range(3) for unlink in only(alpha.tick(), f.Unlink) if unlink.places] == []
-    assert names(alpha, NAME) == [(f"{NAME}~alpha", "alpha"), (f"{NAME}~beta", "beta")]
+    assert names(alpha, NAME) == [(NAME, "alpha"), (f"{NAME}~beta", "beta")]
     assert PATH in [place.path for place in alpha.catalog.places(ours.digest)]
-    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [f"{NAME}~alpha"]
+    assert [pending.record for pending in alpha.core.backlog.own_open()] == [alpha.catalog.versions(NAME)[0]]
 
 
 def test_a_delete_by_an_older_release_spares_other_writers_earlier_versions() -> None:

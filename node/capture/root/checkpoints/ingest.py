@@ -42,7 +42,20 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
 from protocol.names import INCOMPLETE, InvalidNameError, name_apart
-from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Place, Record, State
+from protocol.replication.causality import extension_of
+from protocol.replication.removals import standing
+from protocol.values import (
+    EXTENDS,
+    LINK_MARK,
+    NO_DIGEST,
+    OPEN_MARK,
+    ROTATED_MARK,
+    Digest,
+    Place,
+    Record,
+    State,
+    text_in,
+)
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import RECORD_WAIT_SECONDS
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
@@ -551,6 +564,8 @@ class CheckpointIngestor:
         began = time.monotonic()
         accepted = await self._in_thread(accept, path, inspection.tree)
         ingestor.overwrites.note_read(path, began)
+        versions = ingestor.manifest.versions(name)
+        extended = await self._in_thread(self._extended_by, path, inspection.tree, versions) if versions else []
         entries = [path + entry.path for entry in inspection.tree.listing.entries]
         await self._in_thread(ingestor.sources.sync, ingestor.root, entries)
         if inspection.tree.left_out:
@@ -570,11 +585,24 @@ class CheckpointIngestor:
             meta += (LINK_MARK, ROTATED_MARK)
         if not inspection.lacks:
             meta += await cut_folder_meta(ingestor, name, path, inspection.tree)
+            meta += extension_of(extended)
         saved_ns = 0 if inspection.lacks else save_time_ns(inspection.tree)
         ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
         await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
         await ingestor.committed()  # a barrier ends with this ingestion, and its caller then reads the manifest
+
+    def _extended_by(self, path: str, tree: Tree, versions: Sequence[Record]) -> list[Record]:
+        """Return the versions from other nodes to which a directory has only added files. Blocks."""
+        ingestor = self._ingestor
+        extended = []
+        for version in standing(versions):
+            is_foreign = version.origin != ingestor.node or text_in(version.meta, EXTENDS)
+            if not is_foreign or not ingestor.blobstore.trees.is_extension_of(version.digest, tree):
+                continue
+            if self._fingerprints.confirm(version.digest, ingestor.root / path, tree):
+                extended.append(version)
+        return extended
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))

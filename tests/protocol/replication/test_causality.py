@@ -1,0 +1,172 @@
+"""A name's changes rank by what their hosts had seen, whatever their timestamps are."""
+
+from dataclasses import replace
+from itertools import permutations
+from typing import Any
+
+import pytest
+
+from protocol import events as e
+from protocol.clock import first_stamp
+from protocol.fleet import Host, Kind
+from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
+from protocol.replication.causality import extension_of
+from protocol.replication.removals import standing
+from protocol.replication.undeletion import restored_record
+from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Record, State
+from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, place, record
+
+KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="propagate", versions=2))
+NAME = "shared/x"
+OLD = record(NAME, 1, "beta", NOW - 9_000)
+NEW = record(NAME, 2, "gamma", NOW - 5_000)
+
+
+def ready(features: tuple[str, ...] = FEATURES, **host: Any) -> Bench:
+    alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", **host), kinds=KINDS))
+    alpha.boot().connect("beta", "gamma")
+    meta = (("features", " ".join(features)),)
+    alpha.told("beta", *(record(folders_name(peer), 0, peer, meta=meta) for peer in NAMES[1:]))
+    return alpha
+
+
+def tombstone(version: Record, at_ms: int, origin: str = "beta") -> Record:
+    meta = ((DELETED_BYTES, version.digest.hex()), (DELETED_ORIGIN, version.origin), (DELETED_STAMP, version.hlc))
+    return replace(record(version.name, 0, origin, at_ms, state=State.DELETED, meta=meta), digest=NO_DIGEST)
+
+
+def hears(alpha: Bench, *records: Record) -> list[Record]:
+    """Deliver records one at a time, and return those that the name has in the end."""
+    for each in records:
+        alpha.told("beta", each)
+        for _ in range(3):
+            alpha.tick()
+    return list(alpha.catalog.versions(records[0].name))
+
+
+def contents(alpha: Bench, name: str = NAME) -> list[bytes]:
+    return [version.digest for version in standing(alpha.catalog.versions(name))]
+
+
+def saves(alpha: Bench, name: str, number: int, **facts: Any) -> Record:
+    version = alpha.accepted(name, number, **facts)
+    for peer in ("beta", "gamma"):
+        alpha.receipt(peer, version)
+    alpha.tick()
+    return version
+
+
+def conflict_copies(alpha: Bench) -> list[str]:
+    return [name for name in alpha.catalog.tables.names if "~" in name]
+
+
+def remove(alpha: Bench, number: int) -> None:
+    alpha.done(e.Withdrawn(place("x", number), "a user removed it", vacated=True))
+    alpha.done(e.Vacated("x", NOW))
+    alpha.tick()
+
+
+@pytest.mark.parametrize("records", list(permutations([OLD, NEW, tombstone(OLD, NOW - 1_000)])))
+def test_a_later_deletion_of_an_older_version_spares_the_newer_one(records: tuple[Record, ...]) -> None:
+    alpha = ready().has(holding("gamma", 2))
+    hears(alpha, *records)
+    assert contents(alpha) == [NEW.digest]
+    assert conflict_copies(alpha) == []
+
+
+def test_all_nodes_derive_the_same_record() -> None:
+    records = (NEW, tombstone(OLD, NOW - 1_000))
+    one, other = ready().has(holding("gamma", 2)), ready().has(holding("gamma", 2))
+    other.tick(7_000)
+    assert hears(one, *records) == hears(other, *reversed(records))
+
+
+@pytest.mark.parametrize("records", list(permutations([NEW, tombstone(NEW, NOW - 3_000), tombstone(OLD, NOW - 1_000)])))
+def test_a_stale_deletion_does_not_revive_a_deleted_version(records: tuple[Record, ...]) -> None:
+    alpha = ready().has(holding("gamma", 2))
+    hears(alpha, *records, NEW)
+    assert contents(alpha) == []
+
+
+def test_a_survivor_does_not_outrank_a_later_write_that_arrives_after_it() -> None:
+    alpha = ready().has(holding("gamma", 2), holding("gamma", 3))
+    hears(alpha, NEW, tombstone(OLD, NOW - 1_000), record(NAME, 3, "gamma", NOW - 2_000))
+    assert contents(alpha)[0] == digest(3)
+
+
+def test_a_survivor_can_be_deleted_and_restored() -> None:
+    alpha = ready().has(holding("gamma", 2))
+    survivor = hears(alpha, NEW, tombstone(OLD, NOW - 1_000))[0]
+    assert first_stamp(survivor) == NEW.hlc
+    alpha.done(e.Remove(1, NAME))
+    hears(alpha, NEW)
+    assert contents(alpha) == []
+    hears(alpha, restored_record(alpha.core.ctx, survivor, replace_newest=False))
+    assert contents(alpha) == [NEW.digest]
+
+
+def test_a_found_copy_does_not_survive_a_deletion() -> None:
+    found = replace(OLD, hlc=1_700_000_000)
+    alpha = ready().has(holding("gamma", 1))
+    hears(alpha, replace(found, origin="gamma", hlc=found.hlc + 5), tombstone(found, NOW - 1_000))
+    assert contents(alpha) == []
+
+
+@pytest.mark.parametrize(("mtime_s", "survives"), [(1_750_000_000, False), (1_750_000_009, True)])
+def test_a_rewrite_with_equal_bytes_survives_a_deletion_that_had_not_seen_it(mtime_s: int, survives: bool) -> None:
+    alpha = ready()
+    first = saves(alpha, NAME, 1)
+    alpha.done(alpha.put(NAME, 1, mtime_s=mtime_s))
+    hears(alpha, tombstone(first, alpha.now_ms + 2_000))
+    assert contents(alpha) == [first.digest] * survives
+
+
+def test_equal_bytes_make_no_version_in_other_kinds() -> None:
+    alpha = ready()
+    first = saves(alpha, "plain/x", 1)
+    alpha.done(alpha.put("plain/x", 1, mtime_s=1_750_000_009))
+    assert list(alpha.catalog.versions("plain/x")) == [first]
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_rewrites_displace_no_history_once_all_nodes_know_them(is_upgraded: bool) -> None:
+    alpha = ready(tuple(each for each in FEATURES if is_upgraded or each != REWRITES))
+    saves(alpha, NAME, 1)
+    for second in range(4):
+        saves(alpha, NAME, 2, mtime_s=1_750_000_000 + second)
+    assert contents(alpha) == [digest(2), digest(1 if is_upgraded else 2)]
+
+
+@pytest.mark.parametrize(
+    ("name", "had_it", "conflicts"), [(NAME, True, False), (NAME, False, True), ("plain/x", True, True)]
+)
+def test_a_change_of_the_current_version_is_no_conflict(name: str, had_it: bool, conflicts: bool) -> None:
+    alpha = ready().has(replace(OLD, name=name), holding("beta", 1))
+    alpha.has(holding("alpha", 1), places=[replace(place("x" if had_it else f"peers/{name}", 1), published=True)])
+    for number in (2, 3, 4):
+        saves(alpha, name, number)
+    hears(alpha, replace(OLD, name=name))
+    assert contents(alpha, name) == [digest(4), digest(3)]
+    assert conflict_copies(alpha) == [f"{name}~beta"] * conflicts
+
+
+@pytest.mark.parametrize(("extends", "spreads"), [(True, True), (False, False)])
+def test_a_writer_deletes_a_directory_to_which_another_host_has_added_files(extends: bool, spreads: bool) -> None:
+    alpha = ready()
+    saved = saves(alpha, NAME, 1)
+    hears(alpha, record(NAME, 2, "beta", alpha.now_ms, meta=extension_of([saved] * extends)))
+    remove(alpha, 1)
+    assert (contents(alpha) == []) is spreads
+
+
+@pytest.mark.parametrize("is_newest", [True, False])
+@pytest.mark.parametrize(("role", "spreads"), [("training", True), ("selfplay", False)])
+def test_a_file_that_several_hosts_have_found_counts_as_a_replica(role: str, spreads: bool, is_newest: bool) -> None:
+    alpha = ready(role=role)
+    found = alpha.accepted(NAME, 1, known=False)
+    alpha.told("beta", replace(found, origin="beta", hlc=found.hlc - 1 if is_newest else found.hlc), holding("beta", 1))
+    alpha.done(e.Withdrawn(place("x", 1), "a user removed it", vacated=True))
+    assert is_newest or not spreads or alpha.core.policy.paths(alpha.catalog.versions(NAME)[0]) == []
+    alpha.done(e.Vacated("x", NOW))
+    alpha.tick()
+    assert (contents(alpha) == []) is spreads
