@@ -99,7 +99,15 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
         return bool(newer)
     if len(newer) < kind.versions:
         return False
-    return goes_on or is_on_old_node or kind.handover or apart is not None
+    is_changed = kind.delete == "propagate" and _was_changed_elsewhere(history, record, newer)
+    return goes_on or is_on_old_node or kind.handover or is_changed or apart is not None
+
+
+def _was_changed_elsewhere(history: History, record: Record, newer: list[Record]) -> bool:
+    """Whether a later writer's user has replaced a version's file, and a newer version is replicated."""
+    path = record.name.partition("/")[2]
+    was_replaced = any((path, record.digest) in history.written_on(each).removed_ms for each in newer)
+    return was_replaced and any(history.copies(each) >= history.needed(each) for each in newer)
 
 
 def _was_deleted_before(history: History, record: Record, conflict_copy: Record, newer: Iterable[Record]) -> bool:

@@ -185,7 +185,10 @@ class SimBlobStore:
     def place_at(self, path: str) -> Place | None:
         """Return the recorded metadata of the file at a path, committed or not, if the file still matches it."""
         for place in (self._remembered.get(path), self.disk.catalog.place(path)):
-            if place is not None and self.store.is_intact(place):
+            if place is None or not self.store.is_intact(place):
+                continue
+            file = self.store.files[path]
+            if file.mtime_ns == place.mtime_ns or not file.users:  # otherwise a program has written equal bytes
                 return place
         return None
 

@@ -49,6 +49,7 @@ class SimWatcher:
         self.claims = Claims()
         self.scanned = False  # the first scan of this run is complete, so later files are new
         self.old: dict[tuple[str, int], None] = {}  # unknown files that existed before the first scan
+        self.preexisting: set[int] = set()  # the inodes of files that were there before the node's first start
         self.root_known = False  # all of those are ingested
         self.together = False  # whether directories are ingested as single artifacts
         self.cut: set[Digest] = set()  # the contents that fail the check of their format
@@ -138,7 +139,7 @@ class SimWatcher:
         node.later(VACATED_MS, self._report_vacated, Vacated(path, node.clock_ms(), moved=bool(target)))
 
     def _report_vacated(self, event: Vacated) -> None:
-        if not self.node.store.gone and event.path not in self.node.store.files:
+        if self.node.is_recent and not self.node.store.gone and event.path not in self.node.store.files:
             self.node.handle(event)
 
     def _user_touched(self, path: str) -> None:
@@ -265,7 +266,7 @@ class SimWatcher:
         the newest version.
         """
         kind = self.node.env.fleet.kind_of_path(path)
-        if kind is None or kind_in(name) != kind.name or not self.node.disk.known:
+        if kind is None or kind_in(name) != kind.name or not self.node.disk.known or file.inode in self.preexisting:
             return False
         return all(version.digest != file.digest for version in self.node.disk.catalog.versions(name))
 

@@ -18,6 +18,7 @@ NAT_SHARE = 0.75  # of the ephemeral hosts
 SHARED_KINDS = (  # see shared_files.py
     Kind("rollout", paths=("rollouts/*",), roles=("training",), delete="propagate"),
     Kind("episode", paths=("episodes/*",), namespace="node", roles=("training",), delete="propagate"),
+    Kind("policy", paths=("policies/*",), strategy="broadcast", handover=True, delete="propagate"),
     Kind("book", paths=("books/*",), strategy="broadcast", versions=1),
 )
 WINDOW_DAYS = 60

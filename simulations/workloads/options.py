@@ -303,6 +303,10 @@ def shared_files(random: Random, nodes: int | None) -> Options:
     return replace(options, shared_files=50, busy_ms=25_000, operations=0, savers=0, shape=shape)
 
 
+def shared_files_half_upgraded(random: Random, nodes: int | None) -> Options:
+    return replace(shared_files(random, nodes), released=0.3)
+
+
 def safety(random: Random, nodes: int | None) -> Options:
     """Random faults plus all operator commands, replaced machines, tiny clusters and sometimes a bucket."""
     options = swarm(random, nodes or random.choice((1, 2, None, None, None, None, None, None)))

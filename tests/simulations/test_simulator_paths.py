@@ -11,7 +11,7 @@ from protocol.fleet import Fleet
 from protocol.maintenance.propagation import Propagation
 from protocol.maintenance.replica_paths import ReplicaPaths
 from protocol.names import is_composite
-from protocol.replication import policy
+from protocol.replication import causality, policy
 from protocol.transfers.publication import Publications
 from simulations.scenarios import Case, build_case
 from simulations.workloads.fleets import Shape, generate_fleet
@@ -31,6 +31,8 @@ BUGS = {  # the replaced function, and the oracle's words
     "equal bytes get no path": (Publications, "name_held", lambda *_: None, "lacks the newest version"),
     "equal bytes keep a path": (ReplicaPaths, "remove", lambda *_: None, "has an extra file"),
     "no deletion spreads": (Propagation, "on_vacated", lambda *_: None, "its name still exists"),
+    "a deletion covers unseen writes": (causality, "misplaced", lambda *_: None, "no deleter had seen"),
+    "equal bytes are no write": (causality, "is_rewrite", lambda *_: False, "no deleter had seen"),
     "a holder's deletion spreads": (Propagation, "_wants", lambda *_: True, "which no user meant"),
 }
 
@@ -41,6 +43,8 @@ BUGS = {  # the replaced function, and the oracle's words
     [
         ("self-play", "no fetching by role"),
         ("shared-files", "equal bytes keep a path"),
+        ("shared-files", "equal bytes are no write"),
+        pytest.param("shared-files", "a deletion covers unseen writes", marks=pytest.mark.slow),
         pytest.param("self-play", "no fetching of streams", marks=pytest.mark.slow),
         pytest.param("swarm", "no fetching by role", marks=pytest.mark.slow),
         pytest.param("shared-files", "equal bytes get no path", marks=pytest.mark.slow),

@@ -22,15 +22,20 @@ def _may_replace(oracle: Oracle, node: NodeId, there: SimFile, record: Record) -
     """Whether a file is a replica, was deleted, or is recorded under this name and is no conflicting write.
 
     A node outside a kind's `publishers` may also move its user's file aside, once it has committed a conflict copy.
+    With `handover`, any node may do so once it has committed that file as a version.
     """
     kind = oracle.kind(record.name)
     if kind is not None and kind.publishers and oracle.fleet.host(node).role not in kind.publishers:
         copies = (copy for copy in oracle.conflict_copies.values() if copy.conflict_of == record.name)
         if any(copy.digest == there.digest and copy.key in oracle.committed_by(node) for copy in copies):
             return True
+    named = oracle.by_name.get(record.name, {}).values()
+    if kind is not None and kind.handover:
+        recorded = (version for version in named if version.digest == there.digest)
+        if any(version.key in oracle.committed_by(node) for version in recorded):
+            return True
     own = oracle.stores[node].store
     ours = oracle.stores[record.origin].store == own
-    named = oracle.by_name.get(record.name, {}).values()
     given = (version for version in named if ours or oracle.stores[version.origin].store != own)
     return not there.users or record.deletes(there.digest) or any(version.digest == there.digest for version in given)
 
