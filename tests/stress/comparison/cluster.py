@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -158,6 +160,24 @@ class Cluster:
             self.fleet_of(host).kill(host)
         self.down.append(host)
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Freeze all running agents, so that one which starts meanwhile is cut off."""
+        hosts = [host for host in SITE_OF if host not in self.down]
+        for host in hosts:
+            self._signal(host, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            for host in hosts:
+                self._signal(host, signal.SIGCONT)
+
+    def _signal(self, host: str, number: int) -> None:
+        if self._nfs and host in self._remote_fleets:
+            self._nfs.signal(host, number)
+        else:
+            self.fleet.nodes[host].process.send_signal(number)
+
     def running_on(self, site: str) -> list[str]:
         return [host for host in HOSTS_OF[site] if host not in self.down]
 
@@ -168,6 +188,17 @@ class Cluster:
     def names_of(self, host: str, item: Item) -> list[str]:
         """Return the artifacts that a host lists for an item."""
         return [row["name"] for row in self.fleet_of(host).rows(host, "matching", pattern=pattern_of(item))]
+
+    def digests_of(self, host: str, item: Item) -> set[str]:
+        """Return the contents of the newest versions that a host lists for an item."""
+        return {row["digest"] for row in self.fleet_of(host).rows(host, "matching", pattern=pattern_of(item))}
+
+    def conflict_copies(self) -> list[Difference]:
+        """No history has concurrent writers, so only a database that was created again may have such a copy."""
+        host = self.running_on("learner")[0]
+        names = [row["name"] for row in self.fleet.rows(host, "matching", pattern="*")]
+        copies = [name for name in names if "~" in name and "~shrank" not in name and Shape.DATABASE.value not in name]
+        return [Difference(host, name, "is a conflict copy") for name in copies]
 
     def undelivered(self) -> list[Difference]:
         differences = []

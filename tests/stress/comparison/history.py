@@ -1,7 +1,7 @@
 """Draws the users' actions from a seed, and applies each to a site and to the plain directory.
 
 The choices depend only on the seed. Files arrive later than on a shared disk, so a site acts on another site's change
-only after it has seen that change. Nothing else waits for the agents between two comparisons, except a SIGKILL.
+only after it has seen that change, except in `turns`. Nothing else waits for the agents, except a SIGKILL.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ class History:
         self._contents = [b""]
         self._directories: list[dict[str, bytes]] = []
         self._deck: list[Callable[[], None]] = []
+        self.more_actions: list[Callable[[], None]] = []  # see turns.py
 
     def step(self) -> None:
         """Take the next possible action from a shuffled deck, so that even a short history has all actions."""
@@ -46,7 +47,7 @@ class History:
             if not self._deck:
                 self._deck = [self.add, self.replace, self.extend, self.delete, self.move] * 3
                 self._deck += [self.create_again, self.remove, self.stop_host] * 2
-                self._deck += [self.clean_up, self.empty_holder, self.start_host]
+                self._deck += [self.clean_up, self.empty_holder, self.start_host, *self.more_actions]
                 self.random.shuffle(self._deck)
             try:
                 return self._deck.pop()()
@@ -55,21 +56,19 @@ class History:
 
     # --- choices ---
 
-    def _choose(self, is_possible: Callable[[str, Item], object], exists: bool = True) -> tuple[str, Item]:
+    def choose(self, is_possible: Callable[[str, Item], object], exists: bool = True) -> tuple[str, Item]:
         """Choose a site and an item, and wait until the site has seen the item's last change."""
         items = [item for item in self.reference.items.values() if item.exists == exists and item.kind in LASTING_KINDS]
-        pairs = [
-            (site, item) for item in items for site in self.cluster.writers(item.kind) if self._can_see(site, item)
-        ]
+        pairs = [(site, item) for item in items for site in self.cluster.writers(item.kind) if self.can_see(site, item)]
         pairs = [pair for pair in pairs if is_possible(*pair)]
         if not pairs:
             raise NoCandidateError
         weights = [(1 + 2 * (site == item.writer)) * (1 + bool(item.changed_by)) for site, item in pairs]
         ((site, item),) = self.random.choices(pairs, weights)
-        self._await_change(site, item)
+        self.await_change(site, item)
         return site, item
 
-    def _can_see(self, site: str, item: Item) -> bool:
+    def can_see(self, site: str, item: Item) -> bool:
         """Whether a site can recognize an item's newest state. After two changes, an older state may look the same."""
         if site in item.cleaned_up_on or item.is_merely_held_on(site):
             return False
@@ -80,17 +79,17 @@ class History:
         are_running = self.cluster.running_on(site) and self.cluster.running_on(item.changed_by[-1])
         return len(item.changed_by) == 1 and bool(are_running) and not item.original
 
-    def _await_change(self, site: str, item: Item) -> None:
+    def await_change(self, site: str, item: Item) -> None:
         reference = self.reference
         expected = reference.expected(item.path)
         self.journal.expect_none(lambda: reference.compare(site, expected, reference.found(site, item.path)))
 
-    def _spreads_deletion(self, site: str, item: Item) -> bool:
+    def spreads_deletion(self, site: str, item: Item) -> bool:
         """A deletion spreads if an agent sees it. A rental may delete only what it wrote."""
         is_permitted = site == item.writer or site not in self.cluster.rentals
         return item.kind.propagates and is_permitted and bool(self.cluster.running_on(site))
 
-    def _new_item(self, site: str, kind: Kind, is_numbered: bool = True) -> Item:
+    def new_item(self, site: str, kind: Kind, is_numbered: bool = True) -> Item:
         """Items that will expire have no number, because expiry keeps the newest of a numbered series."""
         name = "".join(self.random.choices(ascii_lowercase, k=6))
         if is_numbered and kind.name == "rollouts":
@@ -123,11 +122,11 @@ class History:
 
     # --- writes ---
 
-    def _apply(self, site: str, operation: Callable[..., None], *arguments: Any) -> None:
+    def apply(self, site: str, operation: Callable[..., None], *arguments: Any) -> None:
         for programs in (self.reference.sites[site], self.reference.plain):
             getattr(programs, operation.__name__)(*arguments)  # a site may be a proxy
 
-    def _write(self, site: str, item: Item) -> None:
+    def write(self, site: str, item: Item) -> None:
         path = item.path
         shape = item.kind.shape
         before = self.reference.expected(path)
@@ -135,33 +134,34 @@ class History:
         if shape is Shape.FILE:
             is_in_place = site == item.writer and self.random.random() < 0.3
             how = "in place" if is_in_place else "by rename"
-            self._apply(
+            self.apply(
                 site, Programs.write_in_place if is_in_place else Programs.write_by_rename, path, self._content()
             )
         elif shape is Shape.DIRECTORY:
             how = "by rename"
-            self._apply(site, Programs.write_directory, path, self._members())
+            self.apply(site, Programs.write_directory, path, self._members())
         elif shape is Shape.DATABASE:
             mode = self.random.choice(["WAL", "WAL", "DELETE"])
             how = "by a commit" if item.exists else f"in {mode} mode"
-            self._apply(site, Programs.commit, path, self._rows(shape), mode)
+            self.apply(site, Programs.commit, path, self._rows(shape), mode)
         else:
             how = "by appending"
-            self._apply(site, Programs.append, path, self._rows(shape))
+            self.apply(site, Programs.append, path, self._rows(shape))
         if item.kind.is_live and self.random.random() < 0.3:
             how += ", and closes it"
-            self._apply(site, Programs.close, path)
+            self.apply(site, Programs.close, path)
         after = self.reference.expected(path)
         contents = ", ".join(f"{name.removeprefix(path)} {content}".strip() for name, content in after.items())
         self.journal.note(f"{site} writes {path} {how}: {contents}", path)
-        self._note_written(site, item)
+        self.note_written(site, item)
         if after == before:
             item.changed_by.append(site)  # no other site can see this change
         else:
             item.cleaned_up_on.clear()
 
-    def _note_written(self, site: str, item: Item) -> None:
+    def note_written(self, site: str, item: Item) -> None:
         if not item.exists:
+            item.is_copied = False
             item.creations += 1
             if item.kind.shape is Shape.LOG:
                 self.reference.follow(item)
@@ -170,20 +170,21 @@ class History:
         item.writer = site
         item.changed_by.append(site)
 
-    def add_unnumbered(self, site: str, kind: Kind, age_days: int = 0) -> None:
-        item = self._new_item(site, kind, is_numbered=False)
-        self._write(site, item)
+    def add_unnumbered(self, site: str, kind: Kind, age_days: int = 0) -> Item:
+        item = self.new_item(site, kind, is_numbered=False)
+        self.write(site, item)
         if age_days:
             item.written_at -= age_days * DAY_SECONDS
-            self._apply(site, Programs.close, item.path)
-            self._apply(site, Programs.backdate, item.path, item.written_at)
+            self.apply(site, Programs.close, item.path)
+            self.apply(site, Programs.backdate, item.path, item.written_at)
             self.journal.note(f"{item.path} is closed, and {age_days} days old", item.path)
+        return item
 
     def add(self) -> None:
         kind = self.random.choice(LASTING_KINDS)
         writers = self.cluster.writers(kind)
         for site in self.random.sample(writers, min(3, len(writers)) if kind.name == "rollouts" else 1):
-            self._write(site, self._new_item(site, kind))
+            self.write(site, self.new_item(site, kind))
 
     def replace(self) -> None:
         def is_possible(site: str, item: Item) -> bool:
@@ -191,52 +192,52 @@ class History:
             deletes_artifacts = kind.shape is Shape.DIRECTORY and not kind.is_archive
             if kind.is_live or (deletes_artifacts and not self.cluster.running_on(site)):
                 return False
-            return site == item.writer or "handover" in kind.more
+            return kind.has_handover or (site == item.writer and not item.is_copied)
 
-        self._write(*self._choose(is_possible))
+        self.write(*self.choose(is_possible))
 
     def extend(self) -> None:
         for _ in range(2):
-            self._write(*self._choose(lambda site, item: item.kind.is_live and site == item.writer))
+            self.write(*self.choose(lambda site, item: item.kind.is_live and site == item.writer))
 
     def create_again(self) -> None:
         def is_possible(site: str, item: Item) -> bool:
             return site == item.writer or not (item.kind.is_per_node or item.original)
 
-        site, item = self._choose(is_possible, exists=False)
+        site, item = self.choose(is_possible, exists=False)
         if item.original:
             self.reference.sites[site].delete(item.path)
-        self._write(site, item)
+        self.write(site, item)
 
     # --- deletions ---
 
-    def _note_deleted(self, site: str, item: Item, by_command: bool = False) -> None:
+    def note_deleted(self, site: str, item: Item, by_command: bool = False) -> None:
         """spore leaves a database or log on its writer, unless the writer's own program deletes it."""
         self.reference.delete(item, spares_original=item.kind.is_live and (by_command or site != item.writer))
         item.changed_by.append(site)
 
-    def _delete_locally(self, site: str, item: Item, pause_seconds: float = 0.0) -> None:
+    def delete_locally(self, site: str, item: Item, pause_seconds: float = 0.0) -> None:
         self.reference.sites[site].delete_own_copy(item.path, pause_seconds)
 
     def delete(self) -> None:
-        site, item = self._choose(self._spreads_deletion)
+        site, item = self.choose(self.spreads_deletion)
         self.journal.note(f"{site} deletes {item.path}", item.path)
-        self._delete_locally(site, item, self.random.choice([0, 0.05]))
-        self._note_deleted(site, item)
+        self.delete_locally(site, item, self.random.choice([0, 0.05]))
+        self.note_deleted(site, item)
 
     def move(self) -> None:
         def is_possible(site: str, item: Item) -> bool:
             is_movable = site == item.writer or not (item.kind.is_live or item.kind.is_per_node)
             may_write = not item.kind.is_archive or site in self.cluster.writers(KINDS["nets"])
-            return is_movable and may_write and self._spreads_deletion(site, item)
+            return is_movable and may_write and self.spreads_deletion(site, item)
 
-        site, item = self._choose(is_possible)
-        moved = self._new_item(site, KINDS["nets"] if item.kind.is_archive else item.kind)
+        site, item = self.choose(is_possible)
+        moved = self.new_item(site, KINDS["nets"] if item.kind.is_archive else item.kind)
         moved.written_at = time.time()  # the age of a name counts
         self.journal.note(f"{site} moves {item.path} to {moved.path}", item.path, moved.path)
-        self._apply(site, Programs.move, item.path, moved.path)
-        self._note_deleted(site, item)
-        self._note_written(site, moved)
+        self.apply(site, Programs.move, item.path, moved.path)
+        self.note_deleted(site, item)
+        self.note_written(site, moved)
 
     def remove(self) -> None:
         """Run `spore rm` on a permanent host. It deletes only the versions that the host's agent knows."""
@@ -246,9 +247,9 @@ class History:
                 site not in self.cluster.rentals and site not in item.changed_by and bool(self.cluster.running_on(site))
             )
 
-        site, item = self._choose(is_possible)
+        site, item = self.choose(is_possible)
         self._run_rm(site, [item], pattern_of(item))
-        self._await_change(site, item)
+        self.await_change(site, item)
 
     def remove_old(self) -> None:
         """Run `spore rm --expire` on all kinds. Call this after a comparison."""
@@ -263,13 +264,13 @@ class History:
         self.journal.note(f"{host} runs spore rm {' '.join(arguments)}", *paths)
         self.cluster.fleet_of(host).spore(host, "rm", *arguments, "--yes")
         for item in items:
-            self._note_deleted(site, item, by_command=True)
+            self.note_deleted(site, item, by_command=True)
 
     def clean_up(self) -> None:
         """A consumer deletes a replica of a kind whose deletions do not spread."""
-        site, item = self._choose(lambda site, item: not item.kind.propagates and site != item.writer)
+        site, item = self.choose(lambda site, item: not item.kind.propagates and site != item.writer)
         self.journal.note(f"{site} deletes its replica of {item.path}", item.path)
-        self._delete_locally(site, item)
+        self.delete_locally(site, item)
         item.cleaned_up_on.add(site)
 
     def empty_holder(self) -> None:
@@ -278,7 +279,7 @@ class History:
         self.journal.note(f"{site} deletes the copies that it merely holds")
         for item in self.reference.items.values():
             if item.is_merely_held_on(site) and site not in item.changed_by:
-                self._delete_locally(site, item)
+                self.delete_locally(site, item)
 
     # --- restarts ---
 

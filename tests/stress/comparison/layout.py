@@ -46,6 +46,10 @@ class Kind:
     def is_live(self) -> bool:
         return self.shape in (Shape.DATABASE, Shape.LOG)
 
+    @property
+    def has_handover(self) -> bool:
+        return "handover" in self.more
+
     def is_wanted_on(self, site: str) -> bool:
         return ROLES[site] in self.roles
 
@@ -68,7 +72,7 @@ LASTING_KINDS = (
     Kind("samples", Shape.FILE, is_per_node=True),
     Kind("batches", Shape.DIRECTORY, more={"min_copies": 3}),  # more copies than consumers, so mere holders have some
     Kind("candidates", Shape.DIRECTORY, is_archive=True),
-    Kind("nets", Shape.DIRECTORY, _BOTH, is_archive=True, more={"strategy": "broadcast"}),
+    Kind("nets", Shape.DIRECTORY, _BOTH, is_archive=True, more={"strategy": "broadcast", "handover": True}),
     Kind("matches", Shape.DATABASE, propagates=False, is_per_node=True, more={"snapshot": "sqlite"}),
     Kind("studies", Shape.DATABASE, more={"snapshot": "sqlite"}),
     Kind("logs", Shape.LOG),

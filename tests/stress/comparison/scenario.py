@@ -17,6 +17,7 @@ from tests.stress.comparison.journal import DifferenceError, Journal
 from tests.stress.comparison.layout import EXPIRING_KINDS, LASTING_KINDS, RENTAL, SHARED_HOSTS, SITE_OF, SITES, WRITERS
 from tests.stress.comparison.nfs import NfsHosts, nfs_hosts
 from tests.stress.comparison.reference import Reference
+from tests.stress.comparison.turns import Turns
 from tests.support.clusters.agents import GENEROUS_SECONDS
 
 STEPS = 14  # in a round
@@ -68,8 +69,10 @@ def _play(directory: Path, random: Random, plan: Plan, nfs: NfsHosts | None) -> 
         cluster.keep_released(directory / "released", plan.released)
     reference = Reference(directory / "plain", {site: cluster.new_site(site) for site in SITES})
     history = History(random, cluster, reference, Journal(directory / "history.log", plan.timeout_seconds))
+    turns = Turns(history)
+    history.more_actions = [turns.rerun, turns.rerun, turns.delete_cut_off, turns.evaluate, turns.undelete]
     with closing(reference), closing(cluster):
-        _begin(history)
+        _begin(history, turns)
         expiry_round = random.randrange(plan.rounds)
         for number in range(plan.rounds):
             _play_round(history)
@@ -78,7 +81,7 @@ def _play(directory: Path, random: Random, plan: Plan, nfs: NfsHosts | None) -> 
         _finish(history)
 
 
-def _begin(history: History) -> None:
+def _begin(history: History, turns: Turns) -> None:
     """Write files before any agent runs, start all hosts but one, and write the files that will expire."""
     random = history.random
     for kind in LASTING_KINDS:
@@ -90,7 +93,9 @@ def _begin(history: History) -> None:
     writers = [site for site in WRITERS if site != unready and site not in history.cluster.released]
     first = random.choice(writers)
     history.add_unnumbered(first, random.choice([k for k in EXPIRING_KINDS if first in history.cluster.writers(k)]))
+    turns.copy_old_disk(absent=late)
     history.start(*(host for host in SITE_OF if host != late))
+    turns.await_first_records()
     for kind in EXPIRING_KINDS:
         history.add_unnumbered(random.choice([site for site in history.cluster.writers(kind) if site != unready]), kind)
 
@@ -120,6 +125,7 @@ def _finish(history: History) -> None:
     cluster = history.cluster
     reference = history.reference
     journal = history.journal
+    has_older_hosts = bool(cluster.released)
     cluster.upgrade()
     history.start(*cluster.down)
     journal.expect_none(lambda: reference.differences() or cluster.undelivered(), STATUS_SECONDS)
@@ -129,3 +135,5 @@ def _finish(history: History) -> None:
         journal.note(f"{item.path} has expired", item.path)
         reference.delete(item, spares_original=True)
     journal.expect_none(lambda: reference.differences() or cluster.undelivered() or cluster.tracebacks())
+    if not has_older_hosts:
+        journal.expect_none(cluster.conflict_copies)
