@@ -102,8 +102,8 @@ LAYERS = {
     "node/external": """
         objectstore
         mirror
-        bucket_jobs
         backup
+        bucket_jobs
     """,
     "node/agent": """
         enrollment dbsearch preemption alerts transfers delivery

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from itertools import chain, islice
 
+from node.external.backup.objects import version_in
 from node.external.bucket_jobs import upload_dir
 from node.external.bucket_jobs.download_dir import DownloadPath, DownloadState, problem_of
 from node.external.bucket_jobs.file_copy import Download, FileCopy, Upload
@@ -175,25 +176,25 @@ class ToFolder(Direction):
         return one
 
     def _all(self) -> Iterator[Entry]:
+        from node.external.bucket_jobs.markers import without_markers
+        from node.external.bucket_jobs.omissions import omissions
+
         if self._single is not None:
             yield Entry(self._name, self._single.size, self._single, problem=self._problem(self._single, self._name))
+            if version_in(self._single.metadata):  # a backup wrote it
+                found = omissions(self.bucket, self._single.key)
+                yield from (Entry(self._name, 0, each.evidence, problem=each.why) for each in found)
             return
-        from node.external.bucket_jobs.markers import without_markers
-
         folder = self.bucket.location.folder
+        nested = []
         for info in without_markers(self.bucket.objects(folder)):
             name = info.key.removeprefix(folder) or "/"
             if f"/{OWN_FOLDER}/" not in f"/{name}":
                 yield Entry(name, info.size, info, problem=self._problem(info, name))
-            elif outdated := self._outdated_by(info):
-                why = f"{self.bucket.named(outdated)} is not the newest version; `spore adopt` restores that"
-                yield Entry(outdated.removeprefix(folder), 0, info, problem=why)
-
-    def _outdated_by(self, info: Info) -> str:
-        """If a backup stored this object because it could not replace an older one, return the key of the older one."""
-        above, found, below = f"/{info.key}".partition(f"/{OWN_FOLDER}/{NEWER}/")
-        there = self.bucket.stat(f"{above}/{below.rpartition('/')[0]}"[1:]) if found else None
-        return there.key if there and there.modified <= info.modified else ""
+            elif f"/{OWN_FOLDER}/{NEWER}/" in name:
+                nested.append(info)
+        for each in omissions(self.bucket, folder, nested):
+            yield Entry(each.key.removeprefix(folder), 0, each.evidence, problem=each.why)
 
     def _problem(self, info: Info, name: str) -> str:
         problem = problem_of(name)

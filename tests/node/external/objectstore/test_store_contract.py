@@ -44,7 +44,6 @@ from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from protocol.values import Record
 from tests.support.clusters.transfers import Command, contents_of, fill
 from tests.support.components.stream_backups import BY_WRITER, FOLDER, NEW, OLD, epochs
-from tests.support.known_faults import known_fault
 from tests.support.servers import imitations
 from tests.support.servers.buckets import Store, s3_store
 from tests.support.servers.gates import Asked, Gate, Reply, error
@@ -290,8 +289,7 @@ def test_a_new_version_is_stored_although_the_old_one_is_archived(store: Store, 
     assert "/.spore/newer/a/" in stored
     assert ["not the newest version" in each.error for each in transferred(store, url, tmp_path).failures] == [True]
     single = transferred(store, f"{url}/a", tmp_path / "single")
-    with known_fault("Outdated object downloaded"):
-        assert single.failures or (tmp_path / "single").read_bytes() == b"new"
+    assert ["not the newest version" in each.error for each in single.failures] == [True]
 
 
 def test_a_write_that_the_store_forgets_is_not_repeated(store: Store) -> None:
