@@ -74,6 +74,7 @@ def is_aside(url: str) -> bool:
 class Keys:
     def __init__(self, prefix: str) -> None:
         self.prefix = f"{prefix}/" if prefix else ""
+        self.versions = f"{self.prefix}{OURS}/versions/"
 
     def newest(self, path: str, record: Record) -> str:
         """Return the key of an artifact's newest version. An overlong path is truncated and gets a hash suffix."""
@@ -124,4 +125,4 @@ class Keys:
         return f"/{OURS}/" in f"/{key}" or bool(_LISTING.search(key))
 
     def _versions(self, newest: str) -> str:
-        return f"{self.prefix}{OURS}/versions/{newest.removeprefix(self.prefix)}"
+        return self.versions + newest.removeprefix(self.prefix)

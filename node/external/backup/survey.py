@@ -1,7 +1,7 @@
 """Finds the artifacts that only a bucket has, also those whose records no running node knows.
 
-One node lists the bucket, and reads only the objects that its manifest does not explain. Runs and watched directories
-are left out, because no node delivers them.
+One node lists the bucket, and reads only the objects that its manifest does not explain, each once. Runs and watched
+directories are left out, because no node delivers them.
 """
 
 from __future__ import annotations
@@ -35,6 +35,9 @@ READ_SECONDS = 5.0  # added for each object that needed requests of its own
 RECENT_SECONDS = 300  # the record and the copies of a younger object may still be on their way
 PAGE = 100  # objects that are compared at once: about 10 ms on the event loop
 FOUND_MAX = 10  # one command adopts all, so examples suffice
+REMEMBERED_MAX = 100_000  # objects that were read: about 30 MB if they are foreign, and 100 MB if not
+
+_Listed = tuple[str, str, float]  # the key, the ETag and the time of an object
 
 
 class BucketSurvey:
@@ -43,6 +46,7 @@ class BucketSurvey:
         self._storage = storage
         self._sending = sending
         self._found: list[Record] = []
+        self._records: dict[_Listed, Record | None] = {}  # of the objects that were read, by their entry in the listing
         self._pause_seconds = PAUSE_SECONDS
 
     def stranded(self) -> list[Record]:
@@ -68,6 +72,8 @@ class BucketSurvey:
         copy = await self._sending.open()
         documents: dict[str, dict[str, float]] = {}  # their ages and those of their markers, by stream prefix and name
         found: list[Record] = []
+        earlier, self._records = self._records, {}
+        replaced = await self._sending.run(partial(_replaced_paths, copy))
         listing = copy.bucket.objects(copy.keys.prefix)
         while len(found) < FOUND_MAX and (page := await self._sending.run(lambda: list(islice(listing, PAGE)))):
             self._pause_seconds += LISTED_SECONDS * len(page)
@@ -77,8 +83,10 @@ class BucketSurvey:
                 folder, _, document = path.partition(f"/{SNAPSHOTS}")
                 if document and path.startswith(STREAMS) and not path.startswith(f"{STREAMS}{WATCH_KIND}_"):
                     documents.setdefault(f"{folder}/", {})[document] = age_seconds
-                elif not (age_seconds < RECENT_SECONDS or copy.keys.is_ours(path) or self._is_explained(path, info)):
-                    found += await self._check_file(copy, info)
+                elif age_seconds < RECENT_SECONDS or copy.keys.is_ours(path):
+                    continue
+                elif not self._is_explained(path, info, was_replaced=path in replaced):
+                    found += await self._check_file(copy, info, earlier)
         streams = {folder_of(name): name for name, _ in await self._context.manifest.queries.stream_stamps()}
         for folder, ages in documents.items():
             if len(found) < FOUND_MAX:
@@ -102,7 +110,7 @@ class BucketSurvey:
             elif kind.name == top:
                 yield kind, path
 
-    def _is_explained(self, path: str, info: Info) -> bool:
+    def _is_explained(self, path: str, info: Info, was_replaced: bool) -> bool:
         """Whether the listing alone shows that the cluster has an object's version, or has given it up."""
         view = self._context.core.streams
         possible, matching = [], []
@@ -111,16 +119,23 @@ class BucketSurvey:
             if versions and versions[0].state is not State.LIVE:
                 return info.modified * 1000 <= written_ms(versions[0].hlc)
             if versions:  # a file that gets rewritten may have a later version of the same size
-                return len(versions) == 1 and versions[0].size == info.size and has_source(view, versions[0])
+                is_only_version = len(versions) == 1 and not was_replaced
+                return is_only_version and versions[0].size == info.size and has_source(view, versions[0])
             possible.append(kind)
             *_, path_in_root = name.split("/", 2 if kind.namespace == "node" else 1)
             if self._context.fleet.kind_of_path(path_in_root) is kind:
                 matching.append(kind)
         return _may_be_forgotten(matching or possible, view.ctx.now_ms / 1000 - info.modified)
 
-    async def _check_file(self, copy: BucketCopy, listed: Info) -> list[Record]:
-        self._pause_seconds += READ_SECONDS
-        record = await self._sending.run(partial(_record_at, copy, listed.key))
+    async def _check_file(self, copy: BucketCopy, listed: Info, earlier: dict[_Listed, Record | None]) -> list[Record]:
+        entry = listed.key, listed.etag, listed.modified
+        if entry in earlier:
+            record = earlier.pop(entry)
+        else:
+            self._pause_seconds += READ_SECONDS
+            record = await self._sending.run(partial(_record_at, copy, listed.key))
+        if len(self._records) < REMEMBERED_MAX:
+            self._records[entry] = record
         if record is None or not self._is_stranded(record):
             return []
         return [] if await self._sending.run(partial(_is_replaced, copy, listed.key, record)) else [record]
@@ -152,6 +167,12 @@ def _may_be_forgotten(kinds: list[Kind], age_seconds: float) -> bool:
     """Whether an object that has one of these kinds has expired, or is old enough to have outlived its tombstone."""
     has_expired = all(kind.expire_after_seconds and age_seconds > kind.expire_after_seconds for kind in kinds)
     return has_expired or age_seconds * 1000 > TOMBSTONE_MS
+
+
+def _replaced_paths(copy: BucketCopy) -> set[str]:
+    """Return the paths that have other versions too. An uploader that finds a later version stores its own there."""
+    folder = copy.keys.versions
+    return {info.key.removeprefix(folder).rpartition("/")[0] for info in copy.bucket.objects(folder)}
 
 
 def _record_at(copy: BucketCopy, key: str) -> Record | None:

@@ -25,6 +25,7 @@ from protocol.alerts.values import Event, Problem
 from protocol.chunks import digest_of
 from protocol.fleet import LIVE, ExternalStorage, Kind
 from protocol.placement.backup import path_in
+from protocol.replication.lineage import LINEAGE
 from protocol.values import NO_DIGEST, Record, State
 from tests.support.components.stream_backups import STREAM, records_of
 from tests.support.core.cores import NOW, Bench, fleet, holding
@@ -148,8 +149,18 @@ def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketC
 @pytest.mark.ci
 def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
-    alpha.learn("beta", Record(GAME.name, GAME.hlc - 1, "gamma", *digest_of(b"0"), 1))
+    earlier = Record(GAME.name, GAME.hlc - 1, "gamma", *digest_of(b"0"), 1)
+    alpha.learn("beta", earlier)
     alpha.upload(GAME)
+    alpha.upload(earlier)  # as its holder does
+    assert alpha.problems()
+
+
+@pytest.mark.ci
+def test_a_version_that_a_replacement_machine_has_outranked_is_reported(copy: BucketCopy) -> None:
+    alpha = Surveyor(copy)
+    alpha.upload(replace(GAME, meta=((LINEAGE, "1" * 16),)))
+    alpha.learn("beta", Record(GAME.name, GAME.hlc + 1, "gamma", *digest_of(b"2"), 1, meta=((LINEAGE, "2" * 16),)))
     problems = alpha.problems()
     with known_fault("Unreported version in a bucket"):
         assert problems
@@ -206,8 +217,16 @@ def test_foreign_objects_delay_the_next_survey_by_a_day_at_most(copy: BucketCopy
     with pytest.raises(EOFError):
         asyncio.run(alpha.survey.run(Mock()))
     survey.asyncio.sleep.assert_called_once_with(DAY)
-    with known_fault("Repeated requests to a bucket"):
-        assert copy.bucket.stat.call_count == 1
+    assert copy.bucket.stat.call_count == 1
+
+
+@pytest.mark.ci
+def test_an_object_is_read_again_once_it_has_changed(copy: BucketCopy) -> None:
+    alpha = Surveyor(copy)
+    copy.bucket.put(copy.keys.newest(GAME.name, GAME), b"foreign")
+    assert alpha.problems() == []
+    alpha.upload(GAME)
+    assert alpha.problems()
 
 
 @pytest.mark.ci
