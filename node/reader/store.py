@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import re
@@ -14,13 +15,14 @@ from node.reader.backups.ssh_index import FILE, noted, remote_name
 from node.reader.catalog import Journal, journal_names, read_journal
 from node.reader.content import Copy, members_of
 from protocol.errors import Code, SporeError
-from protocol.names import NOT_PARTS, OWN_FOLDER, PRIVATE_FOLDERS, path_key
+from protocol.names import NOT_PARTS, OWN_FOLDER, PRIVATE_FOLDERS, called, path_key
 from protocol.values import Digest, Record, RecordKey, State
 from storage.blobstore.trash_entries import SNAPSHOT_GLOB, unpack_retired
 
 # Content that an agent has set aside may still complete a snapshot.
 SPARE_FOLDERS = (f"{OWN_FOLDER}/trash", f"{OWN_FOLDER}/quarantine")
-STORE_MARKS = (f"{OWN_FOLDER}/store", f"{OWN_FOLDER}/versions", layout.STREAMS, FILE)
+BUCKET_MARKS = (layout.STREAMS, f"{OWN_FOLDER}/README.txt")
+STORE_MARKS = (f"{OWN_FOLDER}/store", f"{OWN_FOLDER}/versions", *BUCKET_MARKS, FILE)
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _NOT_CONTENT = (".json", ".listing", ".deleted")
 
@@ -95,6 +97,14 @@ class Reader:
         """Whether some content has no copy, or only copies that `intact` has found damaged."""
         return not any(self._intact.get(copy, True) for copy in self.copies(digest))
 
+    def plain_objects(self) -> set[str]:
+        """Return the files of downloaded buckets that no stream has. Their records were in the objects' metadata."""
+        files = set()
+        for root in self.roots:
+            if any(os.path.exists(root / mark) for mark in BUCKET_MARKS) and not os.path.exists(root / FILE):
+                files |= _files_in(root)
+        return files - {called(record.name) for record in self.records.values()}
+
     def _add_copy(self, root: Path, path: Path, digest: Digest) -> None:
         if os.path.isfile(path):
             self._note(Copy(digest, path))
@@ -143,8 +153,13 @@ class Reader:
                     with self._reading(path):
                         read(path)
         with self._reading(root / FILE), (root / FILE).open(encoding="utf-8", errors="replace", newline="\n") as lines:
-            records = list(filter(None, map(noted, lines)))
-            self.add(root, records, {remote_name(each): each.digest for each in records if each.state is State.LIVE})
+            parsed = [noted(line) for line in lines]
+            records = list(filter(None, parsed))
+            files = {remote_name(each): each.digest for each in records if each.state is State.LIVE}
+            self.add(root, records, files)
+            if len(records) < len(parsed):  # a line that was only cut off is written again by the next backup
+                for path in sorted(_files_in(root) - files.keys()):
+                    self.troubles[root / path] = f"{FILE} has damaged lines, and none for this file"
 
     def _read_part(self, path: Path) -> None:
         copies: Iterable[Copy] = ()
@@ -192,3 +207,8 @@ class Reader:
             pass
         except OSError as error:
             self.troubles[path] = f"it cannot be read: {error.strerror}"
+
+
+def _files_in(backup: Path) -> set[str]:
+    """Return the paths of the whole files in a backup, without the hidden ones."""
+    return {path for path in glob.iglob("**", root_dir=backup, recursive=True) if os.path.isfile(backup / path)}

@@ -1,7 +1,7 @@
 """Decides which control records a backup stores beside a stream's snapshots: its holds, and the lease of its run.
 
 With them, a node that has only the backup keeps the same snapshots, and chooses the same current one.
-`spore rm --purge --to` adds the deletion of the run, for the machines that still have its records.
+`spore rm --to` adds the deletion of the run, for the machines that still have its records.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ def known_controls(view: StreamView, stream: str) -> list[Record]:
     """Return a stream's current control records that are on this node's disk. A commit in flight may yet fail."""
     names = [record.name for record in view.ctx.catalog.below(f"{HELD}/{stream}", HOLDS_MAX)]
     names.append(LEASES + short_name(stream))
+    names += [name for name, deletion in view.trash.records(stream).items() if deletion.undone]
     versions = map(view.ctx.catalog.versions, dict.fromkeys(names))
     current = [newest_first[0] for newest_first in versions if newest_first]
     return [record for record in current if is_control_of(stream, record)]

@@ -12,17 +12,29 @@ from dataclasses import dataclass
 from protocol.collector.buckets import STEPS_MAX, BackupSpace, in_grace
 from protocol.collector.margins import KEPT_MS
 from protocol.collector.thinning import levels
-from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, Numbers, needs_of, position_of, retired_epoch
+from protocol.composites import (
+    EPOCH_RECORDS_MAX,
+    RETIRED,
+    Numbers,
+    needs_of,
+    position_of,
+    retired_epoch,
+    retirement_name,
+    retirement_of,
+)
 from protocol.fleet import WATCH_KIND
+from protocol.names import called
 from protocol.replication.protected_copies import halvings, used_bytes
 from protocol.retention.erasure import is_erased
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.steps import step_of
+from protocol.streams import pruning
 from protocol.streams.output import is_output
 from protocol.streams.save_order import series_name
+from protocol.streams.trash import deletion_name
 from protocol.streams.view import Epoch, StreamView
-from protocol.values import Digest, Record
+from protocol.values import NO_DIGEST, Digest, Record, State
 
 # A part that no document or known record needs may belong to a running upload, or to a document that is lost.
 # Its own age does not tell when that happened, so an empty marker beside it begins its grace period.
@@ -171,7 +183,7 @@ def spared_documents(view: StreamView, backup: Backup, surplus: Collection[str],
     for document in backup.documents:
         index = document.index
         is_candidate = document.key in surplus and document.is_complete and index.kind == WATCH_KIND
-        if is_candidate and not (is_output(index.name) or view.trash.hides(index) or is_erased(view, index)):
+        if is_candidate and not (is_output(index.name) or view.trash.bars_recovery(index) or is_erased(view, index)):
             candidates.append(document)
     kept = [document.records for document in backup.complete if document.key not in surplus]
     retired = {each.records: each.retired_ms or now_ms for each in candidates}
@@ -238,12 +250,42 @@ def _unneeded(epochs: Epochs, backup: Backup, documents: Collection[str]) -> dic
     return {part.key: part.modified for part in backup.parts if part.key not in needed and part.digest not in recorded}
 
 
-def removed_documents(epochs: Epochs, backup: Backup) -> list[str]:
-    """Return the keys of the documents to mark as removed, because a user has deleted the whole stream."""
-    if any(epoch.records for epoch in epochs.values()):
+def removed_documents(view: StreamView, stream: str, backup: Backup) -> list[str]:
+    """Return the keys of the documents to mark as removed, because a user has deleted the whole stream.
+
+    Expiry marks nothing, just as it writes no tombstone for a file.
+    """
+    epochs = view.epochs(stream)
+    if any(epoch.records for epoch in epochs.values()) or pruning.was_expired(view, stream):
         return []
     retired = (document for document in backup.verified if is_retired(epochs, backup, document.index))
     return [document.key for document in retired if not is_replaced(epochs, document.index)]
+
+
+def plain_tombstone(view: StreamView, stream: str) -> Record | None:
+    """Return the tombstone for the whole copies of a deleted database or log. Only backups have these versions."""
+    deletion = pruning.deletion_of(view, stream)
+    current = view.ctx.current(stream)
+    has_version = current is not None and current.state is State.LIVE
+    if deletion is None or has_version or pruning.was_expired(view, stream):
+        return None
+    return Record(stream, deletion.hlc, deletion.origin, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+
+
+def has_missed_deletion(view: StreamView, document: Document) -> bool:
+    """Whether a document is marked as deleted, and this node may be unaware of that deletion.
+
+    The node must then leave the mark. It uploads the snapshot again if it knows that the deletion was undone or is
+    void, or if it has heard of none although it has the rows of all members.
+    """
+    if not document.is_removed or document.retired_ms:
+        return False
+    index = document.index
+    epoch, number = position_of(index.name)
+    retirement = retirement_of(view.ctx.current(retirement_name(called(index.name), epoch)))
+    if view.ctx.current(deletion_name(index)) or (retirement is not None and retirement.lists(number)):
+        return False
+    return view.members.down() > 0 or not view.is_up_to_date()
 
 
 def current_documents(epochs: Epochs, backup: Backup) -> list[Document]:

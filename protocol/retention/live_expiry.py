@@ -1,4 +1,4 @@
-"""Applies `expire_after` to the stream of a live database or log.
+"""Applies `expire_after` to the stream of a live database, a log or a directory of many files.
 
 Each node drops an expired version by itself, so a wrong clock or an outdated manifest costs one copy. A stream is
 retired by one node for all. That node therefore needs all rows of its peers, and another node's clock must agree.
@@ -13,7 +13,7 @@ from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.names import called
 from protocol.retention.shrinking import has_protection
 from protocol.scope import is_guest
-from protocol.streams.marks import is_paged
+from protocol.streams.marks import is_directory, is_paged
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
@@ -29,6 +29,14 @@ def has_expired(view: StreamView, newest: Record) -> bool:
     if deadline_ms is None or not _is_responsible(view, newest, deadline_ms):
         return False
     return view.backlog.is_alone or bool(_witnesses(view, deadline_ms) - {view.ctx.node})
+
+
+def is_too_old(view: StreamView, record: Record) -> bool:
+    """Whether a snapshot that can expire is older than `expire_after`, by this node's clock."""
+    kind = view.ctx.fleet.kind(record.kind)
+    if kind is None or kind.expire_after_seconds is None or not (is_paged(record) or is_directory(record)):
+        return False
+    return view.ctx.now_ms > written_ms(record.hlc) + int(kind.expire_after_seconds * 1000)
 
 
 def state_time(view: StreamView, newest: Record) -> list[Declare]:
@@ -48,12 +56,11 @@ def _passed_deadline_ms(view: StreamView, newest: Record) -> int | None:
     The age is that of its last record, which may be a part of a snapshot that is still being written.
     """
     stream, kind = called(newest.name), view.ctx.fleet.kind(newest.kind)
-    if kind is None or kind.expire_after_seconds is None:
+    if kind is None or kind.expire_after_seconds is None or not is_too_old(view, newest):
         return None
     limit_ms = int(kind.expire_after_seconds * 1000)
-    if view.ctx.now_ms <= written_ms(newest.hlc) + limit_ms:
-        return None
-    if not (view.members.policies_agree() and view.is_up_to_date() and all(map(is_paged, view.snapshots(stream)))):
+    has_one_form = all(is_paged(index) == is_paged(newest) for index in view.snapshots(stream))
+    if not (view.members.policies_agree() and view.is_up_to_date() and has_one_form):
         return None
     if any(map(view.backlog.is_unsent, view.whole(newest) or [newest])) or has_protection(view, stream):
         return None

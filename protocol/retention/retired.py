@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from protocol.composites import Retirement, is_index, needs_of, position_of, retirement_name
 from protocol.events import Declare
@@ -13,6 +13,7 @@ from protocol.retention.save_history import checkpoint_of
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.summary import Summary, snapshot_id
+from protocol.streams.trash import deletion_name
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
@@ -65,7 +66,14 @@ def _assembled(known: dict[int, Record]) -> Iterable[Recoverable]:
 
 
 def is_retired(view: StreamView, index: Record) -> bool:
-    return not (view.whole(index) or view.trash.hides(index) or is_erased(view, index))
+    is_kept = view.whole(index) and not view.trash.hides(index)
+    return not (is_kept or view.trash.bars_recovery(index) or is_erased(view, index))
+
+
+def undeleted(view: StreamView, index: Record) -> list[Declare]:
+    """Undo the deletion of a retired snapshot's line, so that a hold or a rollback can keep the snapshot."""
+    deletion = view.trash.deletion_of(index)
+    return [Declare(0, deletion_name(index), replace(deletion, undone=1).meta())] if deletion else []
 
 
 def kept_ids(view: StreamView, stream: str) -> list[str]:

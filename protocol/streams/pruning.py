@@ -11,8 +11,10 @@ from dataclasses import replace
 
 from protocol.clock import stamp_ms
 from protocol.composites import (
+    EPOCH_RECORDS_MAX,
     INHERITED_MARK,
     KEPT_CHARACTERS_MAX,
+    RETIRED,
     Numbers,
     Position,
     Retirement,
@@ -27,6 +29,7 @@ from protocol.values import DELETED_BEFORE, Digest, Record, RecordKey
 
 GRACE_MS = 24 * 3600 * 1000  # a stopped machine that returns within a day still finds the parts that it had sent
 NUMBERS = 1 << 32  # above every number in a name
+EXPIRED = "expired"  # in the retirements that delete a stream: 1 if `expire_after` is the cause, else 0
 
 
 def ancestors(epochs: Mapping[str, Epoch], parent: Position | None) -> dict[str, int]:
@@ -198,18 +201,34 @@ def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[
     return [event for epoch in epochs for event in retire_foreign(view, stream, epoch)]
 
 
-def delete_stream(view: StreamView, stream: str, before_ms: int = 0) -> list[Declare]:
+def delete_stream(view: StreamView, stream: str, before_ms: int = 0, is_expired: bool = False) -> list[Declare]:
     """Retire every known snapshot of a stream but the held ones. A writer that adds a later one keeps that one.
 
     Like a tombstone, the retirements also cover a found file that was written by `before_ms`, which defaults to now.
     """
-    cutoff = (DELETED_BEFORE, before_ms or view.ctx.now_ms)
+    fields = ((DELETED_BEFORE, before_ms or view.ctx.now_ms), (EXPIRED, int(is_expired)))
     events = []
     for epoch in view.epochs(stream).values():
         events += [holding.released(hold) for hold in epoch.holds if not hold.label]
         epoch.holds = [hold for hold in epoch.holds if hold.label]
-        events += [replace(event, meta=(*event.meta, cutoff)) for event in delete_epoch(stream, epoch)]
+        events += [replace(event, meta=(*event.meta, *fields)) for event in delete_epoch(stream, epoch)]
     return events
+
+
+def deletion_of(view: StreamView, stream: str) -> Record | None:
+    """Return the last retirement from `delete_stream`, if a stream has no snapshot left. 0.7.0 wrote none."""
+    folder = f"{RETIRED}/{stream}"
+    below = view.ctx.catalog.below(folder, EPOCH_RECORDS_MAX)
+    deletions = [each for each in below if each.name.rpartition("/")[0] == folder and EXPIRED in dict(each.meta)]
+    if not deletions or view.snapshots(stream):
+        return None
+    return max(deletions, key=lambda each: each.order)
+
+
+def was_expired(view: StreamView, stream: str) -> bool:
+    """Whether `expire_after` has deleted a stream, and not a user."""
+    deletion = deletion_of(view, stream)
+    return deletion is not None and (EXPIRED, 1) in deletion.meta
 
 
 def delete_epoch(stream: str, epoch: Epoch, staying: Mapping[int, Record] | None = None) -> list[Declare]:

@@ -23,6 +23,8 @@ DELETED = f"{RESERVED_KIND}/deleted"
 KEPT_MS = 24 * 3600 * 1000  # as long as the trash keeps a file
 # In the meta of an index: its writer stops, or starts a new line, when it learns that its line is deleted.
 OBEYS_MARK = ("obeys", 1)
+# In the meta of a deletion from `spore rm --to`, which has no `undelete`: its snapshots count as retired ones.
+RETIRES_MARK = ("retires", 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +110,11 @@ class Trash:
         if is_index(record.name):
             return self.deletion_of(record) is not None
         return self._hides_epoch(f"{INDEX_KIND}/{called(record.name)}/{position_of(record.name).epoch}")
+
+    def bars_recovery(self, index: Record) -> bool:
+        """Whether a snapshot is deleted, and must not be offered or kept as a retired one."""
+        record = self.ctx.current(deletion_name(index)) if self.hides(index) else None
+        return record is not None and RETIRES_MARK not in record.meta
 
     def _hides_epoch(self, prefix: str) -> bool:
         """Cached for the current event, because an epoch may have thousands of parts."""

@@ -246,7 +246,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "expires a database whose changes are unread",
-        "node/capture/live/replicas.py",
+        "node/capture/streams/assembler.py",
         "if not context.core.retention.has_started() or context.ingestor.live.lags().get(stream):",
         "if False:",
         "tests/e2e/databases/test_stream_history.py -k expires",

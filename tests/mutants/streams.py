@@ -180,6 +180,22 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
+        "marks an expired stream as deleted in a backup",
+        _BACKUP_RULES,
+        "epochs.values()) or pruning.was_expired(view, stream):",
+        "epochs.values()):",
+        "-x tests/protocol/retention/test_backup_deletions.py",
+    ),
+    Mutant(
+        LOSING,
+        "deletes the whole copies of an expired database in a backup",
+        _BACKUP_RULES,
+        "has_version or pruning.was_expired(view, stream):",
+        "has_version:",
+        "-x tests/protocol/retention/test_backup_deletions.py",
+    ),
+    Mutant(
+        LOSING,
         "lets a file that was copied in after an attempt beat the snapshot",
         "protocol/runs/local_files.py",
         " and attempt is not None and all(map(attempt.covers, local.writes))",

@@ -18,19 +18,16 @@ from node.capture.live import marks
 from node.capture.live.noted_files import NoUpdate
 from node.capture.live.replica_files import ReplicaFiles
 from node.capture.live.replica_notes import Note
-from node.capture.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, SWEEP_SECONDS, TICK_SECONDS, Assembler
-from node.capture.streams.writer import ask_all
-from protocol.clock import age_ms, stamp_ms
+from node.capture.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, TICK_SECONDS, Assembler
+from protocol.clock import age_ms
 from protocol.composites import retirement_name
-from protocol.effects import Publication, Report
+from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason, SporeError
-from protocol.events import CatchUp, ReplicaDeleted, Withdrawn
+from protocol.events import ReplicaDeleted, Withdrawn
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, InvalidNameError, called, is_composite, kind_in, name_apart, plain_name
 from protocol.replication.lineage import is_database, is_small_database, kept_label
 from protocol.replication.path_rule import aged_parents
-from protocol.retention import live_expiry
-from protocol.streams import pruning
 from protocol.values import NO_DIGEST, RENAMED_MARK, Batch, Digest, NodeId, Place, Record, State
 from storage.blobstore.removal import remove_empty_folders
 from storage.errors import StoreError
@@ -42,7 +39,6 @@ WANTED_SECONDS_MAX = 3.0  # however many files are busy
 RECENT_SECONDS = 60  # a stream that has changed this recently is checked often while it has no file here
 VACATED_MS = 60_000  # a first file waits this long for the replica of a whole version to leave its path
 GOSSIP_MS = 15_000  # a record that one node of a shared root has reaches the others within this time
-CATCH_UP_SECONDS = 15.0  # between requests for the sketches of all peers, while a deletion waits for them
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 CHECK_SECONDS = 2.0  # between searches for replicas that a user has changed or deleted
 SWEPT_MAX = 500  # names per sweep: about a second of work
@@ -76,7 +72,6 @@ class Replicas(Assembler):
         self._swept_at: dict[str, float] = {}
         self._expiring: set[str] = set()  # streams near their `expire_after`, for the next `watch_files`
         self._late_attempt: asyncio.Task[None] | None = None  # the last update that has outlasted a receipt's wait
-        self._catch_up_at = 0.0
         self._obstacles: dict[str, Reason] = {}
 
     @cached_property
@@ -182,16 +177,6 @@ class Replicas(Assembler):
         if newest is None or not newest.has_replacement or RENAMED_MARK in newest.meta:
             return False
         return not (self._is_deleted_since(name, newest.hlc) or self.catch_up())
-
-    def catch_up(self) -> bool:
-        """Return whether this node has its peers' rows, and otherwise ask them. Random comparisons take minutes."""
-        context = self._context
-        if context.core.streams.is_up_to_date():
-            return True
-        if context.core.ctx.scope is None and context.loop.time() >= self._catch_up_at:
-            self._catch_up_at = context.loop.time() + CATCH_UP_SECONDS
-            context.post(CatchUp())
-        return False
 
     def _is_deleted_since(self, name: str, hlc: int) -> bool:
         """Whether a record after this timestamp says that a name's versions, or all its snapshots, were deleted."""
@@ -486,32 +471,8 @@ class Replicas(Assembler):
         if await self._in_thread(partial(self.files.remove, stream, to_trash=to_trash)) is NoUpdate.IN_USE:
             self._stale.add(stream)
 
-    async def _delete_if_expired(self, newest: Record) -> bool:
-        """Delete a stream on all nodes if it has been unchanged for its kind's `expire_after`. Return whether it was.
-
-        `live_expiry` has the rule, which needs a second node's clock. This node also waits until it has scanned its
-        root and its own file has no unsaved change, because the stream would otherwise only look unchanged.
-        """
-        context = self._context
-        view = context.core.streams
-        stream = called(newest.name)
-        kind = context.fleet.kind(newest.kind)
-        if kind is not None and kind.expire_after_seconds is not None:
-            left_seconds = kind.expire_after_seconds - age_ms(newest.hlc, context.now_ms()) / 1000
-            if abs(left_seconds) < SWEEP_SECONDS:  # the sweeps of two nodes would otherwise delay the expiry
-                self._expiring.add(stream)
-            is_ours_to_expire = newest.origin == context.node and context.core.ctx.scope is None
-            if left_seconds < 0 and is_ours_to_expire and not self.catch_up():
-                self._expiring.add(stream)  # in a busy fleet, this node is behind again by the next sweep
-        await ask_all(context, live_expiry.state_time(view, newest))  # publishes this node's clock, if needed
-        if not live_expiry.has_expired(view, newest):
-            return False
-        if not context.core.retention.has_started() or context.ingestor.live.lags().get(stream):
-            return False
-        await ask_all(context, pruning.delete_stream(view, stream, stamp_ms(newest.hlc)))
-        why = f"has not changed within expire_after of the kind {newest.kind}"
-        context.report(Report("info", "expired", f"{stream} {why}; all nodes delete its snapshots"))
-        return True
+    def _check_expiry_soon(self, stream: str) -> None:
+        self._expiring.add(stream)
 
     # --- paths ---
 

@@ -12,18 +12,24 @@ from contextlib import suppress
 from typing import TypeVar
 
 from node.capture.context.context import AgentContext
+from node.capture.streams.writer import ask_all
 from node.sqlite.snapshot import SnapshotStoppedError
+from protocol.clock import age_ms, stamp_ms
 from protocol.composites import retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Reason, SporeError, reason_of
+from protocol.events import CatchUp
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, called
 from protocol.replication.lineage import is_database
+from protocol.retention import live_expiry
+from protocol.streams import pruning
 from protocol.values import Batch, Digest, Record
 
 HELD_SECONDS = 5.0  # between updates on a holder that does not want the replica itself
 TICK_SECONDS = 0.25
 SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, evictions and expired streams
+CATCH_UP_SECONDS = 15.0  # between requests for the sketches of all peers, while a deletion waits for them
 SHARE_MAX = 0.2  # of the time that one replica may keep a thread busy
 SNAPSHOTS_TRIED = 16  # the newest may still be on their way
 THREADS = 2
@@ -44,6 +50,7 @@ class Assembler(ABC):
         self._due_at: dict[str, float] = {}
         self._troubles: dict[str, tuple[Reason, int]] = {}  # the last failure, and how many there were in a row
         self._deleted: dict[str, tuple[str, float]] = {}  # the path of a deleted name's replica, and since when
+        self._catch_up_at = 0.0
         self._wake = asyncio.Event()
         self._threads = ThreadPoolExecutor(THREADS, "replicas")
 
@@ -119,6 +126,46 @@ class Assembler(ABC):
     def leftovers(self) -> list[tuple[str, str, float]]:
         """Return the name and path of each replica whose name was deleted, and since when by the monotonic clock."""
         return [(stream, *rest) for stream, rest in self._deleted.items() if stream in self._built()]
+
+    def catch_up(self) -> bool:
+        """Return whether this node has its peers' rows, and otherwise ask them. Random comparisons take minutes."""
+        context = self._context
+        if context.core.streams.is_up_to_date():
+            return True
+        if context.core.ctx.scope is None and context.loop.time() >= self._catch_up_at:
+            self._catch_up_at = context.loop.time() + CATCH_UP_SECONDS
+            context.post(CatchUp())
+        return False
+
+    async def _delete_if_expired(self, newest: Record) -> bool:
+        """Delete a stream on all nodes if it has been unchanged for its kind's `expire_after`. Return whether it was.
+
+        `live_expiry` has the rule, which needs a second node's clock. This node also waits until it has scanned its
+        root and its own file has no unsaved change, because the stream would otherwise only look unchanged.
+        """
+        context = self._context
+        view = context.core.streams
+        stream = called(newest.name)
+        kind = context.fleet.kind(newest.kind)
+        if kind is not None and kind.expire_after_seconds is not None:
+            left_seconds = kind.expire_after_seconds - age_ms(newest.hlc, context.now_ms()) / 1000
+            if abs(left_seconds) < SWEEP_SECONDS:  # the sweeps of two nodes would otherwise delay the expiry
+                self._check_expiry_soon(stream)
+            is_ours_to_expire = newest.origin == context.node and context.core.ctx.scope is None
+            if left_seconds < 0 and is_ours_to_expire and not self.catch_up():
+                self._check_expiry_soon(stream)  # in a busy fleet, this node is behind again by the next sweep
+        await ask_all(context, live_expiry.state_time(view, newest))  # publishes this node's clock, if needed
+        if not live_expiry.has_expired(view, newest):
+            return False
+        if not context.core.retention.has_started() or context.ingestor.live.lags().get(stream):
+            return False
+        await ask_all(context, pruning.delete_stream(view, stream, stamp_ms(newest.hlc), is_expired=True))
+        why = f"has not changed within expire_after of the kind {newest.kind}"
+        context.report(Report("info", "expired", f"{stream} {why}; all nodes delete its snapshots"))
+        return True
+
+    def _check_expiry_soon(self, stream: str) -> None:
+        self.refresh_soon(stream)
 
     async def run(self) -> None:
         """Update the replicas as they become due, until cancelled."""

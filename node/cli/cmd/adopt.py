@@ -46,6 +46,8 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
         more = f", and so may {len(stale) - 1:,} more" * (len(stale) > 1)
         click.echo(plain(f"warning: {stale[0]['name']} may be outdated{more}: {stale[0]['newer']}"), err=True)
     failed = [plain(f"{row['name']}: {row['why']}") for row in delivery.rows if row["why"]]
+    if len(errors) > LISTED_MAX:
+        errors[LISTED_MAX:] = [f"and {len(errors) - LISTED_MAX:,} more"]
     if failed:
         errors.append(f"{counted(len(failed), 'artifact')} not adopted: {failed[0]}")
     if errors:

@@ -48,7 +48,8 @@ def verify(rebuild: bool, stores: tuple[Path, ...], directory: Path, as_json: bo
 def _verify_stores(stores: tuple[Path, ...], as_json: bool) -> None:
     from node.commands.without_agent.check import check
 
-    result = check(view_of(stores))
+    store = view_of(stores)
+    result = check(store)
     if as_json:
         print_json(result)
     else:
@@ -61,6 +62,10 @@ def _verify_stores(stores: tuple[Path, ...], as_json: bool) -> None:
     if not all(row["whole"] for row in result["stored"]):
         message = "some names lack parts; add the roots of their other holders with --store"
         raise CommandError(message, code=Code.FILE_MISSING)
+    if plain := store.reader.plain_objects():
+        unverified = f"{counted(len(plain), 'plain object')} not verified, such as {min(plain)}"
+        message = f"{unverified}, because a download has no checksums; use them as ordinary files, or adopt the URL"
+        raise CommandError(message, code=Code.UNSUPPORTED_FILE)
 
 
 def _print_verified(result: dict[str, Any]) -> None:

@@ -302,6 +302,7 @@ class BackupScheduler:
                 await asyncio.sleep(0)
             versions = self.context.manifest.versions(name)
             found += [version for version in versions[:1] if version.state is not State.LIVE]
+            found += filter(None, [backup_retention.plain_tombstone(self.context.core.streams, name)])
         return found
 
     async def _publish_progress(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:

@@ -22,13 +22,14 @@ from node.run.agent.bucket_access import bucket_at
 from node.run.logs import print_note
 from protocol.chunks import Hasher
 from protocol.clock import COUNTER_BITS
+from protocol.composites import Meta
 from protocol.errors import Code, Reason
 from protocol.names import called
 from protocol.retention import cleanup, deleting, usage
 from protocol.retention.backup_retention import surplus_parts
 from protocol.run_states import FINISHED, RUNNING, STOPPED
 from protocol.streams.summary import stream_of
-from protocol.streams.trash import deleted_stream, top_of
+from protocol.streams.trash import RETIRES_MARK, deleted_stream, top_of
 from protocol.streams.view import StreamView
 from protocol.values import NO_DIGEST, Digest, Record
 
@@ -115,8 +116,8 @@ class StoredRuns:
             for archive in archives:
                 if not _prune(archive, view, plan, request):
                     row["remaining"] += [{"name": archive.folder, "why": NOT_DELETED}]
-            if request.purge and not (request.history or row["remaining"]):
-                _record_deletion(run, archives, indexes)
+            if not (request.history or row["remaining"]):
+                _record_deletion(run, archives, indexes, () if request.purge else (RETIRES_MARK,))
         if request.purge and plan.may_purge:
             purge_trash(self._data, self._location, name)
         return [row]
@@ -132,13 +133,13 @@ def _read(run: str, archives: list[StreamArchive], records: set[Record]) -> None
             raise unreadable(run, f"the part {record.digest.hex()} is damaged")
 
 
-def _record_deletion(run: str, archives: list[StreamArchive], indexes: list[Record]) -> None:
-    """Tell the machines that still have a purged run's records, so that they start a new run under its name."""
+def _record_deletion(run: str, archives: list[StreamArchive], indexes: list[Record], marks: Meta) -> None:
+    """Tell the machines that still have a deleted run's records, so that they start a new run under its name."""
     view = records_view(indexes, ())
     by_folder = {archive.folder: archive for archive in archives}
     for event in deleting.delete(view, run, view.names(run)):
         stamp = view.ctx.now_ms << COUNTER_BITS
-        record = Record(event.name, stamp, indexes[0].origin, NO_DIGEST, NO_DIGEST, 0, meta=event.meta)
+        record = Record(event.name, stamp, indexes[0].origin, NO_DIGEST, NO_DIGEST, 0, meta=(*event.meta, *marks))
         by_folder[folder_of(deleted_stream(event.name))].add_controls([record])
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -20,10 +21,12 @@ from node.config import HOSTS_FILE_NAME
 from node.external.backup.streams.live import PASS_SECONDS, PASSES_BURST
 from protocol.errors import Code
 from spore.ranges import Reader
+from tests.support.clusters import many_files
 from tests.support.clusters.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started
 from tests.support.clusters.backups import ALONE, LONG, MIB, adopted, fleet_with, has_key, has_part, keys_of, readable
 from tests.support.clusters.live_databases import CREATE, FILL, KINDS, NAME, PATH, PLAY, fetched
 from tests.support.components.live_files import dump_of, program
+from tests.support.disks.folders import write_folder
 from tests.support.disks.trees import contents, write
 from tests.support.servers.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.servers.gates import Asked, Reply, error
@@ -226,3 +229,50 @@ def test_large_content_that_only_a_bucket_has_is_read_in_every_way(store: Store,
             patch.setenv(name, value)
         assert not any(row["why"] for row in adopted(fleet, "x", url))
         assert fetched(fleet, "x", "model/models/large.pth").read_bytes() == model
+
+
+def reconfigure(fleet: LocalFleet, url: str, **window: str) -> None:
+    fleet.stop()
+    fleet.sections = {"kinds": {"game": window, "checkpoint": window}}
+    for node in fleet.nodes.values():
+        hosts = fleet.hosts_file(allowed_external_storage=[{"url": url, "schedule": "live"}])
+        (node.folder / HOSTS_FILE_NAME).write_text(hosts)
+    started(fleet)
+
+
+def names(fleet: LocalFleet) -> set[str]:
+    return {row["name"] for row in fleet.rows("b", "ls") if "name" in row}
+
+
+@pytest.mark.slow
+def test_expired_data_returns_once_the_window_is_removed(store: Store, tmp_path: Path, monkeypatch) -> None:
+    url, source = store.new_bucket(), write_folder(tmp_path / "set", many_files.FILES)
+    for name, value in store.env.items():
+        monkeypatch.setenv(name, value)
+    both, deleted = {NAME, many_files.NAME}, NAME.replace(".db", "-deleted.db")
+    with running({"a": {}, "b": {}}, env=store.env, min_copies=1) as fleet:
+        many_files.saved(fleet, "a", source, wait=1)
+        reconfigure(fleet, url)
+        fleet.until(lambda: f"{many_files.NAME}.tar" in readable(store, url), "it is converted", GENEROUS_SECONDS)
+        database = fleet.nodes["a"].root / PATH
+        database.parent.mkdir(exist_ok=True)
+        with program(database) as writer, program(database.with_name(Path(deleted).name)) as other:
+            for each in (writer, other):
+                each.run(f"{CREATE}; {PLAY}")
+            fleet.spore("a", "safe", "--outside", "--deadline", LONG)
+            rows = writer.run("dump")
+        fleet.spore("a", "safe", "--outside", "--deadline", LONG)
+        fleet.spore("a", "rm", deleted)
+        fleet.until(lambda: has_key(store, url, ".gz.removed"), "the deletion is stored", GENEROUS_SECONDS)
+        fleet.until(lambda: any("/removed/" in key for key in store.contents(url)), "twice", GENEROUS_SECONDS)
+
+        reconfigure(fleet, url, expire_after="60s")
+        fleet.until(lambda: not names(fleet), "everything has expired", 60 + GENEROUS_SECONDS)
+        refused = fleet.spore("b", "adopt", url, "--json", check=False)
+        assert refused.returncode == 1
+        assert {row["name"] for row in json.loads(refused.stdout) if "expire_after" in row["why"]} == both
+
+        reconfigure(fleet, url)
+        assert {(row["name"], row["why"]) for row in adopted(fleet, "b", url)} == {(name, "") for name in both}
+        assert dump_of(fetched(fleet, "b", NAME)) == rows
+        assert many_files.archive_of(fleet, "b", many_files.NAME) == many_files.hash_of(source)

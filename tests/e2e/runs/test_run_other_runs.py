@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -14,7 +15,6 @@ from tests.support.clusters.attempts import kill
 from tests.support.clusters.rented import Machine
 from tests.support.clusters.set_ups import SetUp, set_ups
 from tests.support.disks.trees import safetensors, write
-from tests.support.known_faults import known_fault
 
 pytestmark = pytest.mark.system
 
@@ -84,7 +84,7 @@ def test_the_saves_of_a_release_without_records_are_recognized(machine: Machine)
 
 
 @pytest.mark.slow
-@set_ups(ci="fleet", without="to")  # there, only --purge records a deletion
+@set_ups(ci="fleet")
 def test_the_saves_of_a_deleted_run_are_not_inherited(set_up: SetUp, machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()
     set_up.spore("rm", "watch/gone", "--yes")
@@ -117,9 +117,13 @@ def test_the_command_lists_only_its_own_files(set_up: SetUp, machine: Machine, t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("set_up", ["to"], indirect=True)
-def test_a_run_that_was_deleted_in_its_bucket_does_not_continue(set_up: SetUp, machine: Machine) -> None:
+def test_a_run_that_was_deleted_in_its_bucket_continues_only_after_a_rollback(set_up: SetUp, machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()
     set_up.spore("rm", "gone", "--yes")
-    train(machine, "gone")
-    with known_fault("Removed run continues"):
-        assert (machine.outputs / "walkers.xyz").read_text() == "gone\n"
+    assert_refused(machine, "gone", "deleted run gone")
+    assert (machine.outputs / "walkers.xyz").read_text() == "gone\n"
+
+    rows = json.loads(set_up.spore("restore", "gone", "--list", "--all", "--json").stdout)
+    set_up.spore("restore", "gone", "--rollback", rows[0]["snapshot"])
+    assert train(machine, "gone") == UNFINISHED, machine.said()
+    assert (machine.outputs / "walkers.xyz").read_text() == "gone\ngone\n"

@@ -12,7 +12,6 @@ from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.writer import EpochWriter
 from tests.support.core.cores import NOW, Bench, digest, fleet, only, private, record
-from tests.support.known_faults import known_fault
 
 STREAM, LIMIT_MS = "game/x.db", 7_200_000
 PAGED = (("pages", "sqlite"),)
@@ -121,5 +120,4 @@ def test_a_holder_waits_at_most_a_second_window_for_an_absent_rental():
 def test_a_directory_of_many_files_from_before_the_setting_expires():
     alpha = witness(connected())
     index = snapshot(alpha, "alpha", meta=(DIRECTORY_MARK,))
-    with known_fault("New settings for many files"):
-        assert has_expired(alpha.core.streams, index)
+    assert has_expired(alpha.core.streams, index)

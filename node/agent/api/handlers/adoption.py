@@ -21,7 +21,9 @@ from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.holds import hold_of
 from protocol.names import called, is_composite
 from protocol.retention.backup_controls import known_controls, newest_controls, stream_or_run_of
+from protocol.retention.live_expiry import is_too_old
 from protocol.streams.lease_record import LEASES
+from protocol.streams.pruning import was_expired
 from protocol.transfers.adoption import Availability
 from protocol.values import NO_DIGEST, Record, State
 from protocol.wire.fields import WireError
@@ -58,7 +60,9 @@ class AdoptionHandler:
             return "recorded", NO_REASON
         if standing is Availability.GONE and is_index(record.name) and core.streams.retirements.covers(record):
             snapshots = core.streams.snapshots(called(record.name))
-            if snapshots and not any(map(core.streams.is_available, snapshots)):
+            is_lost = bool(snapshots) and not any(map(core.streams.is_available, snapshots))
+            is_back = was_expired(core.streams, called(record.name)) and not is_too_old(core.streams, record)
+            if is_lost or is_back:  # the latter after `expire_after` was raised
                 return "retired", why
         return str(standing), why
 

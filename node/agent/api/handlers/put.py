@@ -45,6 +45,7 @@ from protocol.errors import Code, reason_of
 from protocol.fleet import FILE_KIND, Kind
 from protocol.names import called, folder_name, name_of
 from protocol.replication.exposure import is_too_much
+from protocol.retention.live_expiry import is_too_old
 from protocol.values import COPIES_ASKED, MODIFIED, NO_DIGEST, SNAPSHOT_MARK, Digest, Record, number_in
 from protocol.wire.fields import META_BYTES_MAX, WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import Accepted
@@ -266,9 +267,13 @@ class PutHandler:
             raise ApiError(f"this record cannot be adopted: {error}", EXIT_USAGE) from error
         core = self.agent.core
         core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
-        verdicts = [core.adoption.judge(record, left_ms) for record in known]
-        rows = zip(verdicts, map(self._lost_successor, known), strict=True)
-        return [{"standing": str(verdict.standing), "why": verdict.why, "newer": origin} for verdict, origin in rows]
+        return [self._standing(record, left_ms) for record in known]
+
+    def _standing(self, record: Record, left_ms: int) -> RecordStanding:
+        core = self.agent.core
+        standing, _, why = core.adoption.judge(record, left_ms)
+        is_expired = core.policy.series.expired(record) or is_too_old(core.streams, record)
+        return {"standing": str(standing), "why": why, "newer": self._lost_successor(record), "expired": is_expired}
 
     def _lost_successor(self, record: Record) -> str:
         """Return the origin of a later version whose other content no live node has, or ""."""

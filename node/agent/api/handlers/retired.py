@@ -26,7 +26,7 @@ from protocol.events import AdoptRecords
 from protocol.holds import Hold
 from protocol.names import INDEX_KIND, called
 from protocol.retention.backup_retention import rank_steps, retired_series
-from protocol.retention.retired import Recoverable, is_retired, kept_ids, recoverable
+from protocol.retention.retired import Recoverable, is_retired, kept_ids, recoverable, undeleted
 from protocol.streams import holding
 from protocol.streams.summary import short_name, stream_of
 from protocol.values import Digest, NodeId, Record
@@ -186,6 +186,8 @@ class RetiredHandler:
                 placed = hold(each.index)
                 await procedures.declare(agent, holding.declared(placed))  # first: it overrides the retirement
                 undoing.push_async_callback(procedures.declare, agent, holding.released(placed))
+                for event in undeleted(agent.core.streams, each.index):
+                    await procedures.declare(agent, event)
                 with agent.blobstore.trash.protected(*(record.digest for record in each.records)):
                     for record in each.records:
                         await self._adopt(search, record)

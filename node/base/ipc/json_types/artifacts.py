@@ -95,6 +95,7 @@ class RecordStanding(TypedDict):
     standing: str  # `missing`, `there`, `gone` or `refused`; from `adopt_records` also `recorded` or `retired`
     why: Reason
     newer: NotRequired[str]  # from `missing`: the origin of a later version whose content no live node has
+    expired: NotRequired[bool]  # from `missing`: it is older than its kind's `expire_after`
 
 
 class UnsafeHold(TypedDict):

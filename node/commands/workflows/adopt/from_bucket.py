@@ -41,7 +41,7 @@ LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
 
 
 def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
-    """Import the bucket's missing artifacts. Return a message for the first invalid object. Raises CommandError."""
+    """Import the bucket's missing artifacts. Return a message for each invalid object. Raises CommandError."""
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
         location, control = location_of(url, directory), RequestControl(patience_seconds=TIMEOUT_SECONDS)
@@ -67,6 +67,7 @@ class _Restoration:
         self._foreign: list[str] = []  # keys in the current batch that other programs wrote
 
     def run(self, delivery: Delivery) -> list[str]:
+        delivery.is_backup = True
         listed, count = self._copy.bucket.objects(self._copy.keys.prefix), 0
         prefix, streams = self._copy.keys.prefix, set[str]()
         while page := list(islice(listed, PAGE)):
@@ -94,7 +95,7 @@ class _Restoration:
             read = dict(zip(small, self._threads.map(self._read, small), strict=True))
             delivery.deliver(Attempt(r, iter([read.get(r) or self._object(r)])) for r in missing)
             self.show()
-        return self._errors[:1] + errors[:1]
+        return self._errors + errors
 
     def show(self) -> None:
         self._line.show(Position(self._copy.bucket.control.received_bytes))

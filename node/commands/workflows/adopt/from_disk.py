@@ -13,7 +13,6 @@ from node.commands.workflows.adopt.same_names import apart_from_cluster
 from node.commands.workflows.adopt.streams import StreamAdoption, streams_in
 from node.commands.workflows.adopt.submit import Attempt, Content, Delivery
 from node.commands.workflows.offline import lock_directory
-from node.external.backup.streams.plain_files import is_large
 from node.peers.pki.identity import CA_CERTIFICATE, IDENTITY_FOLDER
 from node.reader.backups.layout import STREAMS
 from node.reader.backups.ssh_index import FILE
@@ -21,14 +20,13 @@ from node.reader.content import Copy
 from node.reader.store import NoStoreError, Reader
 from node.reader.unnamed_records import unnamed_records
 from protocol.clock import stamp_ms
-from protocol.composites import is_index
 from protocol.effects import Inline
 from protocol.errors import Code
-from protocol.names import OWN_FOLDER, called, is_composite
+from protocol.names import called, is_composite
 from protocol.retention.backup_controls import newest_controls
+from protocol.streams.marks import is_paged
 from protocol.values import NO_DIGEST, Digest, Record, State
 from storage.offline_disk import OfflineDisk
-from storage.portable.walk import ignore_error, walk
 
 
 def adopt_disk(delivery: Delivery, source: Path, root: Path | None) -> list[str]:
@@ -51,27 +49,19 @@ def adopt_disk(delivery: Delivery, source: Path, root: Path | None) -> list[str]
                 raise CommandError(str(error), EXIT_USAGE) from None
             reader = Reader([])
             root = root or source / "files"
+        delivery.is_backup = (root / FILE).is_file() or (root / STREAMS).is_dir()
         _DiskImport(delivery, reader, root, disk).run(_is_same_cluster(source, delivery.client.directory))
-    troubles = disk.troubles + [f"{path}: {why}" for path, why in reader.troubles.items()][:1]
+    troubles = disk.troubles + [f"{path}: {why}" for path, why in reader.troubles.items()]
     if disk.manifest.damage and not reader.journals:
         troubles.append(f"its manifest is damaged ({disk.manifest.damage}), so recovery may be incomplete")
     if not reader.roots and (not disk.manifest.records or any(row["why"] for row in delivery.rows)):
         troubles.append(f"{root} is not a root; pass that node's root with --root")
-    if plain := _plain_objects(root, reader):
+    if plain := reader.plain_objects():
         troubles.append(
             f"{counted(len(plain), 'plain object')} not adopted, such as {min(plain)}, because a download has no "
             "object metadata; adopt the bucket's URL, or store the files with `spore put`"
         )
     return troubles
-
-
-def _plain_objects(root: Path, reader: Reader) -> set[str]:
-    """Return the files of a downloaded bucket that no stream has. Their records were in the objects' metadata."""
-    if not (root / STREAMS).is_dir() or (root / FILE).is_file():
-        return set()
-    entries = walk(root, ignore_error, enters=lambda path: path != OWN_FOLDER)
-    files = {path for path, found in entries if found.is_file() and not found.name.startswith(".")}
-    return files - {called(record.name) for record in reader.records.values()}
 
 
 class _DiskImport:
@@ -113,7 +103,7 @@ class _DiskImport:
 
     def _submit_newest(self, plain: list[Record], records: list[Record]) -> None:
         """An SSH backup has every version ever written, and files that were assembled from its streams."""
-        streamed = {called(each.name): each.hlc for each in reversed(records) if is_index(each.name) and is_large(each)}
+        streamed = {called(each.name): each.hlc for each in reversed(records) if is_paged(each)}
         for record in sorted(newest_controls(plain), key=lambda record: record.name):
             if record.hlc > streamed.get(record.name, -1) and not _is_there(self._delivery.client, record):
                 self._delivery.deliver([Attempt(record, self._contents(record))])

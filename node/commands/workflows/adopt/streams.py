@@ -17,7 +17,6 @@ from node.commands.workflows.adopt.submit import (
 )
 from node.commands.workflows.errors import row_code
 from node.external.backup.streams.archive import StreamReader
-from node.external.backup.streams.plain_files import is_large
 from node.external.backup.streams.targets import Readable, Write
 from node.external.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError
 from node.reader.backups.layout import STREAMS, short_hash
@@ -28,6 +27,7 @@ from protocol.names import called, is_composite
 from protocol.retention.backup_controls import newest_controls, stream_or_run_of
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
+from protocol.streams.marks import is_paged
 from protocol.values import Record, RecordKey
 
 INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")
@@ -52,6 +52,8 @@ class StreamAdoption:
 
     def run(self, ancestry: Sequence[Record], groups: Sequence[Group]) -> None:
         """Import the groups, which are ordered newest first, and the control records in `ancestry`."""
+        if groups and self._delivery.rejects_as_expired(groups[0][-1]):
+            return
         with suppress(AgentResponseError):  # an older agent knows no holds
             self._judge([record for record in ancestry if not retired_epoch(record.name)])
         self._judge([record for record in ancestry if retired_epoch(record.name)])
@@ -182,7 +184,7 @@ def adopt_streams(
         inventory = reader.survey()
         listed = [key for key in (*inventory.snapshots, *inventory.unreadable) if not inventory.is_removed(key)]
         snapshots = [each for key, each in inventory.complete.items() if key in listed]
-        for each in [each for each in inventory.complete.values() if is_large(each.index)][:1]:
+        for each in [each for each in snapshots if is_paged(each.index)][:1]:
             newest[called(each.index.name)] = each.index.hlc
         if listed and max(listed) not in inventory.complete:
             then = "an older one was used" if snapshots else "nothing was restored from it"

@@ -21,6 +21,7 @@ from storage.errors import StoreError
 from storage.portable.framing import request_line
 
 NO_CONTENT = Reason(Code.FILE_MISSING, "the disk or backup does not contain this artifact's content")
+EXPIRED = Reason(Code.DELETED, "it is older than expire_after of its kind; raise that setting to restore it")
 BLOCK_BYTES = 1 << 20
 PAGE_BYTES = 48 << 10  # for the records in one request, which is limited to 64 KiB
 
@@ -55,6 +56,7 @@ class Delivery:
     """Submits recovered artifacts to the agent. Keeps a result for each one the cluster lacks, and counts the rest."""
 
     client: Client
+    is_backup: bool = False  # the source keeps expired data on purpose, so leaving that out is a failure
     rows: list[Row] = field(default_factory=list)
     there: int = 0  # stored on live nodes
     gone: int = 0  # deleted or superseded
@@ -72,9 +74,10 @@ class Delivery:
         """Return the records that the cluster lacks, and count the others."""
         missing = []
         for page in _pages(records):
-            asked = [[r.name, r.hlc, r.origin, r.digest.hex(), _listed(r.meta)] for r in page]
-            verdicts = self.client.ask("missing", records=asked, left_ms=left_ms)
-            for record, verdict in zip(page, verdicts, strict=True):
+            for record, verdict in zip(page, self._verdicts(page, left_ms), strict=True):
+                if self.is_backup and verdict["standing"] == "gone" and verdict.get("expired"):
+                    self.add_row(record, why=EXPIRED)
+                    continue
                 self.there += verdict["standing"] == "there"
                 self.gone += verdict["standing"] == "gone"
                 if verdict["standing"] == "missing":
@@ -84,6 +87,20 @@ class Delivery:
                 elif verdict["standing"] == "refused":
                     self.add_row(record, why=Reason(row_code(verdict, Code.INVALID_REQUEST), verdict["why"]))
         return missing
+
+    def rejects_as_expired(self, index: Record) -> bool:
+        """Report a backup's snapshot as not adopted if the cluster lacks it and would delete it again at once."""
+        if not self.is_backup:
+            return False
+        (verdict,) = self._verdicts([index], 0)
+        if verdict["standing"] == "there" or not verdict.get("expired"):
+            return False
+        self.add_row(index, why=EXPIRED)
+        return True
+
+    def _verdicts(self, records: list[Record], left_ms: int) -> list[Row]:
+        asked = [[r.name, r.hlc, r.origin, r.digest.hex(), _listed(r.meta)] for r in records]
+        return list(self.client.ask("missing", records=asked, left_ms=left_ms))
 
     def deliver(self, attempts: Iterable[Attempt]) -> None:
         """Submit at most one batch, trying each artifact's sources in order until the agent accepts one.

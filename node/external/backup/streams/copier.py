@@ -90,9 +90,11 @@ class StreamCopier:
 
     def _is_wanted(self, index: Record) -> bool:
         """Whether to upload a snapshot. A deleted one that is in the backup already would lose its mark."""
-        stored = (each.index for each in self.archive.inventory.complete.values())
+        stored = [each for each in self.archive.inventory.backup.documents if each.is_complete and each.index == index]
+        if any(backup_retention.has_missed_deletion(self._view, each) for each in stored):
+            return False
         is_kept = self._context.core.ctx.knows_record(index) and not self._view.retirements.covers(index)
-        return is_kept and not (self._view.trash.hides(index) and index in stored)
+        return is_kept and not (self._view.trash.hides(index) and stored)
 
     async def _store_controls(self) -> None:
         if known := backup_controls.known_controls(self._view, self.stream):
@@ -165,7 +167,8 @@ class StreamCopier:
         self._uploaded.difference_update(parts)
         for key in backup_retention.unmarked_orphans(epochs, backup, time.time()).difference(parts):
             await self._in_thread(partial(self.archive.mark_removed, key))
-        removed = [key for key in backup_retention.removed_documents(epochs, backup) if key not in held]
+        retired = backup_retention.removed_documents(self._view, self.stream, backup)
+        removed = [key for key in retired if key not in held]
         deleted = [each.key for each in backup.verified if self._view.trash.hides(each.index)]
         for key in dict.fromkeys([*removed, *deleted]):
             if key in surplus:

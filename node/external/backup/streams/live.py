@@ -20,7 +20,7 @@ from node.external.backup.streams.archive import BUNDLED_BYTES_MAX, Inventory, S
 from node.external.backup.streams.copier import StreamCopier
 from node.external.backup.uploaders import UploaderSet
 from node.external.backup.verified_cache import VerifiedCache
-from node.external.objectstore.values import BucketError, ObjectMissingError
+from node.external.objectstore.values import BucketError, InMemory, ObjectMissingError
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.backoff import backoff
 from protocol.chunks import CHUNK_BYTES
@@ -43,10 +43,11 @@ from protocol.retention.backup_controls import (
     newest_controls,
     stream_described_by,
 )
-from protocol.retention.backup_retention import is_retired
+from protocol.retention.backup_retention import is_retired, plain_tombstone
 from protocol.retention.deleting import indexes_below
 from protocol.shares.records import is_shared
 from protocol.streams.lease_record import lease_of
+from protocol.streams.marks import is_paged
 from protocol.streams.summary import Summary
 from protocol.streams.trash import deleted_stream
 from protocol.values import NodeId, Record, RecordKey
@@ -306,7 +307,7 @@ class BucketStreams:
         if step is Step.LOOK and has_first and not (controls or self._is_deleted(tracked)):
             tracked.retirements -= retirements
             return True
-        if uploads.live and tracked.newest is not None and plain_files.is_large(tracked.newest):
+        if uploads.live and tracked.newest is not None and is_paged(tracked.newest):
             tracked.plain.changed()
         self.busy, files = self.busy + 1, copier.files
         size_bytes = copier.size_bytes
@@ -320,6 +321,7 @@ class BucketStreams:
             item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
         if not await copier.prune():
             return False
+        await self._store_tombstone(tracked.name, inventory)
         tracked.retirements -= retirements
         tracked.controls -= controls
         for key in retirements | controls:
@@ -424,6 +426,15 @@ class BucketStreams:
                 uploads.on_error(error)
                 return reason_of(error)
         return NO_REASON
+
+    async def _store_tombstone(self, stream: str, inventory: Inventory) -> None:
+        """Mark the plain file of a deleted database or log as deleted too. Raises BucketError."""
+        if not any(is_paged(each.index) for each in inventory.snapshots.values()):
+            return
+        tombstone = plain_tombstone(self._context.core.streams, stream)
+        if tombstone is not None and (path := self._uploads.path_of(tombstone)):
+            copy = await self._uploads.sending.open()
+            await self._uploads.sending.run(partial(copy.put, tombstone, path, True, InMemory(b"")))
 
     # --- reading ---
 

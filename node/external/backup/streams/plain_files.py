@@ -63,15 +63,10 @@ class Staleness:
         self._since = 0.0
 
 
-def is_large(index: Record) -> bool:
-    """Whether this is a snapshot of a database or log that is too large to be replicated whole as well."""
-    return marks.is_paged(index) and marks.LARGE_MARK in index.meta
-
-
 def newest_paged(context: AgentContext, stream: str) -> Record | None:
     """Return the newest available snapshot of a database or log that has no ordinary version as new."""
     view = context.core.streams
-    index = next((each for each in view.snapshots(stream) if is_large(each) and view.is_available(each)), None)
+    index = next((each for each in view.snapshots(stream) if marks.is_paged(each) and view.is_available(each)), None)
     newest = context.core.ctx.current(stream)
     return None if index and newest and newest.state is State.LIVE and newest.order > index.order else index
 

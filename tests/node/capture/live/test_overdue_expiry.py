@@ -17,7 +17,7 @@ def test_a_member_retries_a_long_overdue_stream_after_asking_its_peers(is_guest)
     context.now_ms.return_value = NOW
     context.core.ctx = Mock(fleet=context.fleet, now_ms=NOW, scope=Mock() if is_guest else None)
     context.core.streams = Mock(ctx=context.core.ctx, is_up_to_date=lambda: False)
-    replicas = Mock(_context=context, _expiring=set(), catch_up=lambda: False)
+    replicas = Mock(_context=context, catch_up=lambda: False)
 
     assert not asyncio.run(Replicas._delete_if_expired(replicas, newest))
-    assert bool(replicas._expiring) != is_guest
+    assert replicas._check_expiry_soon.called != is_guest

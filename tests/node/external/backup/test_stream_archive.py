@@ -52,6 +52,7 @@ def test_only_a_retirement_deletes_and_never_the_newest_snapshot() -> None:
 def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(catching_up: bool) -> None:
     stored(target := Memory(), NEW)
     context = Mock(**{"core.streams.ctx.routing.trash_percent": 10})
+    context.core.streams.trash.records.return_value = {}
     context.core.streams.ctx.current.return_value = None
     context.core.streams.ctx.catalog.below.return_value = []
     context.core.streams.ctx.catalog.versions.return_value = ()
@@ -68,6 +69,7 @@ def test_pruning_does_not_rely_on_a_retirement_whose_commit_fails() -> None:
     stored(target := Memory(), OLD, NEW)
     before = set(target.contents)
     context = Mock(**{"core.streams.ctx.routing.trash_percent": 10})
+    context.core.streams.trash.records.return_value = {}
     view = context.core.streams
     view.ctx.current.return_value = None
     view.ctx.catalog.below.return_value = []
@@ -90,8 +92,9 @@ def test_pruning_does_not_rely_on_a_retirement_whose_commit_fails() -> None:
 def test_a_retired_snapshot_is_hidden_at_once_and_deleted_after_its_grace_period() -> None:
     stored(target := Memory(), OLD, NEW)
     context = Mock(**{"core.streams.ctx.routing.trash_percent": 10})
+    context.core.streams.trash.records.return_value = {}
     view = context.core.streams
-    view.ctx.current.return_value = view.trash.hides.return_value = None
+    view.ctx.current.return_value = view.trash.hides.return_value = view.trash.bars_recovery.return_value = None
     view.ctx.catalog.below.return_value = view.ctx.catalog.versions.return_value = ()
     view.ctx.names_being_committed.return_value = ()
     view.epochs.return_value = epochs(NEW, retirement=BY_WRITER)
@@ -112,8 +115,9 @@ def test_the_old_parts_of_a_missing_document_get_a_grace_period(returns: bool) -
     document = FOLDER + OLD.encode()[0]
     del target.contents[document]
     context = Mock(**{"core.streams.ctx.routing.trash_percent": 10})
+    context.core.streams.trash.records.return_value = {}
     view = context.core.streams
-    view.ctx.current.return_value = view.trash.hides.return_value = None
+    view.ctx.current.return_value = view.trash.hides.return_value = view.trash.bars_recovery.return_value = None
     view.ctx.catalog.below.return_value = view.ctx.catalog.versions.return_value = ()
     view.ctx.names_being_committed.return_value = ()
     view.epochs.return_value = epochs(NEW)

@@ -14,7 +14,6 @@ from node.external.backup.streams.live import BucketStreams, Tracked
 from protocol.composites import Retirement, retirement_name
 from protocol.placement.backup import Step
 from tests.support.components.stream_backups import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
-from tests.support.known_faults import known_fault
 
 pytestmark = [pytest.mark.ci, pytest.mark.system]
 
@@ -29,6 +28,8 @@ def node(target: Memory) -> tuple[BucketStreams, Mock]:
     core.streams.ctx.routing.trash_percent = 10
     core.streams.ctx.catalog.below.return_value = []
     core.streams.trash.hides.return_value = False
+    core.streams.trash.records.return_value = {}
+    core.streams.members.down.return_value = 0
     core.streams.ctx.catalog.versions.return_value = ()
     core.streams.ctx.names_being_committed.return_value = ()
     core.backlog.open, core.backlog.pool_of.return_value = {}, None
@@ -64,10 +65,10 @@ def test_a_node_that_uploaded_over_the_marker_writes_it_again_when_it_learns_of_
 def test_a_node_that_has_missed_a_deletion_keeps_the_marker() -> None:
     archive = stored(target := Memory(), NEW)
     archive.mark_removed(*archive.inventory.verified)
-    streams, _ = node(target)
+    streams, view = node(target)
+    view.members.down.return_value = 1
     asyncio.run(streams._pass(Tracked(STREAM), Step.UPLOAD, NEW.index))
-    with known_fault("Deleted stream adopted"):
-        assert not adoptable(target)
+    assert not adoptable(target)
 
 
 def test_a_node_that_uploaded_nothing_leaves_the_marker_to_the_uploaders() -> None:
