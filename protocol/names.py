@@ -222,6 +222,12 @@ def is_kept_stream(name: str) -> bool:
     return is_composite(name) and _KEPT_STREAM.fullmatch(called(name)) is not None
 
 
+def original_of_kept(name: str) -> str:
+    """Return the database of which a stream keeps an earlier state, or "" for any other name."""
+    kept = _KEPT_STREAM.fullmatch(name)
+    return kept[1] if kept else ""
+
+
 def plain_name(name: str, conflict_of: str) -> str:
     """Return the name from which a record's path is derived. A kept copy `x.db~LABEL` has the file `x~LABEL.db`."""
     if is_folder(name):

@@ -38,6 +38,7 @@ SEEN, EXTENDS = "seen", "extends"  # meta fields: see replication/causality.py
 REWRITTEN_MARK = ("rewrite", 1)  # in a record's meta: a program wrote the bytes of the version before it again
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
 SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see replication/rotation.py)
+UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so a full fleet must not delete it again
 STREAMED_MARK = ("streamed", 1)  # beside `SPACE_MARK`: the writer's stream has replaced its whole versions
 RENAMED_MARK = ("renamed", 1)  # beside both, which older releases know: see maintenance/temporary_names.py
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`

@@ -47,6 +47,17 @@ class Admission:
         found = []
         leaving = Numbers.of(dropped)
         places = cache(catalog.places)  # the snapshots of a live file share most of their parts
+
+        @cache
+        def last_stored() -> int:
+            """Return the last snapshot that is whole here. A writer that has died may not have sent the later ones."""
+            known = numbered(catalog, PART_KIND, epoch) | indexes
+            for number in sorted(indexes, reverse=True):
+                needed = (number, *(needs_of(indexes[number]) or ()))
+                if all(each in known and places(known[each].digest) for each in needed):
+                    return number
+            return last
+
         for number, index in indexes.items():
             needs = needs_of(index) or Numbers()
             state = state_of(index)
@@ -55,7 +66,7 @@ class Admission:
                     continue
             elif self.no_room or self.is_unwanted(index):
                 continue
-            elif state and number < last and (state in states or state in self._contents.by_state):
+            elif state and self._has_state(state, states) and number not in (last, last_stored()):
                 self._note_thinned(epoch, Numbers.merged([*needs.ranges, (number, number)]))
                 continue
             records = records or numbered(catalog, PART_KIND, epoch) | indexes
@@ -66,6 +77,9 @@ class Admission:
                 found.append(retired)
                 states.add(state if retired.was_here else "")
         return found
+
+    def _has_state(self, state: str, found: set[str]) -> bool:
+        return state in found or state in self._contents.by_state
 
     def _note_thinned(self, epoch: str, numbers: Numbers) -> None:
         if len(self._thinned) > THINNED_MAX:

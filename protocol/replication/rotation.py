@@ -32,7 +32,6 @@ from protocol.replication.path_rule import is_ours
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.series import Series, series_in, series_of
 from protocol.replication.space_check import would_fit
-from protocol.replication.undeletion import UNDELETED_MARK
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import (
     LINK_MARK,
@@ -40,6 +39,7 @@ from protocol.values import (
     ROTATED_MARK,
     SNAPSHOT_MARK,
     SPACE_MARK,
+    UNDELETED_MARK,
     Digest,
     NodeId,
     Record,

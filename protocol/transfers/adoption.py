@@ -25,7 +25,7 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.replication.retirements import Retirements
 from protocol.transfers.publication import Publications
-from protocol.values import Batch, Record, Rows, State
+from protocol.values import UNDELETED_MARK, Batch, Record, Rows, State
 
 
 class Availability(StrEnum):
@@ -186,8 +186,8 @@ class Adoption:
             self.publications.tell(rows)
             self.enqueue(record, not isinstance(source, Referenced))
             is_replica = record.origin != self.ctx.node or self.backlog.is_alone or is_composite(record.name)
-            if is_replica and not self.ctx.excluded:
-                # our copy is an ordinary replica, which counts even without peers
+            if (is_replica or UNDELETED_MARK in record.meta) and not self.ctx.excluded:
+                # Our copy is an ordinary replica, which counts even without peers. A restored file needs its path now.
                 self.publications.publish_later(record)
             self._answer(event, record)
 

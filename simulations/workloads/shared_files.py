@@ -11,7 +11,7 @@ from random import Random
 
 from protocol.events import Adopt, Remove
 from protocol.fleet import MIB, Kind
-from protocol.replication.undeletion import restored_record
+from protocol.retention.undeletion import restored_record
 from protocol.values import Digest, NodeId, Record, RecordKey, State
 from simulations.checks.expected_paths import is_consumer, replica_paths, written_path
 from simulations.checks.failures import Failure

@@ -449,6 +449,11 @@ class Trash:
             entries = [entry for entry, each in self._contents.snapshots.items() if each.index.name.startswith(prefix)]
         return list(filter(None, map(self._read_retired, entries)))
 
+    def snapshots(self) -> list[tuple[TrashedSnapshot, int]]:
+        """Return each retired snapshot, and when it entered the trash."""
+        with self._lock:
+            return [(snapshot, entry.at_ns) for entry, snapshot in self._contents.snapshots.items()]
+
     def _read_retired(self, entry: TrashEntry) -> Retired | None:
         with suppress(OSError, ValueError):  # evicted just now, still being written, or damaged
             return unpack_retired(json.loads((self.folder / f"{entry.id}.json").read_bytes()))

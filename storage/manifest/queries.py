@@ -18,12 +18,13 @@ from itertools import pairwise
 import aiosqlite
 
 from protocol.clock import DATED_MS_MIN
+from protocol.composites import RETIRED
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, PART_KIND, PEERS_FOLDER, folder_name, is_folder
 from protocol.replication.conflicts import UNTIL
 from protocol.replication.lineage import NOTE
 from protocol.streams.marks import DIRECTORY_MARK, is_directory
-from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, SNAPSHOT_MARK, Digest, NodeId, Place, Record
+from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, SNAPSHOT_MARK, Digest, Hlc, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.migrations import KIND_PREFIX, WRITTEN_MS
 from storage.manifest.rows import (
@@ -307,6 +308,13 @@ class Queries:
             "WHERE t.state <> 0 AND r.name = t.name AND r.hlc < t.hlc AND r.state = 0"
         )
         return tuple(map(record_of, await self._rows(statement)))
+
+    async def deletions(self, since: Hlc, text: str) -> list[Record]:
+        """Return the tombstones and the retirements after a timestamp, whose names contain a text."""
+        recent = f"SELECT {_RECORD} FROM records AS r WHERE r.hlc > ?1 AND instr(r.name, ?2)"
+        retirements = f"r.name > '{RETIRED}/' AND r.name < '{RETIRED}0'"
+        statement = f"{recent} AND r.state <> 0 UNION ALL {recent} AND {retirements}"
+        return list(map(record_of, await self._rows(statement, (since, text))))
 
     async def held_for_others(self, node: NodeId) -> int:
         """Return the bytes stored here for other nodes: content of which `node` is not the origin."""

@@ -43,7 +43,8 @@ COLLECTOR_MUTANTS: tuple[Mutant, ...] = (
     _mutant("prefers a save that never arrived", "thinning", "if not each.was_stored", "if False", "1000"),
     _mutant("removes the oldest snapshot first", "thinning", "(earlier ^ later).bit_length()", "0", "burst"),
     _mutant("thins in favor of an incomplete snapshot", "snapshots", "is_known and not absent", "True", "thinned"),
-    _mutant("thins the last snapshot", "admission", " and number < last", "", "thinned"),
+    _mutant("thins the last snapshot", "admission", "(last, last_stored())", "()", "thinned"),
+    _mutant("thins the last whole snapshot", "admission", "(last, last_stored())", "(last,)", "never_sent"),
     _mutant("removes a part whose index is elsewhere", "admission", "not (is_thinned or", "not (True or", "spread"),
     Mutant(
         HEADING,

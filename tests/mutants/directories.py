@@ -83,7 +83,7 @@ DIRECTORY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "restores a deleted directory over the snapshots that have its name now",
-        "protocol/replication/undeletion.py",
+        "protocol/retention/undeletion.py",
         "(has_snapshots or standing(ctx.versions(version.name)))",
         "standing(ctx.versions(version.name))",
         f"{_AGENTS} -k changed_directory",

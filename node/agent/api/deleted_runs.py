@@ -14,9 +14,9 @@ from node.capture.streams.writer import StreamError, ask_all
 from protocol import shell
 from protocol.leases.tenure import spread
 from protocol.names import name_apart
-from protocol.replication.undeletion import restored_label
 from protocol.retention import deleting
 from protocol.retention.deleting import DeletedRun
+from protocol.retention.undeletion import restored_label
 from protocol.streams.summary import short_name, taken_at
 from protocol.values import Record
 from storage.blobstore.trash import TrashReason

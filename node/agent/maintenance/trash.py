@@ -1,7 +1,8 @@
 """Listing and reading the trash of the fleet: both ends of `POST /v1/trash` and `GET /v1/trash/{digest}`.
 
 Trash is local to each store and is not replicated, so `spore undelete` asks every node. The request is JSON with
-`pattern` and the cursor `after`; the answer has `entries` and the next cursor. An older release answers 404.
+`pattern` and the cursor `after`; the answer has `entries` and the next cursor. An older release answers 404. With
+`snapshots`, the entries include the indexes of live files and directories.
 With `retired`, it asks for a stream's retired snapshots, and with `erased`, whether the node has applied some erasures.
 With `emptied`, it asks the node to delete a run's retired snapshots.
 """
@@ -10,20 +11,32 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable
+import re
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from node.agent.dbsearch.queries import QueryFailedError, request
-from node.reader.backups.ssh_index import note
+from node.capture.directories.marks import archive_name
+from node.reader.backups.ssh_index import note, noted
 from protocol.chunks import CHUNK_BYTES
+from protocol.clock import COUNTER_BITS
+from protocol.collector.collector import kept_ms
+from protocol.collector.entries import MS_NS
+from protocol.collector.snapshots import TrashedSnapshot
+from protocol.composites import artifact_name, position_of, retirement_name
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
 from protocol.retention import deleting, erasure
 from protocol.retention.cleanup import records_below
-from protocol.values import Digest, NodeId
+from protocol.retention.retired import recoverable
+from protocol.retention.undeletion import deleted_name
+from protocol.streams.marks import is_directory, is_paged
+from protocol.values import DELETED_BEFORE, Digest, NodeId, Record, State, number_in
 from storage.blobstore.trash import Trash, Trashed, TrashReason
 from storage.manifest.queries import check_glob
 
@@ -41,10 +54,15 @@ PAGES_MAX = 200  # twice what a full trash needs: a faulty peer must not keep a 
 
 @dataclass(slots=True)
 class Found:
-    """A version in the trash, and the nodes that can provide its bytes."""
+    """A version or a snapshot in the trash, and the nodes that have listed it."""
 
     trashed: Trashed
     nodes: list[NodeId] = field(default_factory=list)
+
+
+def version_name(record: Record) -> str:
+    """Return a version's name, or the name that a version with a snapshot's content would have."""
+    return archive_name(record) if is_directory(record) else artifact_name(record.name)
 
 
 def is_glob(pattern: str) -> bool:
@@ -84,6 +102,56 @@ async def local_page(context: AgentContext, pattern: str, after: str) -> tuple[l
     return pending + [each for each in page if selects(pattern, each.record.name)], following
 
 
+async def local_snapshots(context: AgentContext, pattern: str) -> list[Trashed]:
+    """Return the retired snapshots of directories, and the last ones of deleted or expired live files."""
+    for name, deletion in (await deletions(context, pattern, int(MOVE_SECONDS * 1000))).items():
+        if deletion.state is State.LIVE:  # a retirement
+            await _wait_for_retired(context, name)
+    trash = context.blobstore.trash
+    listed = []
+    histories: defaultdict[str, list[tuple[Trashed, TrashedSnapshot]]] = defaultdict(list)
+    for snapshot, at_ns in await context.in_thread(trash.snapshots):
+        index = snapshot.index
+        if not (is_directory(index) or is_paged(index)) or not selects(pattern, version_name(index)):
+            continue
+        trashed = Trashed(index, _reason_for(context, index), at_ns)
+        is_overdue = context.now_ms() - at_ns // MS_NS > kept_ms(trashed.reason)
+        if is_overdue and pattern != called(index.name):  # parts outlast deleted files, which a glob no longer finds
+            continue
+        if is_directory(index):
+            listed.append(trashed)
+        elif trashed.reason is not TrashReason.SUPERSEDED:
+            histories[called(index.name)].append((trashed, snapshot))
+
+    def last_of_each() -> Iterator[Trashed]:
+        """A writer that has died may not have sent its last snapshots, so the last whole one is listed too."""
+        for history in histories.values():
+            history.sort(key=lambda each: each[0].record.order, reverse=True)
+            whole = (trashed for trashed, snapshot in history if all(map(trash.has, snapshot.digests)))
+            yield from {history[0][0], *islice(whole, 1)}
+
+    return listed + await context.in_thread(list, last_of_each())
+
+
+def _reason_for(context: AgentContext, index: Record) -> TrashReason:
+    retirement = context.core.ctx.current(retirement_name(called(index.name), position_of(index.name).epoch))
+    if retirement is None or number_in(retirement.meta, DELETED_BEFORE) is None:
+        return TrashReason.SUPERSEDED
+    return TrashReason.DELETED if deleted_name(retirement) else TrashReason.EXPIRED
+
+
+async def deletions(context: AgentContext, pattern: str, within_ms: int) -> dict[str, Record]:
+    """Return the last tombstone or retirement of each matching name that a user has deleted recently."""
+    since = (context.now_ms() - within_ms) << COUNTER_BITS
+    beginning = re.split(r"[*?[]", pattern.removesuffix("/"))[0]
+    last = {}
+    for record in sorted(await context.manifest.queries.deletions(since, beginning), key=lambda each: each.order):
+        name = deleted_name(record)
+        if name and selects(pattern, record.name if record.state is State.DELETED else name):
+            last[name] = record
+    return last
+
+
 async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
     """Answer another node's request. Raises ValueError for a malformed request."""
     match json.loads(body):
@@ -98,9 +166,11 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
             return {"erased": True}
         case {"emptied": [str(run), str(last)]}:
             return {"emptied": await _empty(context, run, last)}
-        case {"pattern": str(pattern), "after": str(after)}:
+        case {"pattern": str(pattern), "after": str(after), **options}:
             check_glob(pattern)
             page, following = await local_page(context, pattern, after)
+            if options.get("snapshots") and not after:
+                page += await local_snapshots(context, pattern)
             return {"entries": [each.packed() for each in page], "after": following}
     raise ValueError("a trash listing request needs the string fields `pattern` and `after`")
 
@@ -148,10 +218,11 @@ async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict
     async def collect(node: NodeId) -> None:
         after = ""
         for _ in range(PAGES_MAX):
-            fields = await _post(context, node, {"pattern": pattern, "after": after}, PAGE_SECONDS)
+            fields = await _post(context, node, {"pattern": pattern, "after": after, "snapshots": True}, PAGE_SECONDS)
             for each in map(Trashed.unpacked, fields["entries"]):
-                if selects(pattern, each.record.name):
-                    known = found.setdefault((each.record.name, each.record.digest), Found(each))
+                name = version_name(each.record)
+                if selects(pattern, name):
+                    known = found.setdefault((name, each.record.digest), Found(each))
                     known.trashed = max(known.trashed, each, key=lambda trashed: trashed.record.order)
                     known.nodes = sorted({*known.nodes, node})
             after = str(fields["after"])
@@ -160,6 +231,28 @@ async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict
 
     not_asked = await ask_each(context, collect)
     return list(found.values()), not_asked
+
+
+async def records_of(context: AgentContext, index: Record) -> dict[Record, list[NodeId]]:
+    """Return the parts of a retired snapshot and then its index, each with the nodes that have it.
+
+    Raises QueryFailedError unless the reachable nodes have them all.
+    """
+    stream = called(index.name)
+    records: set[Record] = set()
+    nodes: defaultdict[Digest, list[NodeId]] = defaultdict(list)
+
+    async def collect(node: NodeId) -> None:
+        fields = await query(context, node, "retired", stream)
+        records.update(filter(None, map(noted, fields["retired"])))
+        for digest in fields["stored"]:
+            nodes[bytes.fromhex(digest)].append(node)
+
+    await ask_each(context, collect)
+    for each in recoverable(context.core.streams, stream, records):
+        if each.index.key == index.key and each.is_whole and all(nodes[record.digest] for record in each.records):
+            return {record: nodes[record.digest] for record in each.records}
+    raise _failed(Code.UNAVAILABLE, "the trash of the reachable nodes lacks a part of it")
 
 
 async def ask_each(context: AgentContext, ask: Callable[[NodeId], Awaitable[None]]) -> dict[NodeId, Reason]:

@@ -18,12 +18,15 @@ from typing import TYPE_CHECKING
 from node.agent.safety.repair import DIFFERS, verify_watch
 from node.agent.safety.unknown_content import unadopted
 from node.agent.verifier import root
+from node.base.files.stability import last_commit_ns
 from node.capture.root.barrier import ingest_barrier
 from node.capture.root.unprotected import IN_PROGRESS, Group, without_ignored
 from node.capture.watch.sources import StoredDirectory
 from node.capture.watch.threads import in_thread
 from node.saves.names import stays_open
 from protocol import shell
+from protocol.clock import stamp_ms
+from protocol.composites import RETIRED
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
@@ -249,8 +252,8 @@ class FileCheck:
         if everywhere:
             unrecorded = await self._agent.manifest.queries.unrecorded_places()
             found += await self._forgotten_files(unrecorded)
-            found += await self._deleted_databases(unrecorded)
-            found += await self._deleted_logs([path for path in watcher.being_written if path in watcher.logs])
+            open_logs = [path for path in watcher.being_written if path in watcher.logs]
+            found += await self._deleted_live_files(unrecorded, open_logs)
         self.sizes |= {group.example: group.size_bytes for group in found if group.whole or group.files == 1}
         found = [group for group in found if group.reason not in IN_PROGRESS]  # `pending` has those that matter
         if self._ignore:
@@ -279,45 +282,72 @@ class FileCheck:
         missing = set(await agent.in_thread(agent.blobstore.missing, forgotten))
         return [_refused_file(place.path, UNRECORDED, place.size) for place in forgotten if place not in missing]
 
-    async def _deleted_databases(self, unrecorded: list[Place]) -> list[Group]:
+    async def _deleted_live_files(self, unrecorded: list[Place], open_logs: list[str]) -> list[Group]:
+        """List the databases and logs without a live record. Their deletion leaves them on their writer.
+
+        They may have data that the deleter never saw. Like any other file, one that has expired unchanged is excused.
+        """
+        copied = await self._agent.manifest.queries.places_of(NO_DIGEST)
+        files = dict.fromkeys(self._deleted_logs(copied, open_logs), "a log")
+        files |= dict.fromkeys(await self._deleted_databases(unrecorded, copied), "a database")
+        groups = []
+        for path, what in files.items():
+            with suppress(OSError, InvalidNameError):  # a scan reports these
+                status = await in_thread((self._agent.store.root / path).lstat)
+                if status.st_size and S_ISREG(status.st_mode) and not await self._has_expired(path):
+                    groups.append(_refused_file(path, self._lacks_version(path, what), status.st_size))
+        return groups
+
+    async def _deleted_databases(self, unrecorded: list[Place], copied: list[Place]) -> list[str]:
         """List the databases without a live record. A closed one may have been ingested as a plain file."""
         agent = self._agent
         names = agent.ingestor.databases.paths()
         failed = {names.get(name, name) for name in self.pending}  # these are reported with their own reasons
         paths = [path for path, record in self._databases.items() if record is None and path not in failed]
         explained = [place for place in unrecorded if not self._was_forgotten(place)]
-        for place in (*explained, *await agent.manifest.queries.places_of(NO_DIGEST)):
+        for place in (*explained, *copied):
             is_live = any(version.state is State.LIVE for version in self._versions_at(place)[:1])
             if not is_live and place.path not in self._databases:
                 paths.append(place.path)
-        sizes = await in_thread(partial(root.databases_among, agent, paths))
-        return [_refused_file(path, self._lacks_version(path, "a database"), size) for path, size in sizes.items()]
+        return await in_thread(partial(root.databases_among, agent, paths))
 
-    async def _deleted_logs(self, open_logs: list[str]) -> list[Group]:
-        """List the logs that lost their records while open. They may have lines that the deleter never saw.
+    def _deleted_logs(self, copied: list[Place], open_logs: list[str]) -> list[str]:
+        """List the logs without a live record that were open or had a stream.
 
-        After a restart, the watcher does not examine an unchanged log, so its name must tell.
+        After a restart, the watcher does not examine an unchanged log, so its name or its retirements must tell.
         """
         agent = self._agent
-        copied = {place.path for place in await agent.manifest.queries.places_of(NO_DIGEST)}
-        logs = {path for path in open_logs if path in copied or agent.ingestor.live.follows(path)}
-        logs.update(filter(stays_open, copied))
-        groups = []
-        for path in sorted(logs.difference(self.pending)):
+        certain = {*agent.live.logs(), *(place.path for place in copied if stays_open(place.path))}
+        paths = {*certain, *(place.path for place in copied)}
+        certain.update(open_logs)
+        deleted = []
+        for path in sorted(paths.difference(self.pending, self._databases)):
             kind = agent.fleet.kind_of_path(path)
-            with suppress(OSError, InvalidNameError):  # a scan reports these
+            with suppress(InvalidNameError):  # a scan reports it
                 if kind is None or any(map(self._is_kept, agent.ingestor.databases.live_states(kind.name, path))):
                     continue
-                status = await in_thread((agent.store.root / path).lstat)
-                if status.st_size and S_ISREG(status.st_mode):
-                    groups.append(_refused_file(path, self._lacks_version(path, "a log"), status.st_size))
-        return groups
+                name = agent.ingestor.databases.name_of(kind.name, path)
+                if path in certain or agent.core.ctx.catalog.below(f"{RETIRED}/{name}", 1):
+                    deleted.append(path)
+        return deleted
+
+    async def _has_expired(self, path: str) -> bool:
+        """Whether a file's data has not changed within `expire_after`. Closing a database changes only its time."""
+        agent = self._agent
+        kind = agent.fleet.kind_of_path(path)
+        if kind is None:
+            return False
+        mtime_ns = await in_thread(partial(last_commit_ns, agent.store.root / path))
+        name = agent.ingestor.databases.name_of(kind.name, path)
+        if agent.live.follows(path) and name not in self.pending and (head := agent.live.saved(path)[1]):
+            mtime_ns = stamp_ms(head.hlc) * 1_000_000
+        return agent.live.has_expired(name, mtime_ns, is_copied=True)
 
     def _lacks_version(self, path: str, what: str) -> Reason:
         kind = self._agent.fleet.kind_of_path(path)
         file = str(self._agent.store.root.absolute() / path)
         command = shell.command("spore", "put", file, "--kind", kind.name if kind else "file", "--name", path)
-        why = f"is {what} without a version, as after `spore rm` or expiry"
+        why = f"is {what} without a version, as after `spore rm`"
         return Reason(Code.DELETED, f"{why}; delete it, or run `{command}`")
 
     def _was_forgotten(self, place: Place) -> bool:

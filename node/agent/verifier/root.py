@@ -129,19 +129,19 @@ def rewritten_files(context: AgentContext, compared: set[Place]) -> list[str]:
     return rewritten
 
 
-def databases_among(context: AgentContext, paths: list[str]) -> dict[str, int]:
-    """Return the sizes of those files that are SQLite databases. A scan reports the unreadable ones."""
-    sizes = {}
+def databases_among(context: AgentContext, paths: list[str]) -> list[str]:
+    """Return those files that are SQLite databases. A scan reports the unreadable ones."""
+    databases = []
     for path in paths:
         with suppress(OSError):
             fd = os.open(context.store.root / path, FILE_FLAGS)
             status = os.fstat(fd)
             try:
                 if os.pread(fd, len(SQLITE_MAGIC), 0) == SQLITE_MAGIC:
-                    sizes[path] = status.st_size
+                    databases.append(path)
             finally:
                 close_between_copies(fd, status)
-    return sizes
+    return databases
 
 
 def _differs(context: AgentContext, place: Place, status: os.stat_result) -> bool:

@@ -24,11 +24,12 @@ from node.sqlite.copies import Opener
 from protocol.errors import Code, Reason
 from protocol.fleet import Kind
 from protocol.gossip.capabilities import STREAMS
-from protocol.names import InvalidNameError, called, is_composite
+from protocol.names import InvalidNameError, called, is_composite, is_folder
 from protocol.replication import found_files
 from protocol.replication.conflicts import are_kept, awaits_next_state
 from protocol.replication.withholding import may_publish
-from protocol.values import Digest, Record, State, text_in
+from protocol.streams.marks import original_of
+from protocol.values import OPEN_MARK, SNAPSHOT_MARK, Digest, Record, State, text_in
 from storage.segments.format import LOG
 
 if TYPE_CHECKING:
@@ -220,6 +221,19 @@ class LiveFiles(LiveStreams):
         for followed in list(self._followers):
             if followed == path or followed.startswith(f"{path}/"):
                 self._end(followed)
+        if note := self.replicas.files.note_at(path):  # the periodic check would record this deletion later than others
+            self.replicas.refresh_soon(note.stream)
+
+    async def restore_original(self, records: list[Record]) -> None:
+        """Return an undeleted database or log to the root that wrote it, which gets no replica. Raises StoreError."""
+        context = self._context
+        newest = records[-1]
+        is_live = marks.is_paged(newest) or SNAPSHOT_MARK in newest.meta or OPEN_MARK in newest.meta
+        if not is_live or is_folder(newest.name) or not context.core.policy.was_written_here(newest):
+            return
+        path = context.core.policy.plain_path(newest)
+        if context.fleet.kind_of_path(path) is not None and not original_of(newest):
+            await asyncio.to_thread(self.replicas.files.write_original, records, path)
 
     def _end(self, path: str) -> None:
         """Unregister the follower of a path, if there is one, and tell it to end."""
@@ -230,6 +244,10 @@ class LiveFiles(LiveStreams):
 
     def follows(self, path: str) -> bool:
         return path in self._followers
+
+    def logs(self) -> list[str]:
+        """Return the paths of the followed logs, which may have been closed since."""
+        return [path for path, follower in self._followers.items() if follower.is_log]
 
     def replaces(self, path: str) -> bool:
         """Whether a file's stream makes whole versions unnecessary.

@@ -263,6 +263,8 @@ class Follower:
 
         A database is polled more often than it gets snapshots, so that its WAL is read before the writer restarts it.
         """
+        if self._tracker is not None and self._was_undeleted():
+            await self._end_epoch()
         if self._tracker is None and await self._stays_deleted():
             self.lag.caught_up(began, None)
             self.saved_at = began
@@ -305,6 +307,11 @@ class Follower:
             source.needs_certainty = True
         elif self.log.closed and now - self.pacing.changed_at > LOG_BATCH_SECONDS:
             source.gap |= source.may_differ
+
+    def _was_undeleted(self) -> bool:
+        """Whether a restored snapshot has replaced this follower's deleted ones. It may be older than the file."""
+        is_deleted = self.head is not None and self._context.core.streams.retirements.covers(self.head)
+        return is_deleted and any(map(self._context.core.streams.is_recoverable, self._snapshots_from_this_root()))
 
     async def _stays_deleted(self) -> bool:
         """Whether this follower's stream was deleted after the file's last change. A new epoch would undo that."""

@@ -89,6 +89,9 @@ class NotedFiles:
         """The notes by name, which any thread may read."""
         return self._notes.by_stream
 
+    def note_at(self, path: str) -> Note | None:
+        return self._notes.by_path.get(path)
+
     def _lock_of(self, stream: str) -> threading.Lock:
         """Return the lock under which a stream's replica is created, updated or removed.
 

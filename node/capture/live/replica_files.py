@@ -10,7 +10,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -19,7 +19,7 @@ from node.base.host.atomic_files import fsync_folder
 from node.capture.live import marks
 from node.capture.live.noted_files import NotedFiles, NoUpdate, check_log
 from node.capture.live.replica_notes import ChangedByUserError, InUseError, Note, Signature
-from node.capture.live.stored_pages import content_of
+from node.capture.live.stored_pages import content_of, open_stored
 from node.sqlite import journal
 from node.sqlite.header import FORMAT_VERSIONS
 from protocol.clock import modified_ns
@@ -29,6 +29,7 @@ from protocol.names import called
 from protocol.replication.lineage import kept_label
 from protocol.values import Digest, Place, Record
 from storage.blobstore.access import umask_of
+from storage.blobstore.blobs import write_blob
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.file_io import TEMP_FILE_FLAGS, hash_file
 from storage.blobstore.lock_scope import LockScope, lock_scope
@@ -350,6 +351,28 @@ class ReplicaFiles(NotedFiles):
             if not is_free:
                 self._forget(note.stream)
         return is_free
+
+    def write_original(self, records: Sequence[Record], path: str) -> None:
+        """Write a live file as a user's own, without a note, if its path is free. Raises StoreError."""
+        from node.capture.live import plain_file
+
+        newest = records[-1]
+        if not self._is_free(path):
+            return
+        self._require_space(marks.file_bytes_of(newest), is_wanted=True)
+        with storage_errors(f"write {path}"), self._temp_file() as (temp_path, fd):
+            if marks.is_paged(newest):
+                with content_of(self._blobstore, records) as content:
+                    plain_file.write_runs(content.runs(), fd, self._stop)
+                    os.ftruncate(fd, content.size)
+            else:
+                with closing(open_stored(self._blobstore, newest.digest)) as blob:
+                    write_blob(blob, fd)
+            set_mode(fd, marks.mode_of(newest))
+            _finish_file(temp_path, fd, newest)
+            destination = self._resolve(path, create_folders=True)
+            move_into_place(FileLayer(), temp_path, destination, replaces=False)
+            fsync_folder(destination.parent)
 
     def take_over(self, version: Record, place: Place, *, is_needed: bool) -> Place | None:
         """Make the ordinary replica of a whole version the file that later snapshots update.

@@ -20,8 +20,12 @@ if TYPE_CHECKING:  # these import numpy, which a node without replicas does not 
     from storage.segments.assembly import Assembly
 
 
-def _open(blobstore: BlobStore, digest: Digest) -> Blob | None:
-    return blobstore.open_blob(digest) or blobstore.root_peers.open_private(digest)
+def open_stored(blobstore: BlobStore, digest: Digest) -> Blob:
+    """Open a part or a version in this root. Raises FileGoneError."""
+    blob = blobstore.open_blob(digest) or blobstore.root_peers.open_private(digest)
+    if blob is None:
+        raise FileGoneError("this node does not have all content of the snapshot or version")
+    return blob
 
 
 @contextmanager
@@ -30,11 +34,7 @@ def assembled(blobstore: BlobStore, digests: Sequence[Digest], *, partial: bool 
     from storage.segments.assembly import Assembly
 
     with ExitStack() as stack:
-        blobs = []
-        for digest in digests:
-            if (blob := _open(blobstore, digest)) is None:
-                raise FileGoneError("this node does not have all parts of the snapshot")
-            blobs.append(stack.enter_context(closing(blob)))
+        blobs = [stack.enter_context(closing(open_stored(blobstore, digest))) for digest in digests]
         try:
             yield Assembly(blobs, partial=partial)
         except SegmentError:
@@ -53,10 +53,7 @@ def content_of(blobstore: BlobStore, records: Sequence[Record], *, partial: bool
         with assembled(blobstore, [record.digest for record in records], partial=partial) as assembly:
             yield assembly
         return
-    blob = _open(blobstore, records[-1].digest)
-    if blob is None:
-        raise FileGoneError("this node does not have the content of the version")
-    with closing(blob):
+    with closing(open_stored(blobstore, records[-1].digest)) as blob:
         yield WholePages(blob)
 
 

@@ -11,6 +11,7 @@ from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.base.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 from node.cli.options import command
+from protocol import shell
 from protocol.errors import Code
 
 
@@ -25,8 +26,9 @@ def undelete(pattern: str, only_list: bool, version: str, replace: bool, directo
     """List the trash, or restore artifacts from it.
 
     While there is space, the trash keeps superseded and expired versions for seven days. It keeps data that you
-    deleted for 24 hours. NAME is a name, a prefix or a glob (quote it). If
-    the name has a newer version, the restored one is stored beside it as NAME~restored-DIGEST.
+    deleted for 24 hours. NAME is a name, a prefix or a glob (quote it). A prefix undoes the last deletion below it,
+    and a glob restores every match. If the name has a newer version, the restored one is stored beside it as
+    NAME~restored-DIGEST. The command fails if it cannot restore one of the names.
     """
     if pattern and not only_list:
         try:
@@ -80,24 +82,31 @@ def _print_trash(rows: list[Fields]) -> None:
 
 
 def _restore(directory: Path, pattern: str, version: str, replace: bool, as_json: bool) -> None:
-    rows, not_asked = [], []
+    rows = []
+    result: Fields = {"not_asked": []}
     with Client(directory) as client:
         for row in client.rows("undelete", pattern=pattern, version=version, replace=replace):
             if row.get("result"):
-                not_asked = row["not_asked"]
+                result = row
                 continue
             rows.append(row)
             if not as_json:
                 print(plain(_outcome(row)), flush=True)
     if as_json:
         print_json(rows)
-    _print_not_asked(not_asked)
+    _print_not_asked(result["not_asked"])
+    if result.get("earlier"):
+        everything = shell.command("spore", "undelete", f"{pattern.removesuffix('/')}/*")
+        note = f"left {counted(result['earlier'], 'artifact')} from earlier deletions in the trash"
+        click.echo(plain(f"spore: {note}; `{everything}` restores all"), err=True)
     if failed := [row for row in rows if row["error"]]:
         raise CommandError(f"{counted(len(failed), 'artifact')} could not be restored", code=Code.UNAVAILABLE)
 
 
 def _outcome(row: Fields) -> str:
-    what = f"{row['name']} ({in_bytes(row['size'])}, version {short(row['digest'])})"
+    what = str(row["name"])
+    if row["digest"]:
+        what += f" ({in_bytes(row['size'])}, version {short(row['digest'])})"
     if row["error"]:
         return f"could not restore {what}: {row['error']}"
     if row["restored_as"] != row["name"]:

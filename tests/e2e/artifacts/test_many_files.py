@@ -22,7 +22,6 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, line
 from tests.support.clusters.guests import enrol, scope_of
 from tests.support.clusters.many_files import FILES, NAME, PATH, archive_of, hash_of, knows, saved
 from tests.support.disks.folders import read_folder, write_folder
-from tests.support.known_faults import known_fault
 from tests.support.lengths import scaled
 
 pytestmark = pytest.mark.processes
@@ -117,19 +116,25 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         no_faults(fleet)
 
 
-@pytest.mark.slow
-def test_undelete_offers_a_superseded_version(tmp_path: Path) -> None:
+def test_undelete_restores_a_superseded_version(tmp_path: Path) -> None:
     source = write_folder(tmp_path / "set", FILES)
     with running(HOSTS, {"kinds": {"checkpoint": {"versions": 1}}}) as fleet:
-        put(fleet, "a", source)
+        first = put(fleet, "a", source)["digest"]
+        first_hash = hash_of(source)
         shows(fleet, "b", source)
         (source / "new").write_bytes(b"second")
         second = put(fleet, "a", source)["digest"]
         shows(fleet, "b", source)
         fleet.until(lambda: versions(fleet, "b") == [second], "the first version is retired", GENEROUS_SECONDS)
-        offered = fleet.rows("b", "trash", pattern=NAME)[:-1]
-        with known_fault("No undelete for many files"):
-            assert offered
+        [offered] = fleet.until(lambda: fleet.rows("b", "trash", pattern=NAME)[:-1], "it is listed", GENEROUS_SECONDS)
+        assert (offered["digest"], offered["reason"], offered["folder"]) == (first, "superseded", True)
+        beside = fleet.rows("b", "undelete", pattern=NAME)[0]["restored_as"]
+        assert (archive_of(fleet, "b", beside), versions(fleet, "b")[0]) == (first_hash, second)
+        fleet.spore("b", "undelete", NAME, "--version", first, "--replace")
+        (source / "new").unlink()
+        shows(fleet, "abc", source)
+        knows(fleet, "a", first)
+        no_faults(fleet)
 
 
 @pytest.mark.ci

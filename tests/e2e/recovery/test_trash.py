@@ -7,6 +7,7 @@ import os
 import pty
 import sqlite3
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -16,9 +17,14 @@ import pytest
 
 import spore
 from node.cli.demo.local_fleet import LocalFleet
+from protocol.retention.undeletion import PAUSE_MS
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, written
+from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, PLAY, RECREATE, no_faults, shows
+from tests.support.components.live_files import dump_of, program
 
 pytestmark = pytest.mark.processes
+PAIR = {"a": {}, "b": {"role": "training"}}
+WANTED = {"kinds": {"game": {"roles": ["training"], "strategy": "hybrid"}}}
 
 
 @pytest.fixture(name="fleet", scope="module")
@@ -109,10 +115,69 @@ def test_rm_takes_globs_and_prefixes_and_undelete_works_at_once(fleet: LocalFlee
     assert [fleet.spore("a", "rm", "npz/run/a[1]", check=False).returncode for _ in range(2)] == [0, 1]
     assert printed(fleet, "a", "rm", "npz/run/")["removed"] == 2
     assert names(fleet, "npz/run*") == everything[3:]
-    assert len(fleet.rows("a", "undelete", pattern="npz/run/")) == 4
+    assert len(fleet.rows("a", "undelete", pattern="npz/run/*")) == 4
     assert names(fleet, "npz/run*") == everything
     stale = fleet.ask("a", "rm_listed", artifacts=[["npz/run/b", "00" * 32, False]])
     assert (stale["removed"], names(fleet, "npz/run*")) == (0, everything)
+
+
+@pytest.mark.ci
+def test_a_prefix_undoes_its_last_deletion_and_names_what_no_trash_has(fleet: LocalFleet) -> None:
+    contents = {name: os.urandom((200 + count) * 4096) for count, name in enumerate(("rotated", "lost", "kept"))}
+    rotated, lost, kept = (put(fleet, f"steps/{name}", content) for name, content in contents.items())
+    fleet.ask("a", "rm", name=rotated)
+    time.sleep(PAUSE_MS / 1000 + 0.1)
+    assert printed(fleet, "a", "rm", "npz/steps/")["removed"] == 2
+    for node in "abc":
+        in_trash(fleet, node, contents["lost"]).unlink()
+    done = fleet.spore("b", "undelete", "npz/steps/", "--json", check=False)
+    assert {row["name"]: bool(row["error"]) for row in json.loads(done.stdout)} == {kept: False, lost: True}
+    assert (done.returncode, "npz/steps/*" in done.stderr) == (1, True)
+    rows = fleet.rows("b", "undelete", pattern="npz/steps/*")[:-1]
+    assert {row["name"]: row["restored_as"] for row in rows} == {rotated: rotated, lost: ""}
+
+
+def test_a_holders_plain_files_replace_the_parts_that_have_left_the_trash() -> None:
+    with running(PAIR, WANTED, min_copies=1) as fleet:
+        replicas = fleet.nodes["b"].root / "peers/a/games"
+        with program(fleet.nodes["a"].root / PATH) as writer:
+            writer.path.parent.mkdir()
+            for statements in (f"{CREATE}; {FILL}", RECREATE):
+                writer.run(statements)
+                assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+                shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))
+            fleet.until(lambda: len([*replicas.glob("*.db")]) == 2, "b has the earlier rows", GENEROUS_SECONDS)
+            fleet.kill("a")
+
+        def dumps() -> dict[Path, str]:
+            return {path: dump_of(path) for path in replicas.glob("*.db")}
+
+        before = dumps()
+        fleet.spore("b", "rm", "game/*", "--yes")
+        fleet.until(lambda: not any(replicas.glob("*.db")), "the replicas are deleted", GENEROUS_SECONDS)
+        assert len(printed(fleet, "b", "undelete", "--list")) == 2
+        for part in fleet.nodes["b"].root.glob(".spore/trash/*-part-*"):
+            part.unlink()
+        assert [row["older"] for row in printed(fleet, "b", "undelete", "*")] == [False, False]
+        fleet.until(lambda: dumps() == before, "both databases are back", GENEROUS_SECONDS)
+
+
+def test_a_writer_continues_its_restored_database() -> None:
+    with (
+        running(PAIR, WANTED, min_copies=1) as fleet,
+        program(fleet.nodes["a"].root / PATH) as writer,
+    ):
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))
+        fleet.spore("b", "rm", NAME)
+        [restored] = printed(fleet, "b", "undelete", NAME)
+        durable(fleet, "a", NAME)
+        writer.run(PLAY)
+        shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))
+        assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+        assert (restored["restored_as"], names(fleet, "*")) == (NAME, [NAME])
+        no_faults(fleet)
 
 
 def test_expire_and_its_dry_run_keep_the_newest_checkpoint(fleet: LocalFleet) -> None:
@@ -174,3 +239,4 @@ def test_a_small_put_that_never_left_the_wal_can_be_restored(tmp_path: Path) -> 
         alone.until(lambda: not alone.ask("a", "status")["wal"]["entries"], "the log is empty", GENEROUS_SECONDS)
         assert "the trash of b was not searched: it is down" in alone.spore("a", "undelete", name).stderr
         assert got(alone, "a", name, tmp_path / "back").read_bytes() == b"small"
+        holds(alone, "a", "small", b"small")  # although it has no copies yet

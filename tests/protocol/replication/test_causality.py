@@ -12,7 +12,7 @@ from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of
 from protocol.replication.removals import standing
-from protocol.replication.undeletion import restored_record
+from protocol.retention.undeletion import restored_record
 from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Record, State
 from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, place, record
 

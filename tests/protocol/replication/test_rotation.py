@@ -13,7 +13,7 @@ from protocol.fleet import Host, Kind
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.messages import room_in, with_room
 from protocol.replication.lineage import Lineages
-from protocol.replication.undeletion import restored_record
+from protocol.retention.undeletion import restored_record
 from protocol.values import COPIES_ASKED, SPACE_MARK, Record, State
 from protocol.wire.codec import decode, encode
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage

@@ -200,6 +200,13 @@ def test_logs_and_pages_are_thinned_to_the_first_whole_snapshot_and_the_last(hol
     assert holder.trash_bytes() < 3 * SAVE // 10
 
 
+def test_the_last_whole_snapshot_stays_if_later_ones_were_never_sent(holder: Holder) -> None:
+    base = holder.part()
+    snapshots = [holder.snapshot(base, holder.part(SAVE // 10), here=count < 4, pages="sqlite") for count in range(6)]
+    holder.drop(list({record: None for snapshot in snapshots for record in snapshot}))
+    assert holder.restorable() == [snapshots[0], snapshots[3]]
+
+
 def test_merged_output_does_not_fill_the_trash(holder: Holder) -> None:
     holder.stream = output_stream("run", 0)
     meta: dict[str, Any] = dict(Facts("session", "attempt", 1, 1, 1, "0").meta())

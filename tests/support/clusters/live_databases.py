@@ -15,6 +15,9 @@ CREATE = "PRAGMA journal_mode=WAL; CREATE TABLE games(id INTEGER PRIMARY KEY, mo
 PLAY = "INSERT INTO games(moves) VALUES (randomblob(2000))"
 FILL = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 600) "
 FILL += "INSERT INTO games(moves) SELECT randomblob(2000) FROM n; PRAGMA wal_checkpoint"
+# In one transaction, because the snapshot before an empty state would be protected, and so would not expire.
+RECREATE = "BEGIN; DROP TABLE games; CREATE TABLE games(id INTEGER PRIMARY KEY, moves); "
+RECREATE += FILL.replace("; PRAGMA", "; COMMIT; PRAGMA")
 KINDS = {"kinds": {"game": {"rows": "games.id"}, "run": {"paths": ["runs/**"]}}}
 
 
