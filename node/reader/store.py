@@ -158,8 +158,8 @@ class Reader:
             files = {remote_name(each): each.digest for each in records if each.state is State.LIVE}
             self.add(root, records, files)
             if len(records) < len(parsed):  # a line that was only cut off is written again by the next backup
-                for path in sorted(_files_in(root) - files.keys()):
-                    self.troubles[root / path] = f"{FILE} has damaged lines, and none for this file"
+                for unlisted in sorted(_files_in(root) - files.keys()):
+                    self.troubles[root / unlisted] = f"{FILE} has damaged lines, and none for this file"
 
     def _read_part(self, path: Path) -> None:
         copies: Iterable[Copy] = ()

@@ -135,7 +135,7 @@ class DirectoryReplicas(Assembler):
         if kind is None or core.ctx.scope is not None or is_too_old(core.streams, index):
             return False
         is_ours = index.origin == core.ctx.node or not core.members.is_alive(index.origin)
-        return is_ours and self.held(index) and bool(kind.send_to or core.streams.has_backups())
+        return is_ours and self.held(index) is not None and bool(kind.send_to or core.streams.has_backups())
 
     async def report_deleted(self, streams: Iterable[str]) -> None:
         """Tell the core which of these replicas a user has deleted, and then forget their notes."""

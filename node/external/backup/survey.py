@@ -46,7 +46,7 @@ class BucketSurvey:
         self._storage = storage
         self._sending = sending
         self._found: list[Record] = []
-        self._records: dict[_Listed, Record | None] = {}  # of the objects that were read, by their entry in the listing
+        self._records: dict[_Listed, Record | None] = {}  # the result of reading each object
         self._pause_seconds = PAUSE_SECONDS
 
     def stranded(self) -> list[Record]:
