@@ -33,7 +33,7 @@ from node.external.bucket_jobs.job_watcher import existing_mounts
 from protocol import events as e
 from protocol import shell
 from protocol.errors import Code, Reason, code_in, reason_of
-from protocol.fleet import matches_any
+from protocol.fleet import Kind, matches_any
 from protocol.names import called, folder_name
 from protocol.replication.withholding import WITHHELD_MARK, own_copies
 from protocol.streams.durability import Demand
@@ -275,11 +275,20 @@ class SafetyHandler:
         watcher = self.agent.ingestor.watcher
         kind = self.agent.fleet.kind_of(name)
         path = self._path_of(name).rstrip("/")
-        if kind is not None and watcher is not None and {"", ".."}.isdisjoint(path.split("/")):
-            may_be_folder = kind.folders or kind.usual_folders  # the watcher may not have handled its events yet
-            if may_be_folder or watcher.watches(path, kind.name):
-                return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
+        if kind and watcher and (watcher.watches(path, kind.name) or self._may_be_users_folder(kind, name, path)):
+            late = await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
+            is_being_deleted = path in self.agent.ingestor.folders.remainders
+            return {} if is_being_deleted else late
         return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)
+
+    def _may_be_users_folder(self, kind: Kind, name: str, path: str) -> bool:
+        """Whether a name is that of a user's directory, or is unknown because its events have not been handled yet."""
+        manifest = self.agent.manifest
+        if not {"", ".."}.isdisjoint(path.split("/")):
+            return False
+        if place := manifest.place(f"{path}/"):
+            return not place.published
+        return bool(kind.folders or kind.usual_folders) and not manifest.versions(record_name(manifest, called(name)))
 
     def _path_of(self, name: str) -> str:
         """Return the path below the root at which this node's programs would write an artifact."""
