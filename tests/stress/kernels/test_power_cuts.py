@@ -20,6 +20,7 @@ PROGRAM = Path(careless_writer.__file__).read_text()
 LATEST = "latest.data"  # each version replaces the one before
 OWN_FILES = "$ROOT/games $ROOT/logs $ROOT/models $ROOT/shards"
 REPLICAS = "$ROOT/peers"
+TEMP_FILES = ".*.tmp"  # a cut can leave one, which `safe` would name as unprotected
 CUTS_PER_SEED = 5
 ROUNDS_PER_START = 10_000  # the numbers that each start of the program may use
 CATCH_UP_SECONDS = 90
@@ -50,7 +51,7 @@ def require_data(expected: Data, read: Callable[[], Data]) -> None:
 
 
 def start(writer: VirtualMachine, trainer: Machine) -> None:
-    start_cluster({trainer: "training", writer: "training"}, careless_writer.KINDS)
+    start_cluster({trainer: "training", writer: "training"}, careless_writer.KINDS, ignore_files=[TEMP_FILES])
     writer.sh("mkdir outputs && spore watch outputs --name outputs")
 
 
