@@ -79,7 +79,7 @@ def first_stamp(record: Record) -> Hlc | None:
     The field begins with its record's timestamp. It thus means nothing in the copy of a rollback or an undelete.
     """
     own, _, first = text_in(record.meta, FIRST_STAMP).partition("/")
-    return int(first) if first.isdecimal() and own == str(record.hlc) else None
+    return min(int(first), record.hlc) if first.isdecimal() and own == str(record.hlc) else None
 
 
 def age_ms(hlc: Hlc, now_ms: int) -> int:

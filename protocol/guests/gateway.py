@@ -32,6 +32,7 @@ from protocol.guests import records as stream_records
 from protocol.guests.custody import Custody, is_guarded
 from protocol.guests.quotas import Quotas
 from protocol.names import RESERVED_KIND, called, is_composite
+from protocol.replication.causality import is_shared
 from protocol.replication.removals import names_removed
 from protocol.run_states import SEAT
 from protocol.scope import FEATURE_FOLDERS, GUEST_ROLE, Access, GuestScope, guest_store, is_guest, owner_of, token_of
@@ -40,7 +41,21 @@ from protocol.streams.output import is_output
 from protocol.swim.claims import PAGE_CLAIMS_MAX, Claim, Claims
 from protocol.transfers.holders import holders
 from protocol.transfers.inbound import Inbound
-from protocol.values import NO_DIGEST, Digest, Hlc, Member, NodeId, OfferItem, Presence, Record, Rows, State, joined
+from protocol.values import (
+    NO_DIGEST,
+    SEEN,
+    Digest,
+    Hlc,
+    Member,
+    NodeId,
+    OfferItem,
+    Presence,
+    Record,
+    Rows,
+    State,
+    joined,
+    text_in,
+)
 from protocol.walks import PAGE, Walk, Walks
 
 OFFERS_MAX = 8  # open offers of one guest: twice what an agent opens, and an eighth of what a node accepts
@@ -252,6 +267,8 @@ class Gateway:
         kind = self.ctx.kind(record.name)
         if names_removed(record) and not (is_composite(record.name) or (kind and kind.namespace == "node")):
             return f"{access.node} is a guest and may not remove versions of {called(record.name)}"
+        if text_in(record.meta, SEEN) and not is_shared(self.ctx, record.name):
+            return f"{access.node} is a guest and may not replace other writers' versions of {called(record.name)}"
         if self._is_future(record.hlc):
             current = self.ctx.current(record.name)
             if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:

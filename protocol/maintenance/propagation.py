@@ -166,7 +166,7 @@ class Propagation:
             return False
         if removal.event.moved and self._awaits_new_name(removal, unsent_ms):
             return False
-        marks = [STREAMED_MARK] if is_rental else []  # peers then let the tombstone delete its writer's versions only
+        marks = [STREAMED_MARK] if is_rental else []  # peers then accept it if it names its writer's own version
         if removal.event.parents:
             marks.append((DELETED_PARENTS, removal.event.parents))
         self.names.delete(name, *marks)

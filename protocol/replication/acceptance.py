@@ -6,6 +6,7 @@ newer version: a file of unknown history becomes a version *below* all known one
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
@@ -56,6 +57,8 @@ from protocol.values import (
 )
 from protocol.wire.fields import NUMBER_MAX
 
+WITHDRAWN_MAX = 10_000  # paths whose last content is remembered; forgetting one costs a conflict copy
+
 
 class Acceptance:
     """Turns puts into records, and enqueues those for replication."""
@@ -82,6 +85,7 @@ class Acceptance:
         self.lineages = lineages
         self.reclaim_path: Callable[[Record], None] = lambda record: None  # fetches or publishes a version
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
+        self._withdrawn: OrderedDict[str, Digest] = OrderedDict()  # by path: the content that has last left it
 
     # --- puts ---
 
@@ -301,23 +305,22 @@ class Acceptance:
         """Whether a file's name was deleted after its last write."""
         return found_files.was_deleted(self.ctx, name, mtime_ns, self.lineages.earlier_run_ms)
 
-    def record_survivor(self, versions: list[Record], last_change: Record | None) -> bool:
-        """Record a name's misplaced last change again, or else an unsent found file that survives a tombstone.
+    def record_survivor(self, versions: list[Record], misplaced: list[Record]) -> bool:
+        """Record a name's misplaced changes again, or else an unsent found file that survives a tombstone.
 
         Returns whether there is such a record.
         """
         newest = versions[0]
         found = next(filter(self.backlog.is_unsent, found_files.survivors(self.ctx, versions)), None)
-        if (last_change or found) and self.ctx.current(newest.name) != newest:
+        if (misplaced or found) and self.ctx.current(newest.name) != newest:
             return True
-        if last_change is not None:
-            survivor = causality.recorded_above(last_change, newest)
+        if misplaced:
+            rows = Rows(causality.recorded_above(misplaced, newest))
         elif found is not None:
             hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=newest.hlc)
-            survivor = self.lineages.marked(replace(found, hlc=hlc), versions)
+            rows = Rows((self.lineages.marked(replace(found, hlc=hlc), versions),))
         else:
             return False
-        rows = Rows((survivor,))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows), lambda error: None)  # retention asks again
         return True
 
@@ -349,8 +352,8 @@ class Acceptance:
 
     def _put_version(self, put: Put, hlc: int, versions: list[Record]) -> None:
         modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
-        history = (*_new_file(put, versions), *causality.seen_by(self.ctx, put, versions))
-        meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified, *history)))
+        history = (*_new_file(put, versions), *causality.seen_by(self.ctx, put, versions, self._last_content(put)))
+        meta = causality.fitted(_within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified, *history))))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
         if not is_composite(put.name):
             record = with_save_time(self.ctx, record)
@@ -367,6 +370,14 @@ class Acceptance:
             lambda error: self._refuse(put.request, write_failure(f"{put.name} was not accepted", error)),
             Entry(record, put.source),
         )
+
+    def _last_content(self, put: Put) -> Digest | None:
+        """Return the content that an observed write has replaced. The agent may have withdrawn that file already."""
+        if put.place is None or not put.known:
+            return None
+        before = self.ctx.place(put.place.path)
+        withdrawn = self._withdrawn.pop(put.place.path, None)
+        return before.digest if before else withdrawn
 
     def _waited_for(self, put: Put) -> tuple[tuple[str, int], ...]:
         """Return the metadata that stops `keep` from evicting a version's copies, if its put waits for copies."""
@@ -613,6 +624,10 @@ class Acceptance:
         place = event.place
         if event.aside is not None and event.aside.path == place.path and self.ctx.place(place.path) != place:
             return  # other data was ingested at this path while it was being read
+        if not place.private:
+            self._withdrawn[place.path] = place.digest
+        if len(self._withdrawn) > WITHDRAWN_MAX:
+            self._withdrawn.popitem(last=False)
         aside = (event.aside,) if event.aside is not None else ()
         others = [*(p for p in self.ctx.places(place.digest) if p.path != place.path), *aside]
         held = self.ctx.is_listed(place.digest)

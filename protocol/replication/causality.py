@@ -12,17 +12,17 @@ other kinds, two unrelated runs may merely have used one name.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 
-from protocol.clock import AGAIN, HLC_MAX, SCANNED_MAX, first_stamp, modified_ns, saved_stamp
+from protocol.clock import AGAIN, FOLLOWED_MAX, SCANNED_MAX, first_stamp, modified_ns, saved_stamp
 from protocol.composites import Meta
 from protocol.context import Context
 from protocol.events import Put
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.removals import removed_of, standing
-from protocol.replication.user_files import was_rescued
 from protocol.values import (
     EXTENDS,
     FIRST_STAMP,
@@ -37,9 +37,13 @@ from protocol.values import (
     State,
     text_in,
 )
+from protocol.wire.fields import META_BYTES_MAX, META_ITEMS_MAX
 
 LISTED_MAX = 6  # entries of `SEEN` or `EXTENDS`; a version beyond them gets a conflict copy
 DIGEST_HEX = 16  # of each digest in `EXTENDS`
+ADDED_BYTES_MAX = 100  # of the fields that a repeated record gains
+SPARE_BYTES = 300  # for those, the lineage, and the original name in a conflict copy
+_ENTRY = re.compile(r"\b([0-9a-f]{16}):([0-9]{1,19})\b")
 SPREAD = 4_096  # timestamps from which a repeated record draws its own, so that two changes do not share a key
 
 # --- the last change of a name ---
@@ -50,37 +54,60 @@ def causal_order(record: Record) -> tuple[Hlc, NodeId, bool]:
     if record.state is not State.DELETED or record.deleted_version is None:
         return first_stamp(record) or record.hlc, record.origin, False
     stamp, origin = record.deleted_version
-    return first_stamp(record) or stamp, origin, True
+    return first_stamp(record) or min(stamp, record.hlc), origin, True
 
 
-def misplaced(records: Sequence[Record]) -> Record | None:
-    """Return a name's last change if another record has a later timestamp. A file that a scan found is no change."""
+def covers(tombstone: Record, version: Record) -> bool:
+    """Whether a version ranks below a tombstone in both orders."""
+    is_unseen_write = version.hlc >= SCANNED_MAX and causal_order(version) > causal_order(tombstone)
+    return tombstone.order > version.order and not is_unseen_write
+
+
+def misplaced(records: Sequence[Record]) -> list[Record]:
+    """Return the changes that rank above a name's newest record, oldest first. A found file is no change."""
     if len(records) < 2:
-        return None
+        return []
     newest = max(records, key=lambda record: record.order)
     is_plain_write = newest.state is State.LIVE and first_stamp(newest) is None
-    if is_plain_write or newest.hlc > HLC_MAX - 2 * AGAIN:
-        return None
+    if is_plain_write or newest.hlc > FOLLOWED_MAX:
+        return []
     removed = removed_of(records)
     changes = [record for record in records if record.hlc >= SCANNED_MAX and record not in removed]
-    last = max(changes, key=causal_order, default=newest)
-    return last if causal_order(last) > causal_order(newest) else None
+    later = {causal_order(change): change for change in changes if causal_order(change) > causal_order(newest)}
+    ranked = [later[rank] for rank in sorted(later)]
+    deletions = [index for index, change in enumerate(ranked) if change.state is State.DELETED]
+    return [change for change in ranked[max(deletions, default=0) :] if _has_room(change.meta, ADDED_BYTES_MAX)]
 
 
-def recorded_above(change: Record, newest: Record) -> Record:
-    """Return a change with a timestamp above the newest record's. All nodes derive the same one."""
-    offset = int.from_bytes(sha256(repr(causal_order(change)).encode()).digest()[:4]) % SPREAD
-    hlc = (newest.hlc | AGAIN) + 1 + offset
-    fields = [item for item in change.meta if item[0] not in (FIRST_STAMP, MODIFIED, SAVED)]
-    if change.state is State.LIVE:
-        fields += [(MODIFIED, modified_ns(change)), (SAVED, saved_stamp(change))]
-    stamp, _, _ = causal_order(change)
-    return replace(change, hlc=hlc, meta=tuple(sorted([*fields, (FIRST_STAMP, f"{hlc}/{stamp}")])))
+def recorded_above(changes: Sequence[Record], newest: Record) -> tuple[Record, ...]:
+    """Return changes with ascending timestamps above the newest record's. All nodes derive the same ones."""
+    hlc = newest.hlc
+    repeated = []
+    for change in changes:
+        rank = causal_order(change)
+        hlc = (hlc | AGAIN) + 1 + int.from_bytes(sha256(repr(rank).encode()).digest()[:4]) % SPREAD
+        fields = [item for item in change.meta if item[0] not in (FIRST_STAMP, MODIFIED, SAVED)]
+        fields.append((FIRST_STAMP, f"{hlc}/{rank[0]}"))
+        if change.state is State.LIVE:
+            fields += [(MODIFIED, modified_ns(change)), (SAVED, saved_stamp(change))]
+        repeated.append(replace(change, hlc=hlc, meta=tuple(sorted(fields, key=lambda item: item[0]))))
+    return tuple(repeated)
+
+
+def fitted(meta: Meta) -> Meta:
+    """Omit the fields that only avoid a conflict copy, if the large files of a directory leave too little room."""
+    return meta if _has_room(meta, SPARE_BYTES) else tuple(item for item in meta if item[0] not in (SEEN, EXTENDS))
+
+
+def _has_room(meta: Meta, added_bytes: int) -> bool:
+    """Whether peers would accept this metadata with three more fields."""
+    used_bytes = sum(len(f"{key}{value}".encode()) for key, value in meta)
+    return len(meta) + 3 <= META_ITEMS_MAX and used_bytes + added_bytes <= META_BYTES_MAX
 
 
 def inherited_by_tombstone(version: Record, hlc: Hlc) -> Meta:
     """Return the metadata that a tombstone with the timestamp `hlc` takes from the version that it names."""
-    fields = [item for item in version.meta if item[0] == SEEN]
+    fields = [*_seen_field(_seen(version))]
     if stamp := first_stamp(version):
         fields.append((FIRST_STAMP, f"{hlc}/{stamp}"))
     return tuple(fields)
@@ -91,9 +118,11 @@ def inherited_by_tombstone(version: Record, hlc: Hlc) -> Meta:
 
 def is_rewrite(ctx: Context, put: Put, current: Record) -> bool:
     """Whether a program has written the current content again. Only a new version can survive an unseen deletion."""
-    if not put.known or put.place is None or put.place.digest != current.digest or not _is_shared(ctx, put.name):
+    if not put.known or put.place is None or current.state is not State.LIVE or not is_shared(ctx, put.name):
         return False
-    return put.place.mtime_ns != modified_ns(current)  # a replica has its version's time
+    return put.place.digest == current.digest and put.place.mtime_ns != modified_ns(
+        current
+    )  # a replica has its version's time
 
 
 def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:
@@ -107,7 +136,8 @@ def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:
     return repeated
 
 
-def _is_shared(ctx: Context, name: str) -> bool:
+def is_shared(ctx: Context, name: str) -> bool:
+    """Whether a name's kind stands in for a shared directory, in which any writer may delete another's file."""
     kind = ctx.kind(name)
     return kind is not None and kind.delete == "propagate"
 
@@ -121,32 +151,31 @@ def has_seen(change: Record, version: Record) -> bool:
     return seen_hlc is not None and (first_stamp(version) or version.hlc) <= seen_hlc
 
 
-def seen_by(ctx: Context, put: Put, versions: Sequence[Record]) -> Meta:
-    """Return the metadata that lists the other writers' versions which a put succeeds. `versions` is newest first."""
+def seen_by(ctx: Context, put: Put, versions: Sequence[Record], overwritten: Digest | None) -> Meta:
+    """Return the metadata that lists the other writers' versions which a put succeeds. `versions` is newest first.
+
+    `overwritten` is the last content that the put's path had.
+    """
+    if not is_shared(ctx, put.name):
+        overwritten = None
+        if ctx.scope is not None:
+            return ()  # a member cannot check that a guest has only added files
     seen: dict[str, Hlc] = {}
     for version in standing(versions):
         is_extended = _prefix(version.digest) in text_in(put.meta, EXTENDS).split()
-        if not (is_extended or _was_overwritten(ctx, put, version)):
+        if not (is_extended or version.digest == overwritten):
             continue
         entries = _seen(version)
         if ctx.writer(version.origin) != ctx.writer(ctx.node):
             entries[_chain_of(version)] = first_stamp(version) or version.hlc
         for chain, hlc in entries.items():
             seen[chain] = max(hlc, seen.get(chain, 0))
+    return _seen_field(seen)
+
+
+def _seen_field(seen: dict[str, Hlc]) -> Meta:
     latest = sorted(seen.items(), key=lambda entry: entry[1], reverse=True)[:LISTED_MAX]
     return ((SEEN, " ".join(f"{chain}:{hlc}" for chain, hlc in latest)),) if latest else ()
-
-
-def _was_overwritten(ctx: Context, put: Put, version: Record) -> bool:
-    """Whether an observed write has replaced a version's file. The agent may have withdrawn that file already."""
-    if not put.known or put.place is None or not _is_shared(ctx, put.name):
-        return False
-    path = put.place.path
-    if before := ctx.place(path):
-        return before.digest == version.digest
-    was_stored = any(holding.store == ctx.store for holding in ctx.catalog.statements(version.digest))
-    places = ctx.places(version.digest)
-    return was_rescued([path], places) or (was_stored and not places)
 
 
 def _chain_of(version: Record) -> str:
@@ -155,8 +184,7 @@ def _chain_of(version: Record) -> str:
 
 
 def _seen(change: Record) -> dict[str, Hlc]:
-    entries = (entry.partition(":") for entry in text_in(change.meta, SEEN).split())
-    return {chain: int(hlc) for chain, _, hlc in entries if hlc.isdecimal()}
+    return {chain: int(hlc) for chain, hlc in _ENTRY.findall(text_in(change.meta, SEEN))}
 
 
 # --- directories that only gained files ---
@@ -166,7 +194,8 @@ def extension_of(versions: Sequence[Record]) -> Meta:
     """Return the metadata of a directory that has all files of these versions, unchanged."""
     prefixes = []
     for version in reversed(versions):
-        prefixes += [*text_in(version.meta, EXTENDS).split(), _prefix(version.digest)]
+        earlier = [prefix[:DIGEST_HEX] for prefix in text_in(version.meta, EXTENDS).split()]
+        prefixes += [*earlier, _prefix(version.digest)]
     oldest = list(dict.fromkeys(prefixes))[:LISTED_MAX]  # the first one is the trainer's own directory
     return ((EXTENDS, " ".join(oldest)),) if oldest else ()
 

@@ -51,7 +51,8 @@ def descends(newer: Record, version: Record) -> bool:
     """Whether the writer of `newer` knew `version` or a successor of it. Both must have the same writer name."""
     if not _is_same_chain(newer, version):
         return False
-    return not any(after < version.hlc < before for after, before in _unseen(newer))
+    written_hlc = first_stamp(version) or version.hlc
+    return not any(after < written_hlc < before for after, before in _unseen(newer))
 
 
 def _is_same_chain(newer: Record, version: Record) -> bool:

@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 from protocol.catalog import SHARERS_MAX
-from protocol.clock import stamp_ms
+from protocol.clock import first_stamp, stamp_ms
 from protocol.context import Context
 from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
@@ -48,6 +48,7 @@ from protocol.replication.conflicts import (
 from protocol.replication.deletion import Deletions
 from protocol.replication.expiry import Expiry
 from protocol.replication.found_files import recorded_above
+from protocol.replication.lineage import states_of
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of, standing
 from protocol.replication.retirements import Retirements, is_held_version
@@ -86,7 +87,7 @@ class Retention:
         self._name_held = name_held
         self.review_paths: Callable[[str], None] = lambda name: None  # see `ReplicaPaths.review`
         self.keeps_path: Callable[[Record, Record], bool] = lambda version, newest: False  # likewise
-        self.record_survivor: Callable[[list[Record], Record | None], bool] = lambda *_: False  # see `Acceptance`
+        self.record_survivor: Callable[[list[Record], list[Record]], bool] = lambda *_: False  # see `Acceptance`
         self.capabilities = Capabilities(ctx, members)
         self.conflict_copies = ConflictCopies(ctx, members, announce)
         self.withdrawals = Withdrawals(ctx, members)
@@ -202,13 +203,19 @@ class Retention:
             self._drop(drops, versions)
         return has_conflict_copies and not self._may_drop_later(name, len(versions) - len(drops))
 
-    def _misplaced(self, versions: list[Record]) -> Record | None:
-        """Return a name's last change if this node must record it again. A guest may record only its own changes."""
-        change = causality.misplaced(versions)
-        if change is None or (self.ctx.scope is not None and change.origin != self.ctx.node):
-            return None
-        is_gone = change.state is State.LIVE and (self._is_dropped_regardless(change) or self._lost_among([change]))
-        return None if is_gone else change
+    def _misplaced(self, versions: list[Record]) -> list[Record]:
+        """Return the changes that this node must record again. A guest may do that only if all are its own."""
+        changes = [change for change in causality.misplaced(versions) if not self._is_obsolete(change)]
+        may_record = self.ctx.scope is None or all(change.origin == self.ctx.node for change in changes)
+        return changes if may_record else []
+
+    def _is_obsolete(self, change: Record) -> bool:
+        """Whether a version has expired, is lost, or would outrank a later snapshot if it were recorded again."""
+        if change.state is not State.LIVE:
+            return False
+        snapshots = (state for state in states_of(self.ctx, change.name) if is_composite(state.name))
+        has_later_snapshot = any(snapshot.hlc > (first_stamp(change) or change.hlc) for snapshot in snapshots)
+        return has_later_snapshot or self._is_dropped_regardless(change) or bool(self._lost_among([change]))
 
     def _awaits_replacement(self, version: Record, versions: list[Record]) -> bool:
         """Whether dropping a version now would empty a path that programs read, before its successor has arrived."""
@@ -262,7 +269,7 @@ class Retention:
         return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
 
     def _to_drop(self, versions: list[Record]) -> list[Record]:
-        """Return the versions that any of the rules drops. None is dropped while the last change is misplaced."""
+        """Return the versions that any of the rules drops. None is dropped while a change is misplaced."""
         if self._misplaced(versions):
             return []
         removed = removed_of(versions)

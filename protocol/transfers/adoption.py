@@ -20,6 +20,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import called, is_composite
 from protocol.replication.acceptance import Acceptance, write_failure
+from protocol.replication.causality import covers
 from protocol.replication.conflicts import is_void, lacking
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.retention import TOMBSTONE_MS
@@ -150,13 +151,13 @@ class Adoption:
         newer = [v for v in self.ctx.versions(version.name) if v.order > version.order]
         if kind is None or version.kind == RESERVED_KIND:
             return Reason(Code.UNKNOWN_KIND, f"the hosts file of this node has no kind {version.kind}")
-        if any(v.state is State.DELETED for v in newer) or is_void(self.ctx, version):
+        if any(v.state is State.DELETED and covers(v, version) for v in newer) or is_void(self.ctx, version):
             return Reason(Code.DELETED, f"{version.name} was deleted since this version was written")
         if self.retirements.covers(version):
             return Reason(Code.SUPERSEDED, f"this snapshot of {called(version.name)} is no longer kept")
         if self.acceptance.series.expired(version):
             return Reason(Code.DELETED, f"{version.name} is older than expire_after of its kind")
-        if len(newer) >= kind.versions and self._is_there(newer[0]):
+        if len(newer) >= kind.versions and newer[0].state is State.LIVE and self._is_there(newer[0]):
             return Reason(Code.SUPERSEDED, f"{version.name} has newer versions")
         return NO_REASON
 

@@ -8,13 +8,16 @@ import pytest
 
 from protocol import events as e
 from protocol.clock import first_stamp
+from protocol.effects import PrivateCopy
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
-from protocol.replication.causality import extension_of
+from protocol.replication.causality import extension_of, is_rewrite
 from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
-from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Record, State
-from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, place, record
+from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, SEEN, Record, State
+from protocol.wire.fields import as_meta
+from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, place, private, record
+from tests.support.core.guests import sized, verdict, visit
 
 KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="propagate", versions=2))
 NAME = "shared/x"
@@ -94,6 +97,34 @@ def test_a_survivor_does_not_outrank_a_later_write_that_arrives_after_it() -> No
     assert contents(alpha)[0] == digest(3)
 
 
+def test_the_durable_version_before_an_unsent_survivor_stays() -> None:
+    alpha = ready().has(OLD, NEW, record(NAME, 3, "gamma", NOW - 2_000), holding("beta", 2), holding("gamma", 3))
+    hears(alpha, tombstone(OLD, NOW - 1_000))
+    assert contents(alpha) == [digest(3), NEW.digest]
+
+
+@pytest.mark.parametrize("meta", [tuple((f"k{n}", n) for n in range(32)), (("k", 1), ("k", "x")), (("k", "x" * 2040),)])
+def test_a_peers_odd_metadata_never_makes_a_record_that_others_refuse(meta) -> None:
+    alpha = ready().has(holding("gamma", 2))
+    for each in hears(alpha, replace(NEW, meta=meta), tombstone(OLD, NOW - 1_000)):
+        assert as_meta([list(item) for item in each.meta]) == each.meta
+
+
+def test_a_late_copy_of_an_open_log_is_no_rewrite_of_its_tombstone() -> None:
+    alpha = ready()
+    put = replace(alpha.put(NAME, 1), place=place("x", 1).left_alone())
+    assert not is_rewrite(alpha.core.ctx, put, tombstone(OLD, NOW))
+
+
+def test_an_unseen_rewrite_can_be_adopted_from_a_dead_machine() -> None:
+    alpha = ready()
+    hears(alpha, tombstone(OLD, NOW - 1_000))
+    rerun = record(NAME, 1, "beta", NOW - 2_000)
+    alpha.done(e.Adopt(1, rerun, PrivateCopy(private(1))))
+    hears(alpha, OLD)
+    assert contents(alpha) == [rerun.digest]
+
+
 def test_a_survivor_can_be_deleted_and_restored() -> None:
     alpha = ready().has(holding("gamma", 2))
     survivor = hears(alpha, NEW, tombstone(OLD, NOW - 1_000))[0]
@@ -170,3 +201,17 @@ def test_a_file_that_several_hosts_have_found_counts_as_a_replica(role: str, spr
     alpha.done(e.Vacated("x", NOW))
     alpha.tick()
     assert (contents(alpha) == []) is spreads
+
+
+def test_a_guest_cannot_claim_to_succeed_a_members_version() -> None:
+    alpha = Bench().boot().connect("beta")
+    visit(alpha, "gpu1")
+    claim = replace(sized(1, "gpu1", 1_000), meta=((SEEN, f"{'0' * 16}:1"),))
+    assert "may not replace" in verdict(alpha, claim)
+
+
+def test_a_directory_with_many_large_files_still_fits_the_wire() -> None:
+    alpha = ready().has(OLD, holding("alpha", 1), places=[place("x", 1)])
+    extended = extension_of([record(NAME, number) for number in range(1, 7)])
+    version = alpha.accepted(NAME, 9, meta=(("parts", "x" * 1_900), *extended))
+    assert as_meta([list(item) for item in version.meta]) == version.meta
