@@ -120,9 +120,8 @@ def is_rewrite(ctx: Context, put: Put, current: Record) -> bool:
     """Whether a program has written the current content again. Only a new version can survive an unseen deletion."""
     if not put.known or put.place is None or current.state is not State.LIVE or not is_shared(ctx, put.name):
         return False
-    return put.place.digest == current.digest and put.place.mtime_ns != modified_ns(
-        current
-    )  # a replica has its version's time
+    is_written = put.place.mtime_ns != modified_ns(current)  # a replica has its version's time
+    return is_written and put.place.digest == current.digest
 
 
 def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:

@@ -20,7 +20,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "makes no version for a rewrite with equal bytes",
         CAUSALITY,
-        "    return put.place.digest == current.digest and put.place.mtime_ns != modified_ns(current)",
+        "    return is_written and put.place.digest == current.digest",
         "    return False",
         CAUSALITY_TESTS,
     ),

@@ -51,7 +51,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "drops database contents that a machine restored from an image never saw",
         "protocol/replication/lineage.py",
-        "    return not any(after < version.hlc < before for after, before in _unseen(newer))",
+        "    return not any(after < written_hlc < before for after, before in _unseen(newer))",
         "    return True",
         "-x tests/protocol/replication/test_replaced_machines.py",
     ),

@@ -19,7 +19,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
         SPOT,
         "adopts versions that newer ones have superseded",
         "protocol/transfers/adoption.py",
-        "        if len(newer) >= kind.versions and self._is_there(newer[0]):",
+        "        if len(newer) >= kind.versions and newer[0].state is State.LIVE and self._is_there(newer[0]):",
         "        if False:",
         "-x tests/protocol/transfers/test_adopting.py",
     ),
