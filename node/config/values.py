@@ -39,6 +39,7 @@ RATE_UNITS: Mapping[str, float] = {
     "B/s": 1, "kB/s": 10**3, "KB/s": 10**3, "MB/s": 10**6, "GB/s": 10**9,
     "KiB/s": 1 << 10, "MiB/s": 1 << 20, "GiB/s": 1 << 30,
 }  # fmt: skip
+UNIT_NAMES = {"s": "s (seconds)", "m": "m (minutes)", "h": "h (hours)", "d": "d (days)", "B": "B (bytes)"}
 SIZE_BYTES_MAX = 1 << 60  # an exbibyte: above any disk, and small enough for exact counts
 RATE_BYTES_MIN, RATE_BYTES_MAX = 1000, 10**12  # the slowest useful rate, and more than any link
 
@@ -49,11 +50,11 @@ def read_quantity(text: str, units: Mapping[str, float], example: str) -> float:
     if match is None:
         raise BadValueError(f"{shown(text)} is not a number with a unit", f"Write it like {example}.")
     number, unit = match.groups()
-    if unit not in units:
-        folded = {known.lower(): known for known in reversed(list(units)) if known}  # the first spelling wins
-        close = folded.get(unit.lower())
-        hint = f"Did you mean {close}?" if close else did_you_mean(unit, folded, f"Write it like {example}.")
-        raise BadValueError(f"{shown(unit)} is not a known unit" if unit else "the unit is missing", hint)
+    if not unit and unit not in units:
+        raise BadValueError("the unit is missing", f"Write it like {example}.")
+    if unit not in units:  # a similar spelling means another quantity, as `mo` and `m`, or `Mb/s` and `MB/s` do
+        choices = ", ".join(UNIT_NAMES.get(known, known) for known in units if known)
+        raise BadValueError(f"{shown(unit)} is not a known unit", f"Use one of these: {choices}.")
     return float(number) * units[unit]
 
 

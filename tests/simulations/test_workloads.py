@@ -184,7 +184,7 @@ def test_a_missing_delivery_without_an_obstacle_is_a_violation(tmp_path: Path, m
         ("--write selfplay:game:1:1", "role=NAME"),
         ("--write p:games:1:1", "there is no kind"),
         ("--write p:model:1:1", "`publishers`"),
-        ("--write p:game:1kb:1", "Did you mean kB?"),
+        ("--write p:game:1kb:1", "Use one of these: B"),
         ("--write p:game:1:0", "out of range"),
         ("--write p:game:1:1:files=1MB", "database"),
         ("--write p:game:1:1 --operations 3", "omit --operations"),
