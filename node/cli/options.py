@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -83,6 +84,17 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click
 
 
 SECONDS = Seconds()
+
+
+def may_prompt() -> bool:
+    """Whether a user can answer a question. stdin and stderr must be terminals: a captured stderr hides the prompt."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+
+
+def is_confirmed(question: str) -> bool:
+    """Ask a question whose default answer is no."""
+    click.echo(question, err=True, nl=False)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 class Subcommand(click.Command):

@@ -13,7 +13,6 @@ from itertools import islice, takewhile
 
 from protocol.clock import stamp_ms
 from protocol.events import Declare
-from protocol.fleet import Kind
 from protocol.placement.lanes import in_filter
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
@@ -165,10 +164,10 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[tuple[Save, st
         else:
             is_surplus = has_successor and kind is not None and versions[save.name] >= kind.versions
         why = NO_RULE if is_surplus else ""
-        age_ms = view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
+        age_ms = _age_ms(view, save)
         if has_successor and age_ms > GRACE_MS and _was_never_finished(view, save):
             why = "it has been incomplete for a day"
-        if has_successor and _has_expired(view, kind, age_ms):
+        if has_successor and is_too_old(view, save) and view.members.policies_agree():
             why = "it is older than expire_after"
         is_wanted = save.is_whole and not versions[save.name] and _is_wanted(view, save, on_disk)
         is_unranked = age_ms <= LATE_SHARE_MS and _lacks_generation(save, saves)
@@ -183,10 +182,16 @@ def _was_never_finished(view: StreamView, save: Save) -> bool:
     return not (save.is_announced or view.has_backups()) and view.is_up_to_date()
 
 
-def _has_expired(view: StreamView, kind: Kind | None, age_ms: int) -> bool:
+def _age_ms(view: StreamView, save: Save) -> int:
+    return view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
+
+
+def is_too_old(view: StreamView, save: Save) -> bool:
+    """Whether a save is older than its kind's `expire_after`."""
+    kind = view.ctx.kind(save.name)
     if kind is None or kind.expire_after_seconds is None:
         return False
-    return age_ms > kind.expire_after_seconds * 1000 and view.members.policies_agree()
+    return _age_ms(view, save) > kind.expire_after_seconds * 1000
 
 
 def _is_wanted(view: StreamView, save: Save, on_disk: str) -> bool:

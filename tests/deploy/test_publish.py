@@ -41,11 +41,44 @@ def hosts_file(fleet: LocalFleet, node: str = "a") -> str:
 def test_only_site_replaces_a_change_made_on_the_cluster_and_says_so(fleet: LocalFleet) -> None:
     inventory = hosts_file(fleet)
     publish(fleet, inventory)
-    assert publish(fleet, inventory) == {"changed": False, "warnings": []}
+    assert publish(fleet, inventory) == {"changed": False, "warnings": [], "effects": []}
     spore("config", "set", "kinds.game.expire_after", "14d", "--dir", fleet.folder / "a")
     assert not publish(fleet, inventory, keep_settings=True)["changed"]
     assert "expire_after 14d" in publish(fleet, inventory)["warnings"][0]
     assert hosts_file(fleet) == inventory
+
+
+def playbook_output(fleet: LocalFleet, text: str, *options: str) -> str:
+    """Run the role's tasks that publish a hosts file."""
+    (fleet.folder / "inventory.yaml").write_text(text)
+    variables = {
+        "ansible_python_interpreter": sys.executable,
+        "ansible_remote_tmp": str(fleet.folder / "remote"),
+        "spore_node": "a",
+        "spore_issuers": ["a"],
+        "spore_hosts_path": str(fleet.folder / "inventory.yaml"),
+        "spore_agent_prefix": str(fleet.folder),
+        "spore_agent_dir": str(fleet.folder / "a"),
+    }
+    task = {"include_role": {"name": str(SCRIPT.parents[1]), "tasks_from": "publish"}}
+    book = [{"hosts": "all", "connection": "local", "gather_facts": False, "tasks": [task]}]
+    (fleet.folder / "play.yml").write_text(json.dumps(book))
+    program = Path(sys.executable).with_name("ansible-playbook")
+    command = [program, "-i", "a,", "play.yml", "-e", json.dumps(variables), *options]
+    return subprocess.check_output(command, cwd=fleet.folder, input="", text=True)
+
+
+def test_the_playbook_counts_stranded_files_also_in_check_mode(fleet: LocalFleet) -> None:
+    written(fleet, "a", "training/set.npz", b"rows")
+    fleet.until(lambda: fleet.where("a", "npz/training/set.npz"), "the file is stored", GENEROUS_SECONDS)
+    before = hosts_file(fleet)
+    narrowed = with_value(before, ("kinds", "npz", "paths"), "[training/new/*.npz]")
+    warning = "WARNING: kind npz: its paths or names change, which strands 1 existing file"
+    assert warning in playbook_output(fleet, narrowed, "--check")
+    assert hosts_file(fleet) == before
+    assert warning in playbook_output(fleet, narrowed)
+    assert hosts_file(fleet) == narrowed
+    assert publish(fleet, before)["effects"] == []
 
 
 def test_a_guest_gets_the_file_and_keeps_its_root(fleet: LocalFleet, tmp_path: Path) -> None:

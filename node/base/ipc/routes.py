@@ -943,6 +943,14 @@ ROUTES: Mapping[str, Route] = {
     ),
     # Lists the published versions.
     "config_history": Route("config", {}),
+    # Counts the existing files that a hosts file would delete or strand.
+    "config_effects": Route(
+        "config",
+        {
+            "packed": _TEXT,  # as for `config_apply`
+        },
+        reads=ANY_NAME,
+    ),
     # Validates, signs and publishes a hosts file.
     "config_apply": Route(
         "config",

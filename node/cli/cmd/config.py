@@ -1,6 +1,7 @@
 """`spore config`: show and change the hosts file of the whole cluster."""
 
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,7 @@ import click
 
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.base.render.text import counted, moment, plain, print_json, print_json_rows, print_table
-from node.cli.options import SECONDS, ask, command
+from node.cli.options import SECONDS, ask, command, is_confirmed, may_prompt
 from protocol import shell
 from protocol.errors import Code
 
@@ -44,12 +45,17 @@ WAIT_SECONDS = 10.0  # gossip takes a second; the rest allows for a node that is
 @click.argument("words", metavar="[ARGUMENT]...", nargs=-1)
 @click.option("--wait", metavar="S", type=SECONDS, default=WAIT_SECONDS, help="Wait for the live nodes (default: 10s).")
 @click.option("--note", metavar="TEXT", help="The reason for a change, for the history.")
-def config(action: str, words: tuple[str, ...], wait: float, note: str | None, directory: Path, as_json: bool) -> int:
+@click.option("--yes", "-y", is_flag=True, help="Do not ask before a change that deletes or strands files.")
+def config(
+    action: str, words: tuple[str, ...], wait: float, note: str | None, yes: bool, directory: Path, as_json: bool
+) -> int:
     """Show or change the configuration of all nodes.
 
     On an issuer, `edit`, `set KEY VALUE`, `unset KEY`, `apply [FILE]` and `rollback [VERSION]` validate and sign a new
     hosts file, which spreads to every node. They exit 1 if a live node does not have it in time. `show [VERSION]`,
     `get KEY`, `diff [FILE|VERSION]` and `history` work on any node. `get` exits 1 if the file does not set the key.
+    A change that deletes or strands existing files first prints their number, and asks on a terminal. `diff FILE`
+    prints that number too.
     """
     expected = ACTIONS[action].split()
     if not sum(not word.startswith("[") for word in expected) <= len(words) <= len(expected):
@@ -62,13 +68,24 @@ def config(action: str, words: tuple[str, ...], wait: float, note: str | None, d
         return _print_text(ask(directory, "config", version=first or ""), first is not None, as_json)
     from node.commands.workflows.configuration import ConfigCommands
 
-    commands = ConfigCommands(directory, wait, note)
+    commands = ConfigCommands(directory, wait, note, partial(_confirm, asks=not yes and may_prompt()))
     if action == "get":
         return _print_value(words[0], commands.get(words[0]), as_json)
     if action == "diff":
-        return _print_diff(commands.diff(first), as_json)
+        return _print_diff(*commands.diff(first), as_json)
     facts = getattr(commands, action)(*(words or [None] * len(expected)))
     return _print_change(facts, wait > 0, as_json)
+
+
+def _warn(effects: list[dict[str, Any]]) -> None:
+    for effect in effects:
+        print(f"warning: {plain(effect['message'])}", file=sys.stderr)
+
+
+def _confirm(effects: list[dict[str, Any]], asks: bool) -> None:
+    _warn(effects)
+    if asks and not is_confirmed("Publish this change? [y/N] "):
+        raise CommandError("nothing was changed", code=Code.CANCELLED)
 
 
 def _print_text(facts: dict[str, Any], published: bool, as_json: bool) -> int:
@@ -87,11 +104,12 @@ def _print_value(key: str, value: str, as_json: bool) -> int:
     return 0
 
 
-def _print_diff(lines: list[str], as_json: bool) -> int:
+def _print_diff(lines: list[str], effects: list[dict[str, Any]], as_json: bool) -> int:
     if as_json:
-        print_json({"differs": bool(lines), "diff": lines})
+        print_json({"differs": bool(lines), "diff": lines, "effects": effects})
     elif lines:
         print(*lines, sep="\n")
+    _warn(effects)
     return 0
 
 

@@ -13,7 +13,7 @@ import click
 
 from node.base.ipc.address import LINE_BYTES_MAX
 from node.base.ipc.client import Client
-from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.commands.workflows.errors import usage_errors
 from node.config import FILE_BYTES_MAX, HOSTS_FILE_NAME, ConfigError, inspect_fleet, parse_fleet
 from node.config.editing import EditError, keys_of, value_at, with_value, without_value
@@ -28,9 +28,19 @@ NOTE_CHARACTERS_MAX = 200
 
 
 class ConfigCommands:
-    """The changes of `spore config`. Each returns the response to `config_apply`, or raises CommandError."""
+    """The changes of `spore config`. Each returns the response to `config_apply`, or raises CommandError.
 
-    def __init__(self, directory: Path, wait_seconds: float, note: str | None) -> None:
+    Before a change that deletes or strands files, `confirm` gets its effects. It raises CommandError to cancel.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        wait_seconds: float,
+        note: str | None,
+        confirm: Callable[[list[Facts]], None] = lambda effects: None,
+    ) -> None:
+        self._confirm = confirm
         self._directory = directory
         self._wait_seconds = wait_seconds
         self._note = note
@@ -110,21 +120,41 @@ class ConfigCommands:
             attempts += 1
 
     def _submit(self, text: str, base: str, note: str) -> Facts:
-        packed = pack(text.encode(errors="surrogateescape"))
+        packed = _packed(text)
         if len(packed) > PACKED_CHARACTERS_MAX:
             message = "the hosts file is too large to publish; shorten it, or copy it to the nodes with Ansible"
             raise CommandError(message, EXIT_USAGE, code=Code.LIMIT_EXCEEDED)
+        effects = [] if self.read()["read_only"] else self._effects(packed)  # the agent refuses that change
+        if effects:
+            self._confirm(effects)
         said = (self._note or note).encode(errors="replace").decode()[:NOTE_CHARACTERS_MAX]
         with Client(self._directory) as client:
             facts: Facts = client.ask(
                 "config_apply", packed=packed, base=base, note=said, timeout_seconds=self._wait_seconds
             )
-        return facts
+        return facts | {"effects": effects}
 
-    def diff(self, other: str | None) -> list[str]:
-        """Return the changes of a file, of a published version, or of this node's file, as a unified diff."""
-        if other is not None and (other == "-" or os.path.exists(other) or not other.isalnum()):
-            return _unified(self.read()["text"], read_text(other), HOSTS_FILE_NAME, other)
+    def _effects(self, packed: str) -> list[Facts]:
+        """Return the existing files that a hosts file would delete or strand. An older agent cannot count them."""
+        try:
+            with Client(self._directory) as client:
+                effects: list[Facts] = client.ask("config_effects", packed=packed)
+        except AgentResponseError as error:
+            if error.code is not Code.UNSUPPORTED_REQUEST:
+                raise
+            return []
+        return effects
+
+    def diff(self, other: str | None) -> tuple[list[str], list[Facts]]:
+        """Return the changes of a file, of a published version, or of this node's file, and a file's effects."""
+        if other is None or (other != "-" and other.isalnum() and not os.path.exists(other)):
+            return self._diff_of_version(other), []
+        text = read_text(other)
+        packed = _packed(text)
+        effects = self._effects(packed) if len(packed) <= PACKED_CHARACTERS_MAX else []
+        return _unified(self.read()["text"], text, HOSTS_FILE_NAME, other), effects
+
+    def _diff_of_version(self, other: str | None) -> list[str]:
         facts = self.read(other or "")
         if (published := facts["published"]) is None:
             return []
@@ -132,6 +162,10 @@ class ConfigCommands:
         if other is None:
             return _unified(published["text"], facts["text"], name, HOSTS_FILE_NAME)
         return _unified(published["parent_text"] or "", published["text"], "its parent", name)
+
+
+def _packed(text: str) -> str:
+    return pack(text.encode(errors="surrogateescape"))
 
 
 def read_text(file: str) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
+from node.agent.api.config_effects import effects_of
 from node.agent.enrollment.configuration import text_digest, why_not_issuer
 from node.agent.enrollment.installed_config import read_hosts_file
 from node.base.ipc.errors import EXIT_USAGE, ApiError
@@ -17,7 +18,7 @@ from protocol.errors import Code
 from protocol.gossip.config_history import ConfigVersion
 
 if TYPE_CHECKING:
-    from node.base.ipc.json_types.nodes import ConfigChange, ConfigRow, ConfigSpread, ConfigText
+    from node.base.ipc.json_types.nodes import ConfigChange, ConfigEffect, ConfigRow, ConfigSpread, ConfigText
 
 POLL_SECONDS = 0.05  # between checks whether every live node has a new version
 
@@ -50,12 +51,14 @@ class ConfigHandler:
     async def config_history(self) -> list[ConfigRow]:
         return [self._row(version) for version in self.agent.enrollment.configuration.history.versions]
 
+    async def config_effects(self, packed: str) -> list[ConfigEffect]:
+        """Count the files that a hosts file would delete or strand. An invalid one cannot be published, so has none."""
+        inspection = await asyncio.to_thread(inspect_fleet, _unpacked(packed))
+        return await effects_of(self.agent, inspection.fleet) if inspection.fleet else []
+
     async def config_apply(self, packed: str, base: str, note: str, timeout_seconds: float) -> ConfigChange:
         """Publish a hosts file, if this node's file still has the digest `base`, and wait for the live nodes."""
-        try:
-            text = unpack(packed).decode("utf-8-sig")
-        except ValueError as error:
-            raise ApiError(f"the hosts file cannot be read: {error}; save it as UTF-8", EXIT_USAGE) from error
+        text = _unpacked(packed)
 
         def replaced(before: str) -> str:
             if base not in ("", text_digest(before)):
@@ -106,3 +109,10 @@ class ConfigHandler:
             "note": version.note or f"the hosts file of {version.issuer}",
             "state": state,
         }
+
+
+def _unpacked(packed: str) -> str:
+    try:
+        return unpack(packed).decode("utf-8-sig")
+    except ValueError as error:
+        raise ApiError(f"the hosts file cannot be read: {error}; save it as UTF-8", EXIT_USAGE) from error

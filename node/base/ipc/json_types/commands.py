@@ -3,7 +3,7 @@
 from typing import NotRequired, TypedDict
 
 from node.base.ipc.json_types.artifacts import CheaperNode
-from node.base.ipc.json_types.nodes import ProblemRow, TargetRow
+from node.base.ipc.json_types.nodes import ConfigEffect, ProblemRow, TargetRow
 from node.base.ipc.json_types.runs import PathReason, SnapshotName
 
 
@@ -15,6 +15,7 @@ class ConfigValue(TypedDict):
 class ConfigDiff(TypedDict):
     differs: bool
     diff: list[str]  # lines
+    effects: list[ConfigEffect]  # on existing files, if FILE were published
 
 
 class NewIssuer(TypedDict):

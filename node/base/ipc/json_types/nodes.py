@@ -394,8 +394,17 @@ class ConfigSpread(TypedDict):
     down: list[str]
 
 
+class ConfigEffect(TypedDict):
+    kind: str
+    effect: str  # `deleted` by `expire_after`, or `stranded` under a name that their paths no longer have
+    artifacts: int
+    bytes: int
+    message: str
+
+
 class ConfigChange(ConfigRow, ConfigSpread):
     changed: bool  # an `edit` that changes nothing prints only this field
     lost: str  # a message if a concurrent change has won, or empty
     warnings: list[str]
     not_applied: list[str]
+    effects: NotRequired[list[ConfigEffect]]  # on existing files; the command adds this field

@@ -23,13 +23,15 @@ def config(request, *words, content=b""):
 
 
 def publish(request, content):
-    """Return whether a new version was published, and the warnings for the operator."""
+    """Return whether a new version was published, the warnings, and those about deleted or stranded files."""
     before = config(request, "show")
     is_new = before["text"] != content.decode("utf-8-sig")
     if is_new and request["keep_settings"]:
         return {"changed": False, "warnings": ["The inventory's hosts file is not in force; site.yml installs it."]}
+    if request.get("check_mode"):
+        return {"changed": False, "warnings": [], "effects": effects(config(request, "diff", "-", content=content))}
     result = config(request, "apply", "-", "--note", NOTE, content=content)
-    warnings = []
+    warnings = effects(result)
     replaced = before["published"]
     if is_new and replaced and replaced["note"] != NOTE:
         warnings.append(
@@ -39,7 +41,12 @@ def publish(request, content):
     behind = sorted(set(result["waiting"]) - set(request["managed"]))
     if behind:
         warnings.append(f"The hosts file is not in force on {', '.join(behind)}; `spore status` there says why.")
-    return {"changed": result["changed"], "warnings": warnings}
+    return {"changed": result["changed"], "warnings": warnings, "effects": effects(result)}
+
+
+def effects(result):
+    """Return the messages about existing files. An older release has none."""
+    return [effect["message"] + "." for effect in result.get("effects", ())]
 
 
 if __name__ == "__main__":

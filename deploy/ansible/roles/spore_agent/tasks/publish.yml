@@ -1,8 +1,7 @@
 ---
 # One issuer publishes the hosts file, even one outside --limit. A second publication would be a concurrent change.
-# issuer.yml explains `ignore_errors`.
+# issuer.yml explains `ignore_errors`. In check mode, the script only counts the files that the change would affect.
 - name: Publish the hosts file
-  when: not ansible_check_mode
   run_once: true
   block:
     - name: Publish the hosts file to all nodes, including rentals
@@ -13,6 +12,7 @@
         spore_agent_other: "{{ item }}"
         spore_agent_request:
           keep_settings: "{{ spore_agent_keep_settings | default(false) }}"
+          check_mode: "{{ ansible_check_mode }}"
           managed: "{{ ansible_play_batch | map('extract', hostvars, 'spore_node') }}"
       delegate_to: "{{ item }}"
       loop: >-
@@ -20,8 +20,15 @@
            | select('in', groups['all']) | reject('in', spore_agent_absent) | unique }}
       loop_control:
         break_when: spore_agent_publishing.rc | default(1) == 0
+      check_mode: false
       register: spore_agent_publishing
       changed_when: spore_agent_publishing.rc | default(1) == 0 and (spore_agent_publishing.stdout | from_json).changed
       failed_when: false
       ignore_unreachable: true
       ignore_errors: true
+
+    # warnings.yml repeats this, but a failed task may end the playbook before that.
+    - name: Warn about the files that the hosts file deletes or strands
+      ansible.builtin.debug:
+        msg: "WARNING: {{ spore_agent_publications[0].effects | join(' ') }}"
+      when: spore_agent_publications != [] and spore_agent_publications[0].effects | default([]) != []
