@@ -6,6 +6,7 @@
 - `policy` says what our store should hold, including pins and broadcasts (`control_records`).
 - `retention`, with `conflicts`, `lineage` and `removals`, says which versions are dropped. `series` says which
   checkpoints need only one copy, and `rotation` deletes old checkpoints when the fleet is full.
+- `links` extends the removal of a version to the symlinks that lead to it.
 - `deletion` is the only module that deletes data.
 
 A new reason to want or refuse a copy goes into `policy`. A new retention rule goes into `retention`, and also into

@@ -23,7 +23,7 @@ from protocol.names import (
     check_publishable,
     is_composite,
 )
-from protocol.replication import causality, found_files, protected_copies, withholding
+from protocol.replication import causality, found_files, links, protected_copies, withholding
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
 from protocol.replication.group import marked_for_group, may_use_name
 from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
@@ -578,11 +578,19 @@ class Acceptance:
             why = "has no such version any more" if others else "has no other version; `spore rm` alone deletes it"
             self._refuse(event.request, Reason(Code.NOT_FOUND if others else Code.CONFLICT, f"{event.name} {why}"))
             return
+        removed = next(version for version in there if version.digest == event.version)
+        for link in filter(self._may_delete, links.links_to(self.ctx, removed)):  # first, so that a crash misses none
+            earlier = [version for version in standing(self.ctx.versions(link.name)) if version.digest != event.version]
+            self._record_again(0, [links.following(link, others[0]), *earlier], event.version)
+        self._record_again(event.request, others, event.version)
+
+    def _record_again(self, request: int, survivors: list[Record], removed: Digest) -> None:
+        name = survivors[0].name
         # No origin issues such a timestamp for this name, unless it accepts thousands of versions in this millisecond.
-        above = self.ctx.clock.stamp(self.ctx.now_ms, above=versions[0].hlc) | AGAIN
-        kind = self.ctx.kind(event.name)
-        *older, newest = recorded_again(others, event.version, above, kind.versions if kind else 1)
-        self._commit_bare(event.request, newest, older)
+        above = self.ctx.clock.stamp(self.ctx.now_ms, above=self.ctx.versions(name)[0].hlc) | AGAIN
+        kind = self.ctx.kind(name)
+        *older, newest = recorded_again(survivors, removed, above, kind.versions if kind else 1)
+        self._commit_bare(request, newest, older)
 
     def _may_delete(self, record: Record) -> bool:
         kind = self.ctx.kind(record.name)

@@ -11,6 +11,14 @@ STREAMS = "-x tests/node/agent/api/test_snapshots.py"
 NAME_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         NAMES,
+        "a rollback changes every name with the same bytes",
+        "protocol/replication/links.py",
+        "if target_field(path) in other.meta and ",
+        "if ",
+        "-x tests/protocol/replication/test_links.py",
+    ),
+    Mutant(
+        NAMES,
         "--yes deletes the artifact that a suffix matches",
         "node/cli/cmd/rm.py",
         '(options.yes and found.match == "path")',

@@ -139,6 +139,7 @@ class VersionRow(Version, SaveFacts):
 
 class KeptRow(VersionRow):
     protected_until: NotRequired[float]  # in Unix seconds, for the version before a loss of half of the data
+    links: NotRequired[list[str]]  # the symlinks to the file that have this version
 
 
 class ListRow(VersionRow):
@@ -217,6 +218,8 @@ class Removed(TypedDict):
     set_apart: list[ConflictCopy]  # conflict copies, which remain
     digest: NotRequired[str]  # only if one version was deleted
     newest: NotRequired[str]  # the digest of the version that is then the newest
+    links: NotRequired[list[str]]  # the symlinks to the file, which now have that version too
+    same_content: NotRequired[list[str]]  # other names whose newest version still has the deleted content
 
 
 class RemovedMany(TypedDict):

@@ -51,6 +51,7 @@ from protocol.fleet import Fleet, Kind
 from protocol.log_events import LogEvent
 from protocol.names import InvalidNameError, is_folder_path, is_held
 from protocol.replication.group import name_under
+from protocol.replication.links import target_field
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import APPENDED_MARK, LINK_MARK, Digest, NodeId, Place, Record
 from storage.archive.tree import TIME_NS_MAX
@@ -616,7 +617,8 @@ class Ingestor:
             raise FileGoneError(f"{asked.path} is a link to a file that {claimed.claimer} ingests") from claimed
         assert taken.accepted.place is not None, "a file below the root has a location"
         place = replace(taken.accepted.place, path=asked.path).left_alone()
-        return replace(taken, accepted=replace(taken.accepted, place=place), meta=(LINK_MARK,), target=target)
+        meta = (LINK_MARK, target_field(target))
+        return replace(taken, accepted=replace(taken.accepted, place=place), meta=meta, target=target)
 
     def _ingest_file(self, asked: FileRequest) -> Ingested:
         if asked.unheard:

@@ -1,6 +1,7 @@
 """`spore rm`: delete one name, one version, or all names that a glob or a prefix selects."""
 
 import sys
+from collections.abc import Container
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,7 +24,7 @@ from node.base.render.text import (
     print_table,
     short,
 )
-from node.cli.options import SECONDS, command
+from node.cli.options import SECONDS, command, is_confirmed, may_prompt
 from node.cli.views.artifacts import print_conflict_copies
 from node.commands.workflows.errors import row_code
 from node.commands.workflows.removal import (
@@ -59,8 +60,8 @@ class _Options:
 
     @property
     def asks(self) -> bool:
-        """Whether to prompt before deleting. stdin and stderr must be terminals: a captured stderr hides the prompt."""
-        return not self.yes and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+        """Whether to prompt before deleting."""
+        return not self.yes and may_prompt()
 
 
 # JSON: Removed
@@ -298,28 +299,57 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
 
 
 def _roll_back(client: Client, pattern: str, selected: list[Fields], options: _Options) -> None:
-    """Delete the newest version of each match, such as a model and its checksum, if all have an earlier one."""
-    for row in selected:
-        if all(kept["digest"] == row["digest"] for kept in client.ask("versions", name=row["name"])):
+    """Delete the newest version of each match, such as a model and its checksum, if all have an earlier one.
+
+    A symlink to another match follows its target, and needs no earlier version of its own.
+    """
+    versions = {row["name"]: client.ask("versions", name=row["name"]) for row in selected}
+    links = {link for kept in versions.values() for link in kept[0].get("links", ())}
+    files = [row for row in selected if row["name"] not in links]
+    for row in files:
+        if all(kept["digest"] == row["digest"] for kept in versions[row["name"]]):
             raise CommandError(plain(f"{row['name']} has no earlier version; nothing was deleted"), EXIT_USAGE)
     if len(selected) > 1 and not (options.yes or options.dry_run):
         raise CommandError(f"{pattern} selects {_summary(selected)}; add --yes, or --dry-run to list them", EXIT_USAGE)
-    for row in selected:
-        _remove_version(client, row["digest"], row["name"], options)
+    for row in files:
+        _remove_one_version(client, row["digest"], row["name"], options, links | versions.keys())
 
 
 def _remove_version(client: Client, version: str, name: str, options: _Options) -> None:
     if version == "newest" and (selected := list(client.rows("matching", pattern=name))):
         _roll_back(client, name, selected, options)
-        return
+    else:
+        _remove_one_version(client, version, name, options, ())
+
+
+def _remove_one_version(client: Client, version: str, name: str, options: _Options, batch: Container[str]) -> None:
+    """Delete a version, and name the other artifacts with its content. The command also rolls back those in `batch`."""
     if options.dry_run:
-        _print_dry_run([select_version(client, name, version)], options)
+        row = select_version(client, name, version)
+        for link in row.get("links", ()):
+            click.echo(plain(f"would roll back the symlink {link}"), err=options.as_json)
+        _print_dry_run([row], options)
         return
     facts = client.ask("rm", name=name, version=version)
     if options.as_json:
         print_json(facts)
     else:
         print(f"version {short(facts['digest'])} of {plain(name)} is removed; the newest is {short(facts['newest'])}")
+        for link in facts.get("links", ()):
+            print(plain(f"the symlink {link} is rolled back with it"))
+    for other in facts.get("same_content", ()):
+        if other not in batch:
+            click.echo(plain(f"warning: {other} still has the removed content; {_remedy(client, other)}"), err=True)
+
+
+def _remedy(client: Client, name: str) -> str:
+    """Say which command takes the newest version of a name from its readers."""
+    digests = [row["digest"] for row in client.ask("versions", name=name)]
+    if len(set(digests)) == 1:
+        remove = shell.command("spore", "rm", name)
+        return f"it has no earlier version, so replace it, or delete it with `{remove}`"
+    roll_back = shell.command("spore", "rm", name, "--version", short(digests[0]))
+    return f"`{roll_back}` rolls it back"
 
 
 def _shown(row: Fields) -> str:
@@ -341,8 +371,7 @@ def _confirm(selected: list[Fields], age: str) -> None:
 
 
 def _ask(question: str) -> None:
-    click.echo(question, err=True, nl=False)
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    if not is_confirmed(question):
         raise CommandError("nothing was deleted", code=Code.CANCELLED)
 
 

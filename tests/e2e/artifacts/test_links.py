@@ -13,6 +13,7 @@ import pytest
 
 from node.capture.root import ingestor
 from node.cli.demo.local_fleet import LocalFleet
+from protocol.replication.links import target_field
 from protocol.values import LINK_MARK, NO_DIGEST
 from storage.blobstore.ingest import Accepted
 from tests.support.clusters.agents import GENEROUS_SECONDS, copies_below, durable, holds, lines, running, written
@@ -43,6 +44,7 @@ def test_a_symlink_to_a_file_in_the_root_is_ingested_under_its_own_name(node: No
     node.live(NAME, LINK)
     assert node.puts[LINK].digest == node.puts[NAME].digest
     assert LINK_MARK in node.puts[LINK].meta
+    assert target_field("runs/step-1.pt") in node.puts[LINK].meta
     assert LINK_MARK not in node.puts[NAME].meta
     place = node.puts[LINK].place
     assert place is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+import re
 import sqlite3
 import zipfile
 from collections.abc import Iterator
@@ -133,6 +134,34 @@ def test_a_cut_off_file_replaces_no_whole_one_in_any_kind(fleet: LocalFleet, tmp
     assert newest(fleet, "c", name) == plain(best)
     holds(fleet, "c", path, best)
     promoted(fleet, "a", path, following)
+
+
+def test_a_rollback_reaches_the_symlinks_and_names_the_other_files(fleet: LocalFleet) -> None:
+    real, best, root = "models/back/real.pth", "models/back/best.pth", fleet.nodes["b"].root
+    oldest, good, bad = (promoted(fleet, node, real) for node in "aab")
+    promoted(fleet, "b", "models/back/copy.pth", bad)
+    os.link(root / real, root / "models/back/hard.pth")
+    linked(fleet, "b", best, "real.pth")
+    linked(fleet, "b", "models/back/to-copy.pth", "copy.pth")
+    others = [f"models/back/{name}.pth" for name in ("copy", "hard", "to-copy")]
+    for path in (best, *others):
+        holds(fleet, "a", path, bad)
+    roll_back = ("rm", f"model/{real}", "--version", "newest")
+    assert f"would roll back the symlink model/{best}" in fleet.spore("a", *roll_back, "--dry-run").stdout
+    fleet.terminate("b")  # the link's writer takes no part
+    done = fleet.spore("a", *roll_back)
+    assert f"the symlink model/{best} is rolled back" in done.stdout
+    assert re.findall(r"warning: model/(\S+) still has", done.stderr) == others
+    holds(fleet, "c", best, good)
+    started(fleet, "b")
+    holds(fleet, "b", best, good)
+    fleet.spore("b", "flush")
+    assert [newest(fleet, "b", f"model/{path}") for path in (best, *others)] == [plain(good), *[plain(bad)] * 3]
+
+    assert not fleet.spore("a", "rm", "model/models/back/[br]*", "--version", "newest", "--yes").stderr
+    for node in HOSTS:
+        holds(fleet, node, best, oldest)
+    assert (root / best).is_symlink()
 
 
 def test_recreated_links_publish_no_older_model(fleet: LocalFleet) -> None:

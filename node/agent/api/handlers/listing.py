@@ -30,6 +30,7 @@ from protocol.clock import modified_ns
 from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite, is_folder
+from protocol.replication.links import links_to
 from protocol.retention.shrinking import protection_ends
 from protocol.streams.durability import is_durable
 from protocol.values import Holding, Record, stores_of
@@ -74,6 +75,8 @@ class ListingHandler:
             row = cast(r.KeptRow, self._version_row(record))
             if record.key in ends:
                 row["protected_until"] = ends[record.key] / 1000
+            if links := links_to(self.agent.core.ctx, record):
+                row["links"] = [link.name for link in links]
             rows.append(row)
             if is_composite(record.name):
                 await asyncio.sleep(0)  # a snapshot may have thousands of parts

@@ -32,6 +32,7 @@ from protocol.fleet import WATCH_KIND
 from protocol.holds import INPUT_LABEL
 from protocol.leases.procedures import catch_up
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
+from protocol.replication.links import links_to, newest_with
 from protocol.retention import cleanup, deleting
 from protocol.retention.save_retention import outlives_expiry
 from protocol.shares.records import is_shared
@@ -82,14 +83,18 @@ class RemovalHandler:
         if removed.name != name:
             remove = shell.command("spore", "rm", removed.name)
             raise ApiError(f"this version is the conflict copy {removed.name}: `{remove}` removes it", EXIT_USAGE)
+        links = links_to(self.agent.core.ctx, removed)
         newest = (await ask_core(self.agent, lambda number: e.Remove(number, name, version=removed.digest))).record
         assert newest is not None, "a removal is answered with the version that stays"
+        unchanged = newest_with(self.agent.core.ctx, removed.digest)
         return {
             "name": name,
             "state": "expired",
             "digest": removed.digest.hex(),
             "newest": newest.digest.hex(),
             "set_apart": await conflict_copies(self.agent, name),
+            "links": [link.name for link in links if link not in unchanged],
+            "same_content": [called(other.name) for other in unchanged],
         }
 
     async def _rm_snapshot(self, name: str, index: Record) -> r.Removed:
