@@ -8,7 +8,9 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import tempfile
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,8 @@ import yaml
 
 from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from tests.docs.pages import read
-from tests.support.clusters.agents import GENEROUS_SECONDS, running
+from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, holds, running, started, written
+from tests.support.disks.folders import write_folder
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
@@ -24,6 +27,7 @@ GUIDE = read("guides/self-play.md")
 SECTIONS = dict(section.split("\n", 1) for section in GUIDE.split("\n## ")[1:])
 COMMAND = re.compile(r"^([\w-]+)\$ (.*)\n((?:[^$`\n]+\n)*)", re.MULTILINE)
 HOSTS = {"trainer-1": {"role": "training"}, "trainer-2": {"role": "training"}, "player": {"role": "selfplay"}}
+MOVES = ("Move from a shared disk", "Move to a larger disk")
 
 
 class Shells:
@@ -126,7 +130,7 @@ def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
             assert read_games(shells.roots["spot-7"])["spot-7"] == "e4"
         finally:
             shells.run("spot-7", "spore stop --now || true")
-    assert shells.unused == {"Withdraw a model"}  # test_self_play_systems.py runs it
+    assert shells.unused == {"Withdraw a model", *MOVES}  # test_self_play_systems.py runs the first
 
 
 def test_a_model_is_not_loaded_without_its_own_checksum(tmp_path: Path) -> None:
@@ -135,3 +139,83 @@ def test_a_model_is_not_loaded_without_its_own_checksum(tmp_path: Path) -> None:
     assert read_model(tmp_path / "best.pth") is None
     (tmp_path / "best.pth.sha256").write_text("0" * 64)
     assert read_model(tmp_path / "best.pth") is None
+
+
+def add_game(path: Path, game: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with closing(sqlite3.connect(path, timeout=GENEROUS_SECONDS, isolation_level=None)) as database:
+        database.execute("CREATE TABLE IF NOT EXISTS games(id)")
+        database.execute("INSERT INTO games VALUES (?)", (game,))
+
+
+def games_in(root: Path) -> list[str]:
+    """Return the games of all databases in a root, with repetitions."""
+    games = []
+    for path in root.glob("games/**/*.db"):
+        with closing(sqlite3.connect(path, timeout=GENEROUS_SECONDS)) as database:
+            games += [game for (game,) in database.execute("SELECT id FROM games")]
+    return sorted(games)
+
+
+def expect_everywhere(fleet: LocalFleet, files: dict[str, bytes], games: list[str]) -> None:
+    """Wait until each host has exactly these shared files, and each trainer has each of these games once."""
+
+    def is_complete(host: str) -> bool:
+        root = fleet.nodes[host].root
+        paths = (path for top in ("runs", "queue", "peers/shared") for path in (root / top).rglob("*"))
+        try:
+            found = {str(path.relative_to(root)): path.read_bytes() for path in paths if path.is_file()}
+        except FileNotFoundError:
+            return False
+        return found == files and (host == "player" or games_in(root) == games)
+
+    for host in fleet.nodes:
+        fleet.until(partial(is_complete, host), f"{host} has {sorted(files)} and {games}", GENEROUS_SECONDS)
+
+
+def test_a_fleet_moves_from_a_shared_disk_and_a_root_to_another_file_system(tmp_path: Path) -> None:
+    (kinds,) = re.findall(r"```yaml\n(.*?)```", SECTIONS[MOVES[0]], re.DOTALL)
+    files = {f"queue/{number}.bin": os.urandom(100_000) for number in range(4)} | {"runs/a/result.txt": b"old"}
+    old = write_folder(tmp_path / "old", files)
+    add_game(old / "games/old.db", "first")
+    env = {"SPORE_METADATA_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    with (
+        tempfile.TemporaryDirectory(dir="/dev/shm") as large,
+        LocalFleet(tmp_path / "fleet", HOSTS, ROUTING, yaml.safe_load(kinds), env) as fleet,
+    ):
+        shells = Shells(fleet, tmp_path)
+        roots = shells.roots
+        *copies, (_, check, _) = COMMAND.findall(SECTIONS[MOVES[0]])
+        for host, command, _ in copies:
+            roots[host].mkdir(exist_ok=True)
+            shells.run(host, command.replace("/mnt/old", str(old)))
+        started(fleet)
+        for host in HOSTS:
+            shells.run(host, check)
+        for host, path in zip(HOSTS, list(files), strict=False):  # each host consumes a shard
+            (roots[host] / path).unlink()
+            del files[path]
+        files["runs/a/result.txt"] = b"new"
+        written(fleet, "player", "runs/a/result.txt", b"new")
+        add_game(roots["player"] / "games/new.db", "second")
+        expect_everywhere(fleet, files, ["first", "second"])
+
+        root = roots["trainer-1"]
+        roots["trainer-1"] = tmp_path  # the shell must not begin in the root, which is absent for a moment
+        try:
+            for host, command, _ in COMMAND.findall(SECTIONS[MOVES[1]]):
+                shells.run(host, command.replace("/srv/go", str(root)).replace("/mnt/large", large))
+            assert root.stat().st_dev != tmp_path.stat().st_dev
+            for host in ("trainer-1", "trainer-2"):
+                files[f"runs/{host}.txt"] = host.encode()
+                written(fleet, host, f"runs/{host}.txt", host.encode())
+            add_game(roots["player"] / "games/new.db", "third")
+            add_game(root / "games/old.db", "fourth")
+            holds(fleet, "player", "runs/trainer-1.txt", b"trainer-1")
+            (root / "queue/3.bin").unlink()
+            del files["queue/3.bin"]
+            expect_everywhere(fleet, files, ["first", "fourth", "second", "third"])
+            shells.run("trainer-1", check)
+            assert not [row["name"] for row in fleet.rows("trainer-2", "ls") if "~" in row["name"]]
+        finally:
+            shells.run("trainer-1", "spore stop --now || true")
