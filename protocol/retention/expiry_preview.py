@@ -5,13 +5,12 @@ It omits the conditions that only delay an expiry, such as a pending upload or a
 
 from __future__ import annotations
 
-from copy import copy
-
 from protocol.context import Context
 from protocol.fleet import Fleet, Kind
+from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.names import called, is_composite
+from protocol.replication.policy import Policy
 from protocol.replication.retirements import is_held_version
-from protocol.replication.series import Series
 from protocol.retention import live_expiry, save_retention
 from protocol.retention.shrinking import has_protection
 from protocol.streams.view import StreamView
@@ -30,19 +29,19 @@ def may_expire_more(before: Kind, after: Kind) -> bool:
 class ExpiryPreview:
     """Says which names another hosts file would expire now."""
 
-    def __init__(self, series: Series, view: StreamView, fleet: Fleet) -> None:
-        ctx = view.ctx
-        self._view = view
-        self._next_view = copy(view)
-        self._next_view.ctx = Context(ctx.node, ctx.store, fleet, ctx.catalog, now_ms=ctx.now_ms, writers=ctx.writers)
-        self._series = Series(self._next_view.ctx, series.backlog, series.declarations)
+    def __init__(self, policy: Policy, anti_entropy: AntiEntropy, fleet: Fleet) -> None:
+        now = policy.ctx
+        ctx = Context(now.node, now.store, fleet, now.catalog, now_ms=now.now_ms, writers=now.writers)
+        next_policy = Policy(ctx, policy.members, policy.backlog, policy.declarations)
+        self._series = next_policy.series
+        self._view = StreamView(next_policy, anti_entropy)
 
     def deletes(self, newest: Record) -> bool:
         """Whether a name's newest version or snapshot would expire."""
+        view = self._view
         if not is_composite(newest.name):
-            return self._series.expired(newest) and not is_held_version(self._view.ctx, newest)
+            return self._series.expired(newest) and not is_held_version(view.ctx, newest)
         name = called(newest.name)
-        if (save := self._view.save_of(newest)) is not None:
-            is_old = save_retention.is_too_old(self._next_view, save)
-            return is_old and not save_retention.outlives_expiry(self._view, name)
-        return live_expiry.is_too_old(self._next_view, newest) and not has_protection(self._view, name)
+        if (save := view.save_of(newest)) is not None:
+            return save_retention.is_too_old(view, save) and not save_retention.outlives_expiry(view, name)
+        return live_expiry.is_too_old(view, newest) and not has_protection(view, name)

@@ -78,7 +78,7 @@ async def effects_of(agent: Agent, after: Fleet) -> list[ConfigEffect]:
     """Return what a hosts file would do to the artifacts that this node knows, with one row per kind and effect."""
     before = agent.fleet
     stranding = _Stranding(before, after)
-    expiry = ExpiryPreview(agent.core.policy.series, agent.core.streams, after)
+    expiry = ExpiryPreview(agent.core.policy, agent.core.anti_entropy, after)
     is_paused = not agent.core.members.policies_agree()  # this node may have reloaded a window that is not in force
     effects = []
     for kind in filter(None, map(before.kind, dict.fromkeys([*(each.name for each in before.kinds), *BUILT_IN_KINDS]))):

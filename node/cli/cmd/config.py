@@ -28,7 +28,7 @@ ACTIONS = {
 WAIT_SECONDS = 10.0  # gossip takes a second; the rest allows for a node that is reconnecting
 
 
-# JSON with `set`, `unset`, `edit`, `apply`, `rollback`: ConfigChange
+# JSON with `set`, `unset`, `edit`, `apply`, `rollback`: ConfigResult
 # JSON with `show`: ConfigText
 # JSON with `get`: ConfigValue
 # JSON with `diff`: ConfigDiff

@@ -122,9 +122,7 @@ def test_a_terminal_is_asked_and_a_script_is_warned(fleet: LocalFleet, monkeypat
     assert "existing" not in fleet.spore("a", "config", "rollback", "1").stderr
 
     for kind, window in (("out", "5d"), ("game", "1d")):
-        done = fleet.spore(
-            "a", "config", "set", f"kinds.{kind}.expire_after", window, "--json"
-        )
+        done = fleet.spore("a", "config", "set", f"kinds.{kind}.expire_after", window, "--json")
         assert counts(done.stdout) == [(kind, "deleted", 1)]
         assert f"warning: kind {kind}: expire_after" in done.stderr
     fleet.until(lambda: len(listed(fleet)) == NAMES - 2, "the counted files have expired", GENEROUS_SECONDS)

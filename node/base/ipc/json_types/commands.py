@@ -3,13 +3,17 @@
 from typing import NotRequired, TypedDict
 
 from node.base.ipc.json_types.artifacts import CheaperNode
-from node.base.ipc.json_types.nodes import ConfigEffect, ProblemRow, TargetRow
+from node.base.ipc.json_types.nodes import ConfigChange, ConfigEffect, ProblemRow, TargetRow
 from node.base.ipc.json_types.runs import PathReason, SnapshotName
 
 
 class ConfigValue(TypedDict):
     key: str
     value: str  # as `spore config set` accepts it
+
+
+class ConfigResult(ConfigChange):
+    effects: list[ConfigEffect]  # on existing files
 
 
 class ConfigDiff(TypedDict):

@@ -407,4 +407,3 @@ class ConfigChange(ConfigRow, ConfigSpread):
     lost: str  # a message if a concurrent change has won, or empty
     warnings: list[str]
     not_applied: list[str]
-    effects: NotRequired[list[ConfigEffect]]  # on existing files; the command adds this field
