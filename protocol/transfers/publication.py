@@ -139,8 +139,17 @@ class Publications:
             return
         if self.lacks_name(record, places):
             self._create_or_index(record)
-        elif self.ctx.host.nfs_group and len({place.path for place in places} & {*self.policy.paths(record)}) > 1:
-            self.publish([record])  # two nodes have published it at once; this deletes the copy below `peers/`
+        else:
+            self.drop_duplicate(record)
+
+    def drop_duplicate(self, record: Record) -> None:
+        """Delete a version's copy below `peers/` if its own path has the same content.
+
+        Two nodes of one root may have published it at once, or it arrived before the file there had been ingested.
+        """
+        paths = {place.path for place in self.ctx.places(record.digest) if not place.private}
+        if len(paths) > 1 and len(paths.intersection(self.policy.paths(record))) > 1 and not self.ctx.is_naming(record):
+            self.publish([record])
 
     def _create_or_index(self, record: Record) -> None:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""

@@ -8,7 +8,7 @@ import pytest
 
 from protocol import events as e
 from protocol.clock import first_stamp
-from protocol.effects import PrivateCopy
+from protocol.effects import PrivateCopy, Publish, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of, is_rewrite
@@ -16,7 +16,7 @@ from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
 from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, SEEN, Record, State
 from protocol.wire.fields import as_meta
-from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, place, private, record
+from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
 
 KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="propagate", versions=2))
@@ -215,3 +215,12 @@ def test_a_directory_with_many_large_files_still_fits_the_wire() -> None:
     extended = extension_of([record(NAME, number) for number in range(1, 7)])
     version = alpha.accepted(NAME, 9, meta=(("parts", "x" * 1_900), *extended))
     assert as_meta([list(item) for item in version.meta]) == version.meta
+
+
+def test_a_replica_that_arrived_before_an_equal_file_was_found_leaves_peers() -> None:
+    alpha = ready(role="training")
+    beside = replace(place(f"peers/{NAME}", 1), published=True)
+    alpha.has(OLD, holding("alpha", 1), places=[beside])
+    (publish,) = only(alpha.done(alpha.put(NAME, 1, known=False)), Publish)
+    effects = alpha.done(e.Published(publish.op, ((OLD, place("x", 1)),)))
+    assert beside in [each for unlink in only(effects, Unlink) for each in unlink.places]
