@@ -278,7 +278,7 @@ class History:
             backups = self.fleet.ask(TRAINER, "status")["external"]
             return all((backup["done_for"] or 0) > began - 60 * (minutes_ago + 2) for backup in backups)
 
-        self.until(are_done, "the backups are done")
+        self.fleet.until(are_done, "the backups are done", 3 * GENEROUS_SECONDS)
 
     def restore_backups(self, when: str, is_expected: Callable[[str], bool]) -> None:
         """Adopt each backup in a new cluster. A backup returns what has expired, and not what a user has deleted."""
@@ -294,6 +294,7 @@ class History:
 
 
 @pytest.mark.ci(cases=["consumer-without-backups"])
+@pytest.mark.slow(cases=["rm", "writer", "consumer", "expiry"])
 @pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
 def test_all_forms_are_treated_alike(way: Way, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ExitStack() as stack:
@@ -301,7 +302,9 @@ def test_all_forms_are_treated_alike(way: Way, tmp_path: Path, monkeypatch: pyte
         env = {}
         if way.has_backups:
             store = stack.enter_context(s3_store())
-            sshd = stack.enter_context(sshd_in(tmp_path / "sshd"))
+            # A backup logs in often. A user's .bashrc and the default key exchange can each take a second.
+            cheap = f"SetEnv HOME={tmp_path}\nKexAlgorithms curve25519-sha256"
+            sshd = stack.enter_context(sshd_in(tmp_path / "sshd", settings=cheap))
             backups["ssh"] = {"host": "127.0.0.1", "path": str(tmp_path / "backup"), "ssh": sshd.section()}
             backups["bucket"] = {"url": store.new_bucket()}
             env = store.env

@@ -78,8 +78,10 @@ def below(ancestor: int) -> list[int]:
 
 
 @contextlib.contextmanager
-def sshd_in(folder: Path, address: str = "127.0.0.1", prefix: tuple[str, ...] = (), port: int = 0) -> Iterator[Sshd]:
-    """Run an sshd. `prefix` is a command prefix such as `ip netns exec NAME`."""
+def sshd_in(
+    folder: Path, address: str = "127.0.0.1", prefix: tuple[str, ...] = (), port: int = 0, settings: str = ""
+) -> Iterator[Sshd]:
+    """Run an sshd. `prefix` is a command prefix such as `ip netns exec NAME`, and `settings` are for its config."""
     program = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None or not shutil.which("ssh") or not shutil.which("rsync"):
         pytest.skip("sshd, ssh and rsync are not all installed")
@@ -93,7 +95,7 @@ def sshd_in(folder: Path, address: str = "127.0.0.1", prefix: tuple[str, ...] = 
     config.write_text(
         f"Port {port}\nListenAddress {address}\nHostKey {host_key}\nAuthorizedKeysFile {folder / 'authorized'}\n"
         f"PidFile {folder / 'pid'}\nStrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\n"
-        "UseDNS no\nMaxStartups 100\nAddressFamily inet\n"
+        f"UseDNS no\nMaxStartups 100\nAddressFamily inet\n{settings}\n"
     )
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen([*prefix, program, "-D", "-e", "-f", str(config)], stdout=log, stderr=log)
