@@ -201,6 +201,7 @@ class History:
             print(json.dumps({"game": "last"}), file=log, flush=True)
         logs["closed large log"].close()
         self.wait_for_copies()
+        self.until((root / PATHS["many files"]).exists, "the put has reached its path")
         self.note_artifacts(earlier)
         for form, artifact in self.artifacts.items():
             self.until(lambda each=artifact: content_at(each.replica) == each.content, f"the {form} is delivered")
