@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from protocol import messages as m
-from protocol.clock import SCANNED_MAX
+from protocol.clock import SCANNED_MAX, first_stamp
 from protocol.core import NodeCore
 from protocol.gossip.anti_entropy import TRIED_MAX
 from protocol.gossip.peers import MEMBERS_MAX
 from protocol.holds import HELD
 from protocol.replication import repair
+from protocol.retention.undeletion import UNDELETED_MARK
 from protocol.streams.lease_record import LEASES
 from protocol.streams.trash import Deletion, deleted_stream
 from protocol.swim import dissemination, state
@@ -168,8 +169,11 @@ class Inspection:
     def _stamped_version(self, node: NodeId, record: Record) -> None:
         """Check that a timestamp is unique, unless it is ahead of the node's clock, which may reach it later.
 
-        The timestamp of a lease is its term, and that of a hold may be chosen to outrank a guest's record.
+        The timestamp of a lease is its term, and that of a hold may be chosen to outrank a guest's record. No clock
+        issues that of an undeleted or repeated record either. `records.recording` checks those within their name.
         """
+        if UNDELETED_MARK in record.meta or first_stamp(record):
+            return
         deletion = Deletion.of(record) if deleted_stream(record.name) else None
         if deletion is not None and deletion.undone:
             self._undone_deletions.add(record.key)
