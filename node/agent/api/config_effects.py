@@ -6,7 +6,7 @@ version gets another name or none.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING
@@ -18,7 +18,7 @@ from node.capture.root.patterns import KindPatterns
 from protocol.fleet import BUILT_IN_KINDS, Fleet, Kind
 from protocol.names import called, is_folder
 from protocol.retention.expiry_preview import ExpiryPreview, may_expire_more
-from protocol.values import Record, State
+from protocol.values import Record
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -81,7 +81,8 @@ async def effects_of(agent: Agent, after: Fleet) -> list[ConfigEffect]:
     expiry = ExpiryPreview(agent.core.policy, agent.core.anti_entropy, after)
     is_paused = not agent.core.members.policies_agree()  # this node may have reloaded a window that is not in force
     effects = []
-    for kind in filter(None, map(before.kind, dict.fromkeys([*(each.name for each in before.kinds), *BUILT_IN_KINDS]))):
+    kinds = {**BUILT_IN_KINDS, **{kind.name: kind for kind in before.kinds}}
+    for kind in kinds.values():
         successor = after.kind(kind.name)
         if successor and successor.expire_after_seconds and (is_paused or may_expire_more(kind, successor)):
             window = _spelled_out(successor.expire_after_seconds)
@@ -101,8 +102,8 @@ async def _effect(
     count = 0
     size_bytes = 0
     example = ""
-    async for record in _live_artifacts(agent, kind):
-        if applies(record):
+    async for page in visible_artifacts(agent, f"{kind.name}/*"):
+        for record in filter(applies, (listed.record for listed in page)):
             count += 1
             size_bytes += described(agent, record)["size"]
             example = example or called(record.name)
@@ -111,13 +112,6 @@ async def _effect(
     files = f"{counted(count, 'existing file')} ({in_bytes(size_bytes)}, such as {example})"
     text = f"kind {kind.name}: {message.format(files)}"
     return [{"kind": kind.name, "effect": effect, "artifacts": count, "bytes": size_bytes, "message": text}]
-
-
-async def _live_artifacts(agent: Agent, kind: Kind) -> AsyncIterator[Record]:
-    async for page in visible_artifacts(agent, f"{kind.name}/*"):
-        for listed in page:
-            if listed.record.state is State.LIVE:
-                yield listed.record
 
 
 def _spelled_out(seconds: float) -> str:

@@ -339,17 +339,9 @@ def _remove_one_version(client: Client, version: str, name: str, options: _Optio
             print(plain(f"the symlink {link} is rolled back with it"))
     for other in facts.get("same_content", ()):
         if other not in batch:
-            click.echo(plain(f"warning: {other} still has the removed content; {_remedy(client, other)}"), err=True)
-
-
-def _remedy(client: Client, name: str) -> str:
-    """Say which command takes the newest version of a name from its readers."""
-    digests = [row["digest"] for row in client.ask("versions", name=name)]
-    if len(set(digests)) == 1:
-        remove = shell.command("spore", "rm", name)
-        return f"it has no earlier version, so replace it, or delete it with `{remove}`"
-    roll_back = shell.command("spore", "rm", name, "--version", short(digests[0]))
-    return f"`{roll_back}` rolls it back"
+            roll_back = shell.command("spore", "rm", other, "--version", "newest")
+            remedy = f"replace it, or, if it has an earlier version, run `{roll_back}`"
+            click.echo(plain(f"warning: {other} still has the removed content; {remedy}"), err=True)
 
 
 def _shown(row: Fields) -> str:
