@@ -136,7 +136,7 @@ def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:
 
 
 def is_shared(ctx: Context, name: str) -> bool:
-    """Whether a name's kind stands in for a shared directory, in which any writer may delete another's file."""
+    """Whether a name's kind acts like a shared directory, in which any writer may delete another's file."""
     kind = ctx.kind(name)
     return kind is not None and kind.delete == "propagate"
 

@@ -14,7 +14,7 @@ from protocol.context import Context
 from protocol.effects import Answer, CheckHeld, Index, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
-from protocol.names import is_composite, publishable
+from protocol.names import PEERS_FOLDER, is_composite, publishable
 from protocol.replication.deletion import Deletions, is_root_peers_file
 from protocol.replication.lineage import PAGES, is_per_node_file, is_small_database
 from protocol.replication.path_rule import ANOTHER_NODE
@@ -410,6 +410,9 @@ class Publications:
             self._drop_left_over(left_over)
             if not is_late:
                 self._clear_beside(items, event)
+            for record, place in event.done if incoming is not None else ():
+                if place.path.startswith(f"{PEERS_FOLDER}/") and not is_per_node_file(self.ctx, record.name):
+                    self.drop_duplicate(record)  # the file in its way may have been ingested meanwhile
 
         self.ctx.commit(batch, done, lambda error: self._uncommitted(event, incoming, error))
 

@@ -121,8 +121,8 @@ class SharedFiles:
         """Restore the version that a tombstone names, as if it came from the trash."""
         names = [name for name in self.oracle.by_name if name.startswith(f"{kind.name}/")]
         newest = [node.core.ctx.current(name) for name in names] if node.is_ready() else []
-        named = [(each.name, *each.deleted_version) for each in newest if each and each.deleted_version]
-        version = self.oracle.records.get(RecordKey(*self.random.choice(named))) if named else None
+        named = [RecordKey(each.name, *each.deleted_version) for each in newest if each and each.deleted_version]
+        version = self.oracle.records.get(self.random.choice(named)) if named else None
         if version is None:
             return
         node.count_hit("undeleted")

@@ -224,3 +224,11 @@ def test_a_replica_that_arrived_before_an_equal_file_was_found_leaves_peers() ->
     (publish,) = only(alpha.done(alpha.put(NAME, 1, known=False)), Publish)
     effects = alpha.done(e.Published(publish.op, ((OLD, place("x", 1)),)))
     assert beside in [each for unlink in only(effects, Unlink) for each in unlink.places]
+
+
+def test_a_replica_leaves_peers_if_an_equal_file_was_found_during_its_publication() -> None:
+    alpha = ready(role="training")
+    (publish,) = only(alpha.arrives("beta", OLD), Publish)
+    alpha.done(alpha.put(NAME, 1, known=False))
+    (again,) = only(alpha.done(e.Published(publish.op, ((OLD, place(f"peers/{NAME}", 1)),))), Publish)
+    assert [(item.path, item.beside) for item in again.items] == [("x", f"peers/{NAME}")]

@@ -160,6 +160,7 @@ class History:
             item.cleaned_up_on.clear()
 
     def note_written(self, site: str, item: Item) -> None:
+        item.was_replaced = item.creations > 0
         if not item.exists:
             item.is_copied = False
             item.creations += 1

@@ -25,6 +25,7 @@ class Item:
     written_at: float = 0.0
     exists: bool = False
     creations: int = 0
+    was_replaced: bool = False  # it was written more than once
     is_copied: bool = False  # several sites had it before their first scan, so none can tell whose own file it is
     changed_by: list[str] = field(default_factory=list)  # a site for each change since the last comparison
     cleaned_up_on: set[str] = field(default_factory=set)  # these sites have deleted only their own copy

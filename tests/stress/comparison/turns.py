@@ -141,7 +141,9 @@ class Turns:
         """A site deletes an item by mistake, and the learner restores it once the deletion has spread."""
 
         def is_possible(site: str, item: Item) -> bool:
-            return self._is_settled(item) and self.history.spreads_deletion(site, item)
+            is_one_artifact = item.kind.shape is Shape.FILE or item.kind.is_archive
+            has_only_these_files = is_one_artifact or not item.was_replaced  # a prefix restores earlier deletions too
+            return self._is_settled(item) and has_only_these_files and self.history.spreads_deletion(site, item)
 
         if "learner" in self.cluster.down:
             raise NoCandidateError

@@ -1,0 +1,42 @@
+"""Hosts that start with copies, or that change each other's directories, with real agents."""
+
+import shutil
+
+import pytest
+
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
+from tests.support.disks.folders import read_folder, write_folder
+
+pytestmark = [pytest.mark.processes, pytest.mark.ci]
+
+KINDS = {"kinds": {"net": {"folders": ["nets/*/"], "strategy": "broadcast", "delete": "propagate"}}}
+FILES = {"weights.dat": b"weights", "config.dat": b"config"}
+NAME = "net/nets/first"
+
+
+def visible_files(fleet, node):
+    return {path for path in read_folder(fleet.nodes[node].root) if not path.startswith(".spore/")}
+
+
+def expect(fleet, node, paths):
+    fleet.until(lambda: visible_files(fleet, node) == paths, f"{node} has {paths}", GENEROUS_SECONDS)
+
+
+def test_a_copied_and_evaluated_directory_is_rotated_away_by_its_trainer():
+    """The replica reaches b before b's own copy has settled, and c is the evaluator."""
+    hosts = {"a": {}, "b": {"settle_seconds": 3}, "c": {}}
+    with running(hosts, KINDS, only=("a", "c")) as fleet:
+        saved = write_folder(fleet.nodes["a"].root / "nets/first", FILES)
+        paths = {f"nets/first/{name}" for name in FILES}
+        expect(fleet, "c", paths)
+        write_folder(fleet.nodes["b"].root / "nets/first", FILES)
+        started(fleet, "b")
+        fleet.spore("b", "safe")
+        expect(fleet, "b", paths)
+
+        (fleet.nodes["c"].root / "nets/first/result.dat").write_bytes(b"result")
+        fleet.until(lambda: len(fleet.ask("a", "versions", name=NAME)) == 2, "a knows the result", GENEROUS_SECONDS)
+        shutil.rmtree(saved)
+        for node in "abc":
+            expect(fleet, node, set())
+        assert fleet.rows("a", "matching", pattern="*") == []
