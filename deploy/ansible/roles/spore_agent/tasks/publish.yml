@@ -4,6 +4,14 @@
 - name: Publish the hosts file
   run_once: true
   block:
+    # `ansible_check_mode` reflects only --check, and not a play's `check_mode` keyword.
+    - name: Detect check mode
+      ansible.builtin.command: "true"
+      delegate_to: localhost
+      become: false
+      register: spore_agent_check_probe
+      changed_when: false
+
     - name: Publish the hosts file to all nodes, including rentals
       ansible.builtin.command:
         argv: [python3, -c, "{{ lookup('file', 'publish.py') }}", "{{ spore_agent_other_paths | combine(spore_agent_request) | to_json }}"]
@@ -12,7 +20,7 @@
         spore_agent_other: "{{ item }}"
         spore_agent_request:
           keep_settings: "{{ spore_agent_keep_settings | default(false) }}"
-          check_mode: "{{ ansible_check_mode }}"
+          check_mode: "{{ spore_agent_check_probe is skipped }}"
           managed: "{{ ansible_play_batch | map('extract', hostvars, 'spore_node') }}"
       delegate_to: "{{ item }}"
       loop: >-
