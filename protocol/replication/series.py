@@ -358,6 +358,11 @@ def _supersedes(member: SeriesEntry, record: Record, order: Order) -> bool:
     return later and (member.key.hlc >= SCANNED_MAX or member.order[2] > order[2])
 
 
+def may_outlive_expiry(kind: Kind, name: str) -> bool:
+    """Whether a name is spared from `expire_after` for as long as it is the newest of its series."""
+    return not kind.expire_newest and _is_checkpoint(kind, name)
+
+
 def _is_checkpoint(kind: Kind, name: str) -> bool:
     """Whether a run could resume from this name. Numbered games, logs and data files are not checkpoints."""
     last = _masked(name).rpartition("/")[2]

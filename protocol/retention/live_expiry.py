@@ -10,10 +10,11 @@ from protocol.clock import written_ms
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.names import called
+from protocol.names import called, folder_name
+from protocol.replication.series import may_outlive_expiry
 from protocol.retention.shrinking import has_protection
 from protocol.scope import is_guest
-from protocol.streams.marks import is_directory, is_paged
+from protocol.streams.marks import is_directory, is_paged, original_of
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
@@ -32,9 +33,14 @@ def has_expired(view: StreamView, newest: Record) -> bool:
 
 
 def is_too_old(view: StreamView, record: Record) -> bool:
-    """Whether a snapshot that can expire is older than `expire_after`, by this node's clock."""
+    """Whether a snapshot that can expire is older than `expire_after`, by this node's clock.
+
+    A directory that is named like a checkpoint cannot expire, because a series does not rank snapshots.
+    """
     kind = view.ctx.fleet.kind(record.kind)
     if kind is None or kind.expire_after_seconds is None or not (is_paged(record) or is_directory(record)):
+        return False
+    if is_directory(record) and may_outlive_expiry(kind, folder_name(original_of(record) or called(record.name))):
         return False
     return view.ctx.now_ms > written_ms(record.hlc) + int(kind.expire_after_seconds * 1000)
 

@@ -205,6 +205,14 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LIVE,
+        "expires the newest checkpoint if it is a directory of many files",
+        "protocol/retention/live_expiry.py",
+        "if is_directory(record) and may_outlive_expiry(",
+        "if False and may_outlive_expiry(",
+        "-x tests/protocol/retention/test_live_expiry.py",
+    ),
+    Mutant(
+        LIVE,
         "expires a stream by one node's clock",
         "protocol/retention/live_expiry.py",
         "bool(_witnesses(view, deadline_ms) - {view.ctx.node})",

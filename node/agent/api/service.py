@@ -60,7 +60,6 @@ class Service(AgentApi):
         policy, unprotected = PolicyHandler(agent), UnprotectedHandler(agent)
         self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
         directories = DirectoryHandler(agent, self._put)
-        agent.directories.replicas.convert = directories.as_archive
         conflict = ConflictHandler(agent, directories)
         transport, risk, progress = TransportHandler(agent), RiskHandler(agent), ProgressHandler(agent)
         listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected, progress)

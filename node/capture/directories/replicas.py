@@ -26,7 +26,6 @@ from protocol.names import (
 )
 from protocol.replication.control_records import pin_name
 from protocol.replication.removals import standing
-from protocol.retention.live_expiry import is_too_old
 from protocol.scope import is_guest
 from protocol.values import NO_DIGEST, Batch, Digest, Record
 
@@ -54,7 +53,6 @@ class DirectoryReplicas(Assembler):
         super().__init__(context)
         self._tidy = tidy
         self._written = written
-        self.convert: Callable[[str], Awaitable[str]] | None = None  # to an archive, unless a later one exists
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._awaited: dict[Digest, set[str]] = {}  # the streams that lack a part; each sweep collects them again
 
@@ -122,20 +120,9 @@ class DirectoryReplicas(Assembler):
         if not is_replicating:
             await self._tidy(stream)
             outcome = await self._update(stream)
-            if snapshots and self.convert is not None and self._needs_archive(snapshots[0]):
-                await self.convert(stream)
         if outcome is _Outcome.WAITING or (is_recent and not is_durable):
             self._stale.add(stream)
         return TICK_SECONDS if is_recent else HELD_SECONDS
-
-    def _needs_archive(self, index: Record) -> bool:
-        """Whether this node converts a snapshot for a backup or `send_to`. Holders replace an absent writer."""
-        core = self._context.core
-        kind = core.ctx.kind(index.name)
-        if kind is None or core.ctx.scope is not None or is_too_old(core.streams, index):
-            return False
-        is_ours = index.origin == core.ctx.node or not core.members.is_alive(index.origin)
-        return is_ours and self.held(index) is not None and bool(kind.send_to or core.streams.has_backups())
 
     async def report_deleted(self, streams: Iterable[str]) -> None:
         """Tell the core which of these replicas a user has deleted, and then forget their notes."""

@@ -45,6 +45,10 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     if stale := [row for row in delivery.rows if row["newer"] and not row["why"]]:
         more = f", and so may {len(stale) - 1:,} more" * (len(stale) > 1)
         click.echo(plain(f"warning: {stale[0]['name']} may be outdated{more}: {stale[0]['newer']}"), err=True)
+    for row in delivery.rows:
+        if row["name"] in delivery.marked and not row["why"]:
+            warning = f"warning: {row['name']} had expired or was deleted; if you deleted it, `spore rm` it again"
+            click.echo(plain(warning), err=True)
     failed = [plain(f"{row['name']}: {row['why']}") for row in delivery.rows if row["why"]]
     if len(errors) > LISTED_MAX:
         errors[LISTED_MAX:] = [f"and {len(errors) - LISTED_MAX:,} more"]

@@ -12,7 +12,7 @@ from node.external.backup.objects import version_in
 from node.external.objectstore.bucket import Bucket
 from node.external.objectstore.locations import NEWER, OWN_FOLDER
 from node.external.objectstore.values import BucketDeniedError, Info
-from node.reader.backups.layout import DOCUMENT, REMOVED, STREAMS, decode, folder_of
+from node.reader.backups.layout import DOCUMENT, REMOVED, STREAMS, decode
 from protocol.names import called
 from protocol.placement.backup import OPEN_SECONDS_MAX
 from protocol.values import Record
@@ -33,13 +33,18 @@ def omissions(bucket: Bucket, source: str, nested: Iterable[Info] = ()) -> Itera
     """
     for info in nested:
         yield from _outdated_by(bucket, info)
-    *folders, last = source.split("/")
+    *folders, _ = source.split("/")
     for backup in accumulate((f"{folder}/" for folder in folders), initial=""):
         path = source.removeprefix(backup)
         with suppress(BucketDeniedError):  # the credentials may cover only the source
             found = [each for info in bucket.objects(backup + _NEWER + path) for each in _outdated_by(bucket, info)]
-            found += _streams(bucket, backup, path)
-            yield from (each for each in found if each.key == source or (not last and each.key.startswith(source)))
+            yield from (each for each in found if _contains(source, each.key))
+            yield from _streams(bucket, backup, path)
+
+
+def _contains(source: str, key: str) -> bool:
+    is_prefix = not source or source.endswith("/")
+    return key.startswith(source) if is_prefix else key == source
 
 
 def _outdated_by(bucket: Bucket, info: Info) -> Iterator[Omission]:
@@ -52,19 +57,19 @@ def _outdated_by(bucket: Bucket, info: Info) -> Iterator[Omission]:
 
 
 def _streams(bucket: Bucket, backup: str, path: str) -> Iterator[Omission]:
-    """Yield the streams whose names may begin with `path`, and whose whole copy is missing or has stayed behind."""
-    start = folder_of(path).rpartition("-")[0]
-    listed = {info.key: info for info in bucket.objects(backup + start) if DOCUMENT in info.key}
+    """Yield the streams that may belong at or below `path`, and whose whole copy is missing or has stayed behind."""
+    listed = {info.key: info for info in bucket.objects(backup + STREAMS) if DOCUMENT in info.key}
     kept = (key for key in sorted(listed) if key.endswith(DOCUMENT) and key + REMOVED not in listed)
     newest = {key.rpartition("/")[0]: listed[key] for key in kept}
     for document in newest.values():
         content = bucket.get(document.key)
         snapshot = decode(content[1], {}) if content else None
         name = called(snapshot.index.name) if snapshot else document.key.removeprefix(backup + STREAMS)
-        if snapshot and _has_whole_copy(bucket, backup, snapshot.index, document):
+        places = [each for each in _paths_of(name) if _contains(path, each)]
+        if not places or (snapshot and _has_whole_copy(bucket, backup, snapshot.index, document)):
             continue
         why = f"the backup has the newest state of {name} only in parts; `spore adopt` restores that"
-        yield Omission(backup + name, document, why)
+        yield Omission(backup + places[0], document, why)
 
 
 def _has_whole_copy(bucket: Bucket, backup: str, index: Record, document: Info) -> bool:

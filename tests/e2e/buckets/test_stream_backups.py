@@ -253,7 +253,6 @@ def test_expired_data_returns_once_the_window_is_removed(store: Store, tmp_path:
     with running({"a": {}, "b": {}}, env=store.env, min_copies=1) as fleet:
         many_files.saved(fleet, "a", source, wait=1)
         reconfigure(fleet, url)
-        fleet.until(lambda: f"{many_files.NAME}.tar" in readable(store, url), "it is converted", GENEROUS_SECONDS)
         database = fleet.nodes["a"].root / PATH
         database.parent.mkdir(exist_ok=True)
         with program(database) as writer, program(database.with_name(Path(deleted).name)) as other:

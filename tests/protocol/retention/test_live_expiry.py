@@ -11,7 +11,8 @@ from protocol.retention.live_expiry import has_expired, state_time
 from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.writer import EpochWriter
-from tests.support.core.cores import NOW, Bench, digest, fleet, only, private, record
+from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, private, record
+from tests.support.known_faults import known_fault
 
 STREAM, LIMIT_MS = "game/x.db", 7_200_000
 PAGED = (("pages", "sqlite"),)
@@ -121,3 +122,18 @@ def test_a_directory_of_many_files_from_before_the_setting_expires():
     alpha = witness(connected())
     index = snapshot(alpha, "alpha", meta=(DIRECTORY_MARK,))
     assert has_expired(alpha.core.streams, index)
+
+
+def test_a_checkpoint_of_many_files_stays_until_it_has_a_successor():
+    alpha = witness(connected())
+
+    def checkpoint(step):
+        name = index_name(f"game/ckpt/step-{step}", Position("0" * 16, 0))
+        index = record(name, step, "alpha", NOW - 2 * LIMIT_MS + step, meta=(("needs", ""), DIRECTORY_MARK))
+        alpha.has(index, *(holding(peer, step) for peer in PEERS))
+        return index
+
+    older, newest = checkpoint(100), checkpoint(200)
+    assert not has_expired(alpha.core.streams, newest)
+    with known_fault("New settings for many files"):
+        assert has_expired(alpha.core.streams, older)

@@ -94,16 +94,24 @@ class _DiskImport:
             records = apart_from_cluster(delivery.client, records)
         plain = [each for each in records if not is_composite(each.name) and self._has_content(each)]
         delivery.submit_missing((each for each in plain if each.key in self._logged), self._contents)
+        whole_copies = {each.name: each.hlc for each in reversed(plain)} if self._is_ssh_backup else {}
+        streamed = {}  # by name, the timestamp up to which its stream replaces the whole copies
         for ancestry, groups in streams_in(records):
+            if groups and is_paged(index := groups[0][-1]) and (name := called(index.name)) in whole_copies:
+                if all(reader.intact(record.digest) for record in groups[0]):
+                    streamed[name] = index.hlc
+                elif whole_copies[name] >= index.hlc:
+                    reader.troubles[Path(name)] = "its snapshots are damaged, so only its whole copy was used"
+                    continue
             StreamAdoption(delivery, self._contents, self._has_content, left_ms).run(ancestry, groups)
         if self._is_ssh_backup:
-            self._submit_newest(plain, records)
+            delivery.marked = {called(each.name) for each in reader.retired} - streamed.keys()
+            self._submit_newest(plain, streamed)
         else:
             delivery.submit_missing((each for each in plain if each.key not in self._logged), self._contents, left_ms)
 
-    def _submit_newest(self, plain: list[Record], records: list[Record]) -> None:
+    def _submit_newest(self, plain: list[Record], streamed: dict[str, int]) -> None:
         """An SSH backup has every version ever written, and files that were assembled from its streams."""
-        streamed = {called(each.name): each.hlc for each in reversed(records) if is_paged(each)}
         for record in sorted(newest_controls(plain), key=lambda record: record.name):
             if record.hlc > streamed.get(record.name, -1) and not _is_there(self._delivery.client, record):
                 self._delivery.deliver([Attempt(record, self._contents(record))])

@@ -186,6 +186,8 @@ def adopt_streams(
         snapshots = [each for key, each in inventory.complete.items() if key in listed]
         for each in [each for each in snapshots if is_paged(each.index)][:1]:
             newest[called(each.index.name)] = each.index.hlc
+        if not listed:
+            delivery.marked.update(called(each.index.name) for each in inventory.snapshots.values())
         if listed and max(listed) not in inventory.complete:
             then = "an older one was used" if snapshots else "nothing was restored from it"
             errors.append(f"the newest snapshot in {folder} is incomplete, damaged or in a later format; {then}")

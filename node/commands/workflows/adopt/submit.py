@@ -61,6 +61,7 @@ class Delivery:
     there: int = 0  # stored on live nodes
     gone: int = 0  # deleted or superseded
     foreign: int = 0  # bucket objects that no agent wrote
+    marked: set[str] = field(default_factory=set)  # streams that an older release has expired or deleted
     newer: dict[str, str] = field(default_factory=dict)  # by name: what is known of a version that the source lacks
 
     def submit_missing(

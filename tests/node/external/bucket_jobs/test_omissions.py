@@ -40,6 +40,8 @@ def test_a_stream_is_named_until_it_has_a_current_whole_copy(copy: BucketCopy, p
     key, content = snapshot.encode()
     archive.target.write(archive.folder + key, InMemory(content))
     assert omitted(copy) == omitted(copy, "game/gpu/") == omitted(copy, NAME) == [NAME]
+    assert omitted(copy, "gpu/play.db") == ["gpu/play.db"]
+    assert omitted(copy, "gpu/")
     assert omitted(copy, "model/") == omitted(copy, NAME[:-1]) == []
 
     whole = Record(NAME, snapshot.index.hlc - 1, "a", *digest_of(b"1"), 1)
