@@ -20,7 +20,7 @@ from node.base.files.budget import Budget
 from node.capture.root.scan import State, examine
 from protocol.effects import Report
 from protocol.fleet import path_matches
-from protocol.names import is_folder_path
+from protocol.names import called, is_folder_path
 from protocol.replication.withholding import is_read_only
 from protocol.values import Place
 from storage.blobstore.leases import OpenState
@@ -54,8 +54,13 @@ class ReplicaFolders:
     async def check_replicas(self) -> None:
         """Check the directories periodically, until cancelled."""
         context = self._context
+        config_hash = context.fleet.hash
         while True:
             began = time.monotonic()
+            if config_hash != context.fleet.hash:  # a new window or backup must not wait for the next sweep
+                config_hash = context.fleet.hash
+                for index in await context.manifest.queries.directory_indexes():
+                    self._directories.refresh_soon(called(index.name))
             if context.store.replica_folders:
                 await self._directories.check_paths()
             for folder in context.store.replica_folders:
