@@ -109,6 +109,8 @@ def test_no_read_of_a_replica_fails(fetcher_options, reader_options, journal_mod
 def test_a_dead_hosts_lock_does_not_freeze_a_replica_on_nfs_3(holder):
     with private_network() as network:
         fetcher, other = start_group(network, "vers=3", "vers=3")
+        # Until then, each update replaces the file, so a reader could lock one that is no longer the replica.
+        until(lambda: status_of(fetcher)["store"]["locks"] == "all_hosts", "the locks are tested")
         other.python(READER, 2, "")
         if holder == "agent":
             victim, survivor = fetcher, other
@@ -120,6 +122,9 @@ def test_a_dead_hosts_lock_does_not_freeze_a_replica_on_nfs_3(holder):
         inode_line = f"stat --format %i $ROOT/{REPLICA}"
         inode = survivor.sh(inode_line)
         victim.cut_power()
-        until(lambda: survivor.run(inode_line).output != inode, "the replica is replaced")
+        try:
+            until(lambda: survivor.run(inode_line).output != inode, "the replica is replaced")
+        finally:
+            print(survivor.run("spore status; spore logs; ls -l $ROOT/synced/*/games").output)
         survivor.python(READER, 5, "")
         assert survivor.sh("find $ROOT/synced -name '*.db'").split() == [f"{survivor.root}/{REPLICA}"]
