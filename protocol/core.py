@@ -169,8 +169,8 @@ class NodeCore:
 
     def _build_maintenance(self) -> None:
         self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)
-        self.propagation = Propagation(self.temporary_names, self.policy)
         self.deleted_replicas = DeletedReplicas(self.streams, self.inbound, self.acceptance)
+        self.propagation = Propagation(self.temporary_names, self.deleted_replicas)
         self.eviction = Eviction(
             self.ctx, self.members, self.backlog, self.inbound, self.deletions, self.deleted_replicas
         )
@@ -513,6 +513,7 @@ class NodeCore:
             if set_back := self.acceptance.lineages.on_record(record):
                 self.acceptance.declare(set_back)
             self.deleted_replicas.on_record(record)
+            self.propagation.on_arrived(record)
             self.propagation.on_record(record)
             if record.kind == RESERVED_KIND:
                 self._note_declaration(record)

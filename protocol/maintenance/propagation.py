@@ -28,16 +28,29 @@ from typing import NamedTuple
 from protocol.clock import HLC_MAX, SCANNED_MAX, stamp_ms
 from protocol.composites import artifact_name
 from protocol.events import Vacated, Withdrawn
+from protocol.maintenance.deleted_replicas import DeletedReplicas
 from protocol.maintenance.temporary_names import NAMES_MAX, TemporaryNames, is_live
 from protocol.names import PEERS_FOLDER, called, folder_name, is_composite, is_folder, is_folder_path, kept_name
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.causality import contains
 from protocol.replication.lineage import is_database
 from protocol.replication.path_rule import names_at, records_at
-from protocol.replication.policy import Policy
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.replication.withholding import may_publish
-from protocol.values import DELETED_PARENTS, OPEN_MARK, RENAMED_MARK, SPACE_MARK, STREAMED_MARK, Hlc, Place, Record
+from protocol.values import (
+    DELETED_PARENTS,
+    EXTENDS,
+    OPEN_MARK,
+    RENAMED_MARK,
+    REWRITTEN_MARK,
+    SPACE_MARK,
+    STREAMED_MARK,
+    Hlc,
+    Place,
+    Record,
+    RecordKey,
+    text_in,
+)
 
 CHECKS_PER_TICK = 200  # 20 ms of work
 CLEANUP_MS_MAX = 60_000  # by then, the periodic check of assembled replicas has recorded a deletion
@@ -64,13 +77,15 @@ class Withdrawal(NamedTuple):
 class Propagation:
     """Turns the deletions and moves of users into tombstones."""
 
-    def __init__(self, names: TemporaryNames, policy: Policy) -> None:
+    def __init__(self, names: TemporaryNames, deleted_replicas: DeletedReplicas) -> None:
         self.ctx = names.ctx
         self.names = names
-        self.policy = policy
-        self.backlog = policy.backlog
+        self.deleted_replicas = deleted_replicas
+        self.policy = deleted_replicas.policy
+        self.backlog = self.policy.backlog
         self.waiting: OrderedDict[str, Removal] = OrderedDict()  # by name, in the order of their next check
         self._withdrawn: OrderedDict[str, Withdrawal] = OrderedDict()  # by path
+        self._arrived_ms: OrderedDict[RecordKey, int] = OrderedDict()  # of versions that repeat or extend older content
         self._renamed: dict[str, None] = {}  # paths that may have a per-node name of each of several root peers
 
     # --- paths and names ---
@@ -124,6 +139,14 @@ class Propagation:
             if event.moved or not self._settle(name, removal, []):
                 self.waiting[name] = removal
 
+    def on_arrived(self, record: Record) -> None:
+        """Note when another writer's version arrived, if the file of an earlier version could pass for its own."""
+        is_lookalike = REWRITTEN_MARK in record.meta or text_in(record.meta, EXTENDS)
+        if is_lookalike and not self.policy.was_written_here(record):
+            self._arrived_ms.setdefault(record.key, self.ctx.now_ms)
+        if len(self._arrived_ms) > NAMES_MAX:
+            self._arrived_ms.popitem(last=False)
+
     def on_record(self, record: Record) -> None:
         """Note a new or swept version of a per-node file in a shared root."""
         kind = self.ctx.kind(record.name) if self.ctx.host.nfs_group and self._is_closed_original(record) else None
@@ -153,6 +176,9 @@ class Propagation:
         has_new_file = self.ctx.place(path) not in (None, removal.listed)
         if newest not in self.states_at(path) or has_new_file or newest.hlc >= HLC_MAX:
             return True
+        if self._arrived_ms.get(newest.key, 0) > removal.event.at_ms:
+            self.deleted_replicas.bring_back([newest])  # a node that notices the empty path late records a clean-up
+            return self.ctx.now_ms - removal.reported_ms > CLEANUP_MS_MAX
         is_rental = self.ctx.host.ephemeral or self.ctx.scope is not None
         if not self._wrote(removal):
             is_entitled = self._wants(newest) or self._has_original(newest)

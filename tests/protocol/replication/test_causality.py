@@ -14,7 +14,7 @@ from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of, is_rewrite
 from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
-from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, SEEN, Record, State
+from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, REWRITTEN_MARK, SEEN, Record, State
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
@@ -232,3 +232,16 @@ def test_a_replica_leaves_peers_if_an_equal_file_was_found_during_its_publicatio
     alpha.done(alpha.put(NAME, 1, known=False))
     (again,) = only(alpha.done(e.Published(publish.op, ((OLD, place(f"peers/{NAME}", 1)),))), Publish)
     assert [(item.path, item.beside) for item in again.items] == [("x", f"peers/{NAME}")]
+
+
+@pytest.mark.parametrize(("deleted_ms", "spreads"), [(-500, False), (500, True)])
+def test_a_deletion_that_is_noticed_late_covers_only_the_rewrites_before_it(deleted_ms: int, spreads: bool) -> None:
+    replica = replace(place("x", 1), published=True)
+    alpha = ready(role="training").has(OLD, holding("alpha", 1), holding("beta", 1), places=[replica])
+    rewrite = record(NAME, 1, "beta", NOW - 100, meta=(REWRITTEN_MARK,))
+    alpha.told("beta", rewrite)
+    alpha.done(e.Withdrawn(replica, "a user removed it", vacated=True))
+    alpha.done(e.Vacated("x", alpha.now_ms + deleted_ms))
+    alpha.tick()
+    assert (contents(alpha) == []) is spreads
+    assert spreads or alpha.core.policy.paths(rewrite)
