@@ -8,11 +8,10 @@ see nothing new.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise
 
-from protocol.clock import AGAIN, COUNTER_BITS, modified_ns, saved_stamp, stamp_ms
+from protocol.clock import AGAIN, COUNTER_BITS, modified_ns, saved_stamp
 from protocol.composites import AFTER, Position, index_name, part_name, position_of, retired_epoch
 from protocol.context import Context
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
@@ -41,7 +40,6 @@ from protocol.values import (
 )
 
 LABEL_DIGITS = 8  # digits of the digest in the name of a restored conflict copy
-PAUSE_MS = 3_000  # separates two deletions; an agent records those of one `rm -r` within a second or two
 
 
 def deleted_name(record: Record) -> str:
@@ -53,13 +51,6 @@ def deleted_name(record: Record) -> str:
         name = called(record.name)
         is_by_user = record.state is State.DELETED and SPACE_MARK not in record.meta
     return name if is_by_user and kind_in(name) not in (RESERVED_KIND, WATCH_KIND) else ""
-
-
-def last_deletion(deletions: Mapping[str, Record]) -> set[str]:
-    """Return the names that were deleted last, without a pause between them."""
-    times_ms = sorted(stamp_ms(record.hlc) for record in deletions.values())
-    began_ms = max((later for earlier, later in pairwise(times_ms) if later - earlier > PAUSE_MS), default=0)
-    return {name for name, record in deletions.items() if stamp_ms(record.hlc) >= began_ms}
 
 
 def restored_record(ctx: Context, version: Record, replace_newest: bool, has_snapshots: bool = False) -> Record:

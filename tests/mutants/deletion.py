@@ -245,7 +245,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "node/agent/api/handlers/trash.py",
         "for name in plan.missing:",
         "for name in ():",
-        "-x tests/e2e/recovery/test_trash.py -k last_deletion",
+        "-x tests/e2e/recovery/test_trash.py -k no_trash_has",
     ),
     Mutant(
         DELETION,

@@ -265,7 +265,6 @@ class UndeleteRow(Version):
 class TrashResult(TypedDict):
     result: bool
     not_asked: list[NodeReason]
-    earlier: NotRequired[int]  # the number of names below a prefix that were not restored, because they left earlier
 
 
 # --- durability ---

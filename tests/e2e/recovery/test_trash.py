@@ -7,7 +7,6 @@ import os
 import pty
 import sqlite3
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -17,7 +16,6 @@ import pytest
 
 import spore
 from node.cli.demo.local_fleet import LocalFleet
-from protocol.retention.undeletion import PAUSE_MS
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, written
 from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, PLAY, RECREATE, no_faults, shows
 from tests.support.components.live_files import dump_of, program
@@ -115,26 +113,22 @@ def test_rm_takes_globs_and_prefixes_and_undelete_works_at_once(fleet: LocalFlee
     assert [fleet.spore("a", "rm", "npz/run/a[1]", check=False).returncode for _ in range(2)] == [0, 1]
     assert printed(fleet, "a", "rm", "npz/run/")["removed"] == 2
     assert names(fleet, "npz/run*") == everything[3:]
-    assert len(fleet.rows("a", "undelete", pattern="npz/run/*")) == 4
+    assert len(fleet.rows("a", "undelete", pattern="npz/run/")) == 4
     assert names(fleet, "npz/run*") == everything
     stale = fleet.ask("a", "rm_listed", artifacts=[["npz/run/b", "00" * 32, False]])
     assert (stale["removed"], names(fleet, "npz/run*")) == (0, everything)
 
 
 @pytest.mark.ci
-def test_a_prefix_undoes_its_last_deletion_and_names_what_no_trash_has(fleet: LocalFleet) -> None:
-    contents = {name: os.urandom((200 + count) * 4096) for count, name in enumerate(("rotated", "lost", "kept"))}
-    rotated, lost, kept = (put(fleet, f"steps/{name}", content) for name, content in contents.items())
-    fleet.ask("a", "rm", name=rotated)
-    time.sleep(PAUSE_MS / 1000 + 0.1)
+def test_undelete_restores_the_rest_and_names_what_no_trash_has(fleet: LocalFleet) -> None:
+    contents = {name: os.urandom((200 + count) * 4096) for count, name in enumerate(("lost", "kept"))}
+    lost, kept = (put(fleet, f"steps/{name}", content) for name, content in contents.items())
     assert printed(fleet, "a", "rm", "npz/steps/")["removed"] == 2
     for node in "abc":
         in_trash(fleet, node, contents["lost"]).unlink()
     done = fleet.spore("b", "undelete", "npz/steps/", "--json", check=False)
     assert {row["name"]: bool(row["error"]) for row in json.loads(done.stdout)} == {kept: False, lost: True}
-    assert (done.returncode, "npz/steps/*" in done.stderr) == (1, True)
-    rows = fleet.rows("b", "undelete", pattern="npz/steps/*")[:-1]
-    assert {row["name"]: row["restored_as"] for row in rows} == {rotated: rotated, lost: ""}
+    assert done.returncode == 1
 
 
 def test_a_holders_plain_files_replace_the_parts_that_have_left_the_trash() -> None:

@@ -33,7 +33,6 @@ from protocol.names import called, folder_name, is_folder, name_apart
 from protocol.replication.removals import standing
 from protocol.retention.erasure import erased_until
 from protocol.retention.undeletion import (
-    last_deletion,
     restored_index,
     restored_label,
     restored_part,
@@ -48,6 +47,7 @@ SMALL_AT_ONCE = 64  # restores that go through the WAL and share a commit
 RETRY_SECONDS = 1.5  # a version is in neither the manifest nor the trash for a moment while it is dropped
 NODES_NAMED_MAX = 3  # in an error message
 EPOCH_BYTES = 8
+LOOKUPS_AT_ONCE = 200  # names that are checked before other tasks get a turn: about 20 ms
 NOT_IN_TRASH = "it was deleted, and no reachable node has it in its trash"
 
 
@@ -58,7 +58,6 @@ class _Plan:
     chosen: list[list[Found]]  # the versions of each name, best first
     not_asked: dict[NodeId, Reason]
     missing: Sequence[str] = ()  # asked for, but in no trash
-    earlier: int = 0  # below the prefix, but not part of its last deletion
 
 
 @dataclass(frozen=True)
@@ -89,7 +88,7 @@ class TrashHandler:
         if plan.missing or not (plan.chosen or runs):
             await asyncio.sleep(RETRY_SECONDS)
             plan = await self._plan(pattern, version.lower(), replace)
-        if not (plan.chosen or runs or plan.earlier):
+        if not (plan.chosen or runs):
             raise ApiError(_nothing_found(pattern, version, plan.not_asked), code=Code.NOT_FOUND)
         for run in runs:
             yield await deleted_runs.restore(run, replace)
@@ -98,26 +97,24 @@ class TrashHandler:
                 yield row
         for name in plan.missing:
             yield {"name": name, "digest": "", "size": 0, "restored_as": "", "older": False, "error": NOT_IN_TRASH}
-        result = _result(plan.not_asked)
-        yield {**result, "earlier": plan.earlier} if plan.earlier else result
+        yield _result(plan.not_asked)
 
     async def _plan(self, pattern: str, version: str, replace: bool) -> _Plan:
-        """Search the trash, and compare it with the deletions in the manifest. A prefix means its last deletion."""
+        """Search the trash, and compare it with the deletions in the manifest."""
         found, not_asked = await trash.search(self.agent, pattern)
         chosen = self._choose(found, pattern, version, replace)
         names = [called(each[0].trashed.record.name) for each in chosen]
         if version or pattern.removesuffix("/") in names:
             return _Plan(chosen, not_asked)
-        deletions = {}
-        for name, record in (await trash.deletions(self.agent, pattern, DELETED_KEPT_MS)).items():
-            is_erased = erased_until(self.agent.core.ctx, name) >= record.hlc
+        deletions = await trash.deletions(self.agent, pattern, DELETED_KEPT_MS)
+        missing = []
+        for count, name in enumerate(sorted(deletions.keys() - names), 1):
+            is_erased = erased_until(self.agent.core.ctx, name) >= deletions[name].hlc
             if not (is_erased or self._live(name) or self._live(folder_name(name))):
-                deletions[name] = record
-        if trash.is_glob(pattern) or not deletions:
-            return _Plan(chosen, not_asked, sorted(deletions.keys() - names))
-        last = last_deletion(deletions)
-        meant = [each for each, name in zip(chosen, names, strict=True) if name in last]
-        return _Plan(meant, not_asked, sorted(last.difference(names)), len(chosen) - len(meant))
+                missing.append(name)
+            if count % LOOKUPS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return _Plan(chosen, not_asked, missing)
 
     def _choose(self, found: list[Found], pattern: str, version: str, replace: bool) -> list[list[Found]]:
         """Rank the versions of each name. The oldest deletion comes first, because the trash evicts in that order."""
