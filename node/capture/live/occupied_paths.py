@@ -6,7 +6,6 @@ until the program has stopped reading it, but only for a limited time, because i
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import Callable
@@ -78,11 +77,13 @@ class OccupiedPaths:
 
     def is_locked_elsewhere(self, path: str) -> bool:
         """Whether a reader or an agent on another host has locked a database, and no program is writing to it."""
-        return self._probe(path, _has_foreign_lock) and not self.is_reserved(path)
+        return not (self.is_locked_here(path) or self.is_reserved(path)) and self.may_be_locked(path)
 
     def may_be_locked(self, path: str) -> bool:
-        ranges = (locks.SHARED, locks.PENDING)
-        return self._probe(path, lambda fd: any(locks.is_known_locked(fd, each) for each in ranges))
+        """Try the locks of an update. F_OFD_GETLK misses another host's read lock on NFS 3 (seen with Linux 6.1)."""
+        ranges = (locks.PENDING, locks.SHARED)
+        flags = FILE_FLAGS | os.O_RDWR
+        return self._probe(path, lambda fd: not all(locks.try_lock(fd, each) for each in ranges), flags)
 
     def is_in_wal_mode(self, path: str) -> bool:
         return self._probe(path, lambda fd: is_wal_mode(os.pread(fd, HEADER_BYTES, 0)))
@@ -99,20 +100,14 @@ class OccupiedPaths:
             return True
         return False
 
-    def _probe(self, path: str, is_used: Callable[[int], bool]) -> bool:
+    def _probe(self, path: str, is_used: Callable[[int], bool], flags: int = FILE_FLAGS) -> bool:
         """Ask a question about an open file. A search of this process counts as use, and must keep its locks."""
         with suppress(OSError), try_exclusive_use(os.lstat(self._root / path)) as is_free:
             if not is_free:
                 return True
-            with opened(FileLayer(), self._root / path, FILE_FLAGS) as fd:
+            with opened(FileLayer(), self._root / path, flags) as fd:
                 return is_used(fd)
         return False
-
-
-def _has_foreign_lock(fd: int) -> bool:
-    """The kernel reports no positive process id for another host's lock (locks_translate_pid in fs/locks.c)."""
-    holders = (locks.holder(fd, locks.SHARED), locks.holder(fd, locks.PENDING))
-    return any(kind != fcntl.F_UNLCK and process <= 0 for kind, process in holders)
 
 
 def _has_only_unlocked_readers(fd: int) -> bool:
