@@ -147,8 +147,10 @@ class Publications:
 
         Two nodes of one root may have published it at once, or it arrived before the file there had been ingested.
         """
-        paths = {place.path for place in self.ctx.places(record.digest) if not place.private}
-        if len(paths) > 1 and len(paths.intersection(self.policy.paths(record))) > 1 and not self.ctx.is_naming(record):
+        visible = [place.path for place in self.ctx.places(record.digest) if not place.private]
+        if len(visible) < 2 or self.ctx.is_naming(record):
+            return
+        if sum(path in visible for path in self.policy.paths(record)) > 1:
             self.publish([record])
 
     def _create_or_index(self, record: Record) -> None:

@@ -18,13 +18,12 @@ from protocol.gossip.anti_entropy import TRIED_MAX
 from protocol.gossip.peers import MEMBERS_MAX
 from protocol.holds import HELD
 from protocol.replication import repair
-from protocol.retention.undeletion import UNDELETED_MARK
 from protocol.streams.lease_record import LEASES
 from protocol.streams.trash import Deletion, deleted_stream
 from protocol.swim import dissemination, state
 from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state
-from protocol.values import Batch, NodeId, Record, RecordKey
+from protocol.values import UNDELETED_MARK, Batch, NodeId, Record, RecordKey
 from simulations.checks.failures import Failure
 from simulations.engine.fingerprints import Fingerprints
 from simulations.engine.manifest import SharedSketch

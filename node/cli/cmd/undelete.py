@@ -1,13 +1,15 @@
 """`spore undelete`: list the trash of all nodes, and restore versions from it."""
 
+import os
 from collections.abc import Iterable
+from glob import escape
 from pathlib import Path
 
 import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import LISTED_MAX, Fields, counted, in_bytes, plain, print_json, short
+from node.base.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 from node.cli.options import command
 from protocol.errors import Code
 
@@ -42,6 +44,54 @@ def undelete(pattern: str, only_list: bool, version: str, replace: bool, directo
         _print_trash(rows)
     else:
         print(f"nothing in the trash matches {plain(pattern)}" if pattern else "the trash is empty")
+    _print_not_asked(result["not_asked"])
+
+
+def _meant(directory: Path, text: str, error: CommandError) -> str:
+    """Return the only name in the trash that ends in a text or is the tail of a path. Else raises CommandError."""
+    if error.code is not Code.NOT_FOUND or escape(text) != text:
+        raise error
+    text, path = text.rstrip("/"), os.path.abspath(text)
+    with Client(directory) as client:
+        *rows, _ = client.rows("trash", pattern=f"*/{os.path.basename(path)}")
+    named = {str(row["name"]) for row in rows}
+    names = sorted(name for name in named if name.endswith(f"/{text}") or path.endswith(name[name.index("/") :]))
+    if len(names) != 1:
+        similar = " or ".join((names or sorted(named))[:LISTED_MAX])
+        raise CommandError(plain(f"{error.message}; did you mean {similar}?"), code=error.code) if similar else error
+    click.echo(plain(f"spore: {text} is {names[0]}"), err=True)
+    return names[0]
+
+
+def _print_trash(rows: list[Fields]) -> None:
+    headings = ["name", "size", "reason", "trashed", "version", "on"]
+    cells = [
+        (
+            row["name"] + "/" * row["folder"],
+            in_bytes(row["size"]),
+            row["reason"],
+            moment(row["trashed_at"]),
+            short(row["digest"]),
+            ", ".join(row["nodes"]),
+        )
+        for row in rows
+    ]
+    print_table(headings, cells, right=["size"], spare=["on", "trashed"])
+
+
+def _restore(directory: Path, pattern: str, version: str, replace: bool, as_json: bool) -> None:
+    rows = []
+    not_asked = []
+    with Client(directory) as client:
+        for row in client.rows("undelete", pattern=pattern, version=version, replace=replace):
+            if row.get("result"):
+                not_asked = row["not_asked"]
+                continue
+            rows.append(row)
+            if not as_json:
+                print(plain(_outcome(row)), flush=True)
+    if as_json:
+        print_json(rows)
     _print_not_asked(not_asked)
     if failed := [row for row in rows if row["error"]]:
         raise CommandError(f"{counted(len(failed), 'artifact')} could not be restored", code=Code.UNAVAILABLE)

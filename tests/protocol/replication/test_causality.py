@@ -65,7 +65,7 @@ def conflict_copies(alpha: Bench) -> list[str]:
 
 def remove(alpha: Bench, number: int) -> None:
     alpha.done(e.Withdrawn(place("x", number), "a user removed it", vacated=True))
-    alpha.done(e.Vacated("x", NOW))
+    alpha.done(e.Vacated("x", alpha.now_ms))
     alpha.tick()
 
 
