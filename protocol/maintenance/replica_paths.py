@@ -13,7 +13,7 @@ from itertools import islice
 from protocol.effects import Index
 from protocol.events import ReviewPaths
 from protocol.maintenance.eviction import Eviction
-from protocol.names import InvalidNameError, is_held
+from protocol.names import InvalidNameError, beside_path, is_held
 from protocol.replication import path_rule
 from protocol.replication.deletion import is_root_peers_file
 from protocol.replication.removals import standing
@@ -54,7 +54,18 @@ class ReplicaPaths:
         """Whether a file belongs at its path."""
         if place.private or place.digest == NO_DIGEST:
             return True
-        return not all(self.policy.windows.displaces_file(each, place) for each in path_rule.claims(self.ctx, place))
+        claims = [each for each in path_rule.claims(self.ctx, place) if not self._is_needless_fallback(place, each)]
+        return not all(self.policy.windows.displaces_file(each, place) for each in claims)
+
+    def _is_needless_fallback(self, place: Place, version: Record) -> bool:
+        """Whether an older version is below `peers/`, although the name's own path now has the newest one."""
+        if not place.published or place.path != beside_path(version.name):
+            return False
+        for newest in standing(self.ctx.versions(version.name))[:1]:
+            path = self.policy.wished_path(newest) if newest.digest != place.digest else None
+            there = self.ctx.catalog.place(path) if path else None
+            return there is not None and there.digest == newest.digest
+        return False
 
     def keeps_path(self, version: Record, newest: Record) -> bool:
         """Whether a superseded replica keeps its path until the newest version replaces it. That needs the space."""

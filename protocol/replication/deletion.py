@@ -104,6 +104,7 @@ class Deletions:
         self._freeing: set[str] = set()  # paths that are being unlinked because the disk is full
         self._freeing_due_ms = 0
         self._headroom_until_ms = 0
+        self.root_known_hlc = 0  # when the files of this start's first scan had been ingested
 
     # --- unreferenced bytes ---
 
@@ -240,8 +241,9 @@ class Deletions:
             return False
         announcements = (each.seq for each in self.ctx.catalog.holdings(digest) if each.node == self.ctx.node)
         was_found_before = next(announcements, tombstone.hlc) < tombstone.hlc
-        if tombstone.deletes(digest) and tombstone.deleted_version == (scanned(place.mtime_ns // 10**9), self.ctx.node):
-            was_found_before = True  # the user saw this file's record, and another name may have announced it again
+        is_named = tombstone.deleted_version == (scanned(place.mtime_ns // 10**9), self.ctx.node)
+        if tombstone.deletes(digest) and (is_named or 0 < self.root_known_hlc < tombstone.hlc):
+            was_found_before = True  # another name may have announced its content again since
         originals = (record for record in drops if record.digest == digest and not record.conflict_of)
         return any(record.hlc >= SCANNED_MAX or was_found_before for record in originals)
 

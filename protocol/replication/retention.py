@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 from protocol.catalog import SHARERS_MAX
-from protocol.clock import first_stamp, stamp_ms
+from protocol.clock import COUNTER_BITS, first_stamp, stamp_ms
 from protocol.context import Context
 from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
@@ -102,6 +102,7 @@ class Retention:
 
     def root_known(self) -> None:
         self._from_ms = 0
+        self.deletions.root_known_hlc = max(self.ctx.clock.last, self.ctx.now_ms << COUNTER_BITS)
 
     def has_started(self) -> bool:
         """Whether the first scan of the root has finished, or has taken too long to wait for."""

@@ -245,3 +245,23 @@ def test_a_deletion_that_is_noticed_late_covers_only_the_rewrites_before_it(dele
     alpha.tick()
     assert (contents(alpha) == []) is spreads
     assert spreads or alpha.core.policy.paths(rewrite)
+
+
+def test_an_older_version_leaves_peers_once_the_path_has_the_newest() -> None:
+    alpha = ready(role="training")
+    beside = replace(place(f"peers/{NAME}", 1), published=True)
+    alpha.has(OLD, holding("alpha", 1), places=[beside])
+    assert alpha.core.replica_paths.extra_version(beside) is None
+    saves(alpha, NAME, 2)
+    assert alpha.core.replica_paths.extra_version(beside) == OLD
+
+
+def test_a_found_copy_is_deleted_although_another_name_has_announced_its_content_since() -> None:
+    alpha = ready(role="training")
+    found = alpha.accepted(NAME, 1, known=False)
+    others = replace(found, origin="beta")
+    deletion = tombstone(others, alpha.now_ms + 1_000)
+    alpha.told("beta", others)
+    alpha.has(holding("alpha", 1, seq=deletion.hlc + 1))
+    hears(alpha, deletion)
+    assert "x" in [each.path for unlink in only(alpha.effects, Unlink) for each in unlink.places]
