@@ -20,6 +20,7 @@ from tests.stress.comparison.reference import Difference, Item, Reference
 
 DAY_SECONDS = 86_400
 OLD_DAYS = 30  # the argument of `rm --expire`
+FLUSH_SECONDS = 30.0
 DOWN_MAX = 2  # so that new files can still become durable
 FILE_BYTES = (200, 200, 20_000, 20_000, 300_000, 1_500_000)
 LARGE_BYTES = 9 << 20  # databases and logs are stored differently above 8 MiB
@@ -220,8 +221,18 @@ class History:
     def delete_locally(self, site: str, item: Item, pause_seconds: float = 0.0) -> None:
         self.reference.sites[site].delete_own_copy(item.path, pause_seconds)
 
+    def flush(self, site: str) -> None:
+        for host in self.cluster.running_on(site):
+            self.cluster.fleet_of(host).ask(host, "flush", deadline_seconds=FLUSH_SECONDS)
+
+    def _await_own_version(self, site: str, item: Item) -> None:
+        """A rental may not delete another host's version, so its agent must have recorded its own."""
+        if site in self.cluster.rentals and item.kind.has_handover:
+            self.flush(site)
+
     def delete(self) -> None:
         site, item = self.choose(self.spreads_deletion)
+        self._await_own_version(site, item)
         self.journal.note(f"{site} deletes {item.path}", item.path)
         self.delete_locally(site, item, self.random.choice([0, 0.05]))
         self.note_deleted(site, item)
@@ -233,6 +244,7 @@ class History:
             return is_movable and may_write and self.spreads_deletion(site, item)
 
         site, item = self.choose(is_possible)
+        self._await_own_version(site, item)
         moved = self.new_item(site, KINDS["nets"] if item.kind.is_archive else item.kind)
         moved.written_at = time.time()  # the age of a name counts
         self.journal.note(f"{site} moves {item.path} to {moved.path}", item.path, moved.path)

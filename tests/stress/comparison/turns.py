@@ -13,7 +13,6 @@ from tests.stress.comparison.reference import Difference, Item
 
 COPIED_KINDS = ("rollouts", "rollouts", "flags", "batches", "candidates", "nets")
 RERUN_SECONDS = 1.0  # after a deletion, whose tombstone follows a second later
-FLUSH_SECONDS = 30.0
 
 
 class Turns:
@@ -39,8 +38,8 @@ class Turns:
             self.journal.note(f"{', '.join(sites)} start with copies of {item.path}", item.path)
 
     def await_first_records(self) -> None:
-        for host in SITE_OF.keys() - self.cluster.down:
-            self.cluster.fleet_of(host).ask(host, "flush", deadline_seconds=FLUSH_SECONDS)
+        for site in SITES:
+            self.history.flush(site)
 
     def _files_of(self, item: Item) -> dict[str, bytes]:
         top = self.reference.plain.root / item.path
@@ -84,6 +83,7 @@ class Turns:
         item.written_at = time.time()
         item.changed_by.append(site)
         self.history.note_written(worker, item)
+        self.history.flush(worker)  # the deletion would cover a rewrite that is deleted or moved before it is recorded
 
     def delete_cut_off(self) -> None:
         """A host that is cut off deletes its outdated file. The newer version stays, and reaches that host too."""
@@ -102,8 +102,7 @@ class Turns:
         self.journal.note(f"{site} gets SIGTERM")
         self.cluster.stop(site, is_graceful=True)
         self.history.write(worker, item)
-        host = self.cluster.running_on(worker)[0]
-        self.cluster.fleet_of(host).ask(host, "flush", deadline_seconds=FLUSH_SECONDS)
+        self.history.flush(worker)
         with self.cluster.paused():
             self.history.start(site)
             self.journal.note(f"{site} is cut off, and deletes its older {item.path}", item.path)
