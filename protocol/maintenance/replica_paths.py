@@ -58,12 +58,12 @@ class ReplicaPaths:
         return not all(self.policy.windows.displaces_file(each, place) for each in claims)
 
     def _is_needless_fallback(self, place: Place, version: Record) -> bool:
-        """Whether an older version is below `peers/`, although the name's own path now has the newest one."""
+        """Whether a replica is below `peers/`, although the name's own path now has the newest version."""
         if not place.published or place.path != beside_path(version.name):
             return False
         for newest in standing(self.ctx.versions(version.name))[:1]:
-            path = self.policy.wished_path(newest) if newest.digest != place.digest else None
-            there = self.ctx.catalog.place(path) if path else None
+            path = self.policy.wished_path(newest)
+            there = self.ctx.catalog.place(path) if path and path != place.path else None
             return there is not None and there.digest == newest.digest
         return False
 

@@ -247,13 +247,14 @@ def test_a_deletion_that_is_noticed_late_covers_only_the_rewrites_before_it(dele
     assert spreads or alpha.core.policy.paths(rewrite)
 
 
-def test_an_older_version_leaves_peers_once_the_path_has_the_newest() -> None:
+@pytest.mark.parametrize("content", [1, 2])
+def test_a_replica_leaves_peers_once_the_path_has_the_newest_version(content: int) -> None:
     alpha = ready(role="training")
     beside = replace(place(f"peers/{NAME}", 1), published=True)
     alpha.has(OLD, holding("alpha", 1), places=[beside])
     assert alpha.core.replica_paths.extra_version(beside) is None
-    saves(alpha, NAME, 2)
-    assert alpha.core.replica_paths.extra_version(beside) == OLD
+    saves(alpha, NAME, content)
+    assert alpha.core.replica_paths.extra_version(beside) is not None
 
 
 def test_a_found_copy_is_deleted_although_another_name_has_announced_its_content_since() -> None:
