@@ -55,7 +55,9 @@ class DeletedReplicas:
         """Before an eviction, record a deletion that no event reported, or that the user has moved the file back."""
         if self.cleanups.covers(record):
             visible = [place.path for place in self.ctx.places(record.digest) if not place.private]
-            if visible and self.policy.wished_path(record) in visible:
+            cleanup = self.cleanups.record_of(artifact_name(record.name))
+            is_ours = cleanup is not None and cleanup.origin == self.ctx.node  # otherwise our manifest may be behind
+            if is_ours and visible and self.policy.wished_path(record) in visible:
                 self._declare(record.name, NOTHING)
         elif self._is_unrecorded(record):
             self.note(record.name, record.hlc)

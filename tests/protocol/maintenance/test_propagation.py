@@ -267,3 +267,14 @@ def test_a_deletion_spreads_although_the_first_commit_of_its_tombstone_fails() -
     for _ in range(30):
         alpha.tick()
     assert is_deleted(alpha)
+
+
+@pytest.mark.parametrize(("author", "has_returned"), [("alpha", True), ("beta", False)])
+def test_a_listed_replica_ends_only_this_nodes_own_clean_up(author: str, has_returned: bool) -> None:
+    """On NFS, a node lists a replica that a user has deleted on another host until its next scan."""
+    alpha = holder(role="training")
+    version = alpha.catalog.versions("chunk/x")[0]
+    declared = alpha.core.policy.cleanups.declaration(version.name, version.hlc)
+    alpha.told("beta", record(declared.name, 0, author, meta=declared.meta))
+    alpha.core.deleted_replicas.reconcile(version)
+    assert alpha.core.policy.cleanups.covers(version) is not has_returned
