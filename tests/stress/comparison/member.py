@@ -10,7 +10,6 @@ from node.cli.demo import local_fleet
 from node.cli.demo.local_fleet import LocalFleet, Node
 from tests.stress.comparison.sites import Site
 
-PORT = 2324
 KEY = b"comparison"  # only the private network reaches the port
 SLOWDOWN = 4  # of a virtual machine's system calls
 
@@ -29,4 +28,4 @@ Member.register("site", Site)
 if __name__ == "__main__":
     local_fleet.START_SECONDS_MAX *= SLOWDOWN
     local_fleet.STOP_SECONDS_MAX *= SLOWDOWN
-    Member((sys.argv[1], PORT), KEY).get_server().serve_forever()
+    Member((sys.argv[1], int(sys.argv[2])), KEY).get_server().serve_forever()

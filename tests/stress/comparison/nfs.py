@@ -7,15 +7,19 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from node.cli.demo.local_fleet import Node
 from tests.stress.comparison.layout import SHARED_HOSTS
-from tests.stress.comparison.member import KEY, PORT, Member
+from tests.stress.comparison.member import KEY, Member
 from tests.support.kernels.machines import NFS_MOUNT, VirtualMachine, until
 from tests.support.kernels.network import BRIDGE_ADDRESS, CLONE_NEWNET, Network, private_network
 from tests.support.paths import ROOT
+
+# One for each seed: a process keeps its connection to an address, even if that machine is gone.
+PORTS = count(2324)
 
 
 class NfsHosts:
@@ -28,10 +32,12 @@ class NfsHosts:
         server.serve_nfs()
         self.machines = {host: VirtualMachine(network, host, memory_mib=1024) for host in SHARED_HOSTS}
         self._members: dict[str, Any] = {}
+        port = next(PORTS)
         for host, machine in self.machines.items():
             machine.mount_nfs(server, options)
-            machine.sh(f"cd {ROOT} && python -m tests.stress.comparison.member {machine.address} >~/member.log 2>&1 &")
-            self._members[host] = Member((machine.address, PORT), KEY)
+            member = f"python -m tests.stress.comparison.member {machine.address} {port}"
+            machine.sh(f"cd {ROOT} && {member} >~/member.log 2>&1 &")
+            self._members[host] = Member((machine.address, port), KEY)
         for member in self._members.values():
             until(lambda member=member: _connects(member), "a member answers")
 
