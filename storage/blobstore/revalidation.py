@@ -31,6 +31,7 @@ from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (
+    SECOND_NS,
     StatSignature,
     checked_parts,
     entry_status,
@@ -190,12 +191,16 @@ class Revalidator:
         """Return the location of a directory whose current state is `tree`, after hashing it if its stat changed.
 
         A restored directory keeps its location. A modified replica is recovered from its hard links. A user's own
-        directory that is `watched` is not read here, because the watcher ingests it again.
+        directory that is `watched` is not read here, because the watcher ingests it again. The same applies to a
+        replica with a later modification time: a program has written it, even if its bytes are the same.
         """
         if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
             return place
         if not place.size:  # it was assembled from a snapshot, and has no digest
             return replace(place, inode=tree.mark) if self.recognise_derived(place.path) else None
+        if watched and tree.mtime_ns - place.mtime_ns >= SECOND_NS:  # an archiver may round times
+            self.withdraw_if_present(place, f"{place.path} was written again")
+            return None
         self.trees.open(place, rescan=True)
         now = self.places.at(place.path)
         return now if now is not None and now.inode == tree.mark else None

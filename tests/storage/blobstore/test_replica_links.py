@@ -199,6 +199,15 @@ def test_a_truncated_replica_is_quarantined_unless_a_program_wrote_to_it(tmp_pat
     assert (quarantined, (bench.root / PATH).exists()) == (([OLD[: len(OLD) // 2]], False) if damaged else ([], True))
 
 
+def test_a_directory_that_a_program_has_written_again_is_no_longer_the_replica(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    bench.folder_replica(Bench(tmp_path / "origin"))
+    place, folder = bench.manifest.places[folders.PATH], bench.root / folders.PATH
+    os.utime(folder / "model.safetensors", ns=(0, place.mtime_ns + 2 * 10**9))
+    assert bench.blobstore.revalidator.revalidate_folder(place, read_tree(folder), watched=True) is None
+    assert folders.PATH not in bench.manifest.places
+
+
 # --- inventory ---
 
 
