@@ -44,7 +44,11 @@ class DeletedReplicas:
         if not self.ctx.holds(place.digest):
             return
         extensions = [record for record in records_at(self.ctx, place.path) if contains(record, place.digest)]
-        for record in dict.fromkeys([*claims(self.ctx, place), *extensions]):
+        versions = list(dict.fromkeys([*claims(self.ctx, place), *extensions]))
+        deleted = list(filter(self.ctx.deleted, versions))
+        if deleted and self.ctx.host.nfs_group:  # a root peer may have removed it before its name was restored
+            versions = deleted
+        for record in versions:
             is_other_writers = self.ctx.writer(record.origin) != self.ctx.writer(self.ctx.node)
             is_foreign = is_other_writers or self.policy.lineages.is_from_predecessor(record)
             would_return = is_foreign and self.policy.wants(record)

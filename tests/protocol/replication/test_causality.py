@@ -266,3 +266,13 @@ def test_a_found_copy_is_deleted_although_another_name_has_announced_its_content
     alpha.has(holding("alpha", 1, seq=deletion.hlc + 1))
     hears(alpha, deletion)
     assert "x" in [each.path for unlink in only(alpha.effects, Unlink) for each in unlink.places]
+
+
+def test_a_restored_name_returns_although_a_root_peer_removed_its_file_while_this_node_was_down() -> None:
+    replica = replace(place("x", 1), published=True)
+    restored = record(NAME, 1, "gamma", NOW - 500)
+    alpha = ready(role="training", nfs_group="alpha")
+    alpha.has(OLD, tombstone(OLD, NOW - 1_000), restored, holding("alpha", 1), places=[replica])
+    alpha.done(e.Withdrawn(replica, "it is missing", vacated=True))
+    assert alpha.core.policy.paths(restored)
+    assert alpha.core.policy.cleanups.has_ended_for(restored)
