@@ -267,7 +267,7 @@ class Gateway:
         kind = self.ctx.kind(record.name)
         if names_removed(record) and not (is_composite(record.name) or (kind and kind.namespace == "node")):
             return f"{access.node} is a guest and may not remove versions of {called(record.name)}"
-        if text_in(record.meta, SEEN) and not is_shared(self.ctx, record.name):
+        if kind is not None and text_in(record.meta, SEEN) and not is_shared(self.ctx, record.name):
             return f"{access.node} is a guest and may not replace other writers' versions of {called(record.name)}"
         if self._is_future(record.hlc):
             current = self.ctx.current(record.name)

@@ -23,7 +23,7 @@ def test_another_user_gets_no_part_of_a_private_snapshot() -> None:
     public = replace(NEW.index, meta=(*NEW.index.meta, ("private_to", "")))
     agent = MagicMock(in_thread=asyncio.to_thread)
     view = agent.core.streams
-    agent.core.ctx.scope = view.whole.return_value = view.trash.hides.return_value = None
+    agent.core.ctx.scope = view.whole.return_value = view.trash.bars_recovery.return_value = None
     view.ctx.current.return_value = None
     agent.blobstore.trash.no_room.return_value = ""
     agent.blobstore.trash.retired.return_value = [Retired(private, OLD.records[:-1]), Retired(public, NEW.records[:-1])]
