@@ -175,8 +175,11 @@ class Inventory:
         if found is not None:
             record, place = found
             self._unattached.discard(link.name)
-            ours = path.startswith(self._replica_folders()) or (linked and self._proves_replica(link, record, place))
-            yield record, replace(place, published=ours and record.state is State.LIVE)
+            is_proven = linked and self._proves_replica(link, record, place)
+            if record.state is State.LIVE or is_proven:  # the core removes a deleted name's replica
+                yield record, replace(place, published=is_proven or path.startswith(self._replica_folders()))
+            else:
+                yield record, place.left_alone()
 
     def _proves_replica(self, link: Path, record: Record, place: Place) -> bool:
         """Whether a link shows that spore wrote this file. It may be left from a replica that a user overwrote."""
@@ -193,7 +196,7 @@ class Inventory:
             return None
         size = None if is_folder_path(path) else entry.stat(follow_symlinks=False).st_size
         place = self._verify(path, bytes.fromhex(deleted), size)
-        return (record, place.left_alone()) if place is not None else None
+        return (record, place) if place is not None else None
 
     def _verify(self, path: str, digest: Digest, size: int | None) -> Place | None:
         full = self.trees.store.root / path

@@ -277,6 +277,13 @@ def test_the_file_of_a_deleted_name_is_left_alone(tmp_path: Path) -> None:
     assert [place.digest for place in scan(bench, tombstone).values()] == [NO_DIGEST]
 
 
+def test_an_unlisted_replica_of_a_deleted_name_is_recognized_by_its_link(tmp_path: Path) -> None:
+    record = Holder(tmp_path).replica()
+    tombstone = replace(record, digest=NO_DIGEST, state=State.DELETED, meta=((DELETED_BYTES, record.digest.hex()),))
+    found = scan(Holder(tmp_path), tombstone, watched=True)[PATH]
+    assert (found.digest, found.published) == (record.digest, True)
+
+
 def test_the_inventory_rescues_replicas_that_were_deleted_while_the_manifest_was_lost(tmp_path: Path) -> None:
     before = Holder(tmp_path)
     records = [before.replica(), before.folder_replica(Bench(tmp_path / "origin"))]
