@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import sqlite3
 import stat
 import time
@@ -16,7 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, islice
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from node.base.files.paths import parent_of
 from node.capture.root.barrier import ingesting
@@ -42,6 +43,8 @@ QUIET_SECONDS = 2.0  # without a deletion; by then, a program that replaces a fi
 BURST_SECONDS = 30.0  # a program may replace old files with new ones all day
 BURST_SECONDS_MAX = 1800.0  # while hardly any file arrives, because the root may be about to be empty
 FLUSH_SECONDS_MAX = 5.0  # the next start reports the rest
+# An NFS client renames a deleted file that is open on its host (nfs_sillyrename in fs/nfs/unlink.c).
+NFS_NAME = re.compile(r"\.nfs[0-9a-f]{16,}")
 MARKERS_SECONDS = 600.0  # between clean-ups of a shared root's markers
 
 
@@ -84,6 +87,7 @@ class Vacancies:
         self._saved_counts = (0, 0, -1)
         self._noted_count = 0
         self._has_lost_events = False
+        self._unnamed_in: set[str] = set()  # the directories that `_find_unnamed` is about to search
         self._wake = asyncio.Event()
 
     def on_event(self, event: FileEvent) -> None:
@@ -91,6 +95,8 @@ class Vacancies:
             return
         if event.change is Change.OVERFLOW:
             self._has_lost_events = bool(self._burst)
+        elif event.change is Change.GONE and NFS_NAME.fullmatch(event.path.rpartition("/")[2]):
+            self._note_unnamed(parent_of(event.path))
         elif event.change in LEAVING:
             with suppress(InvalidNameError):
                 self._note(check_path(event.path) + "/" * (event.change is not Change.GONE), event.cookie)
@@ -98,6 +104,23 @@ class Vacancies:
             self._moves.pop(event.cookie).destination = event.path
         else:
             self._note_arrival(event)
+
+    def _note_unnamed(self, folder: str) -> None:
+        if folder not in self._unnamed_in:
+            self._unnamed_in.add(folder)
+            self._ingestor.spawn(self._find_unnamed(folder))
+
+    async def _find_unnamed(self, folder: str) -> None:
+        """Find the open files that were deleted from a directory on NFS. Their events have only the `NFS_NAME`."""
+        ingestor = self._ingestor
+        self._unnamed_in.discard(folder)
+        with suppress(SporeError, sqlite3.Error):
+            named = [path for path in await self._paths_below(folder and f"{folder}/") if parent_of(path) == folder]
+            present = set(ingestor.manifest.places_at(named))
+            present.update(path for path in named if path in ingestor.databases or ingestor.live.follows(path))
+            for path in await asyncio.to_thread(self._vacant_among, present):
+                ingestor.gone(Path(path))
+                self._note(path, cookie=0)
 
     def _note_arrival(self, event: FileEvent) -> None:
         if event.change is Change.FOLDER_NEW:

@@ -101,3 +101,18 @@ def test_the_agents_open_files_do_not_make_rmtree_fail(options):
         for path in ("weights/first/a.dat", "saves/first/a.dat", f"{volume}/outputs/first/a.dat"):
             print(trainer.python(PRELUDE + LARGE_FILE, agent, path))
         until(lambda: not trainer.sh("find $ROOT/.spore/open -type f"), "the agent's links are gone")
+
+
+def test_the_deletion_of_an_open_file_spreads():
+    kinds = {"result": {"paths": ["results/*"], "strategy": "broadcast", "delete": "propagate"}}
+    with private_network() as network:
+        server, writer = (VirtualMachine(network, name) for name in ("server", "writer"))
+        server.serve_nfs()
+        writer.mount_nfs(server)
+        reader = Machine(network, "reader")
+        writer.sh("mkdir $ROOT/results && cd $ROOT/results && echo kept >kept && echo deleted >deleted")
+        start_cluster({reader: "training", writer: "training"}, kinds)
+        results = reader.root / "results"
+        until(lambda: len([*results.glob("*")]) == 2, "both files have arrived")
+        writer.sh("cd $ROOT/results && rm deleted 3<deleted")
+        until(lambda: [path.name for path in results.glob("*")] == ["kept"], "the deletion has spread")
