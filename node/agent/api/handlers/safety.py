@@ -35,9 +35,10 @@ from protocol import shell
 from protocol.errors import Code, Reason, code_in, reason_of
 from protocol.fleet import Kind, matches_any
 from protocol.names import called, folder_name
+from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.replication.withholding import WITHHELD_MARK, own_copies
 from protocol.streams.durability import Demand
-from protocol.values import Record
+from protocol.values import Record, State
 from protocol.verdict import EVERYTHING, Obstacle
 from storage.errors import StoreError
 
@@ -275,20 +276,20 @@ class SafetyHandler:
         watcher = self.agent.ingestor.watcher
         kind = self.agent.fleet.kind_of(name)
         path = self._path_of(name).rstrip("/")
-        if kind and watcher and (watcher.watches(path, kind.name) or self._may_be_users_folder(kind, name, path)):
+        is_watched = kind and watcher and any(watcher.watches(each, kind.name) for each in (path, f"{path}/"))
+        if is_watched or (kind and watcher and self._may_be_users_folder(kind, name, path)):
             late = await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
             is_being_deleted = path in self.agent.ingestor.folders.remainders
             return {} if is_being_deleted else late
         return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)
 
     def _may_be_users_folder(self, kind: Kind, name: str, path: str) -> bool:
-        """Whether a name is that of a user's directory, or is unknown because its events have not been handled yet."""
+        """Whether a program may have saved a name's directory, whose events may not have been handled yet."""
         manifest = self.agent.manifest
-        if not {"", ".."}.isdisjoint(path.split("/")):
+        if not (kind.folders or kind.usual_folders) or not {"", ".."}.isdisjoint(path.split("/")):
             return False
-        if place := manifest.place(f"{path}/"):
-            return not place.published
-        return bool(kind.folders or kind.usual_folders) and not manifest.versions(record_name(manifest, called(name)))
+        newest = manifest.versions(record_name(manifest, called(name)))[:1]
+        return all(version.state is not State.LIVE or IN_ROOT_MARK in version.meta for version in newest)
 
     def _path_of(self, name: str) -> str:
         """Return the path below the root at which this node's programs would write an artifact."""
