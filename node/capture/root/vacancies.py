@@ -44,7 +44,7 @@ BURST_SECONDS = 30.0  # a program may replace old files with new ones all day
 BURST_SECONDS_MAX = 1800.0  # while hardly any file arrives, because the root may be about to be empty
 FLUSH_SECONDS_MAX = 5.0  # the next start reports the rest
 # An NFS client renames a deleted file that is open on its host (nfs_sillyrename in fs/nfs/unlink.c).
-NFS_NAME = re.compile(r"\.nfs[0-9a-f]{16,}")
+NFS_NAME = re.compile(r"\.nfs([0-9a-f]{16})[0-9a-f]{8}")  # the inode, and a counter
 MARKERS_SECONDS = 600.0  # between clean-ups of a shared root's markers
 
 
@@ -87,7 +87,7 @@ class Vacancies:
         self._saved_counts = (0, 0, -1)
         self._noted_count = 0
         self._has_lost_events = False
-        self._unnamed_in: set[str] = set()  # the directories that `_find_unnamed` is about to search
+        self._unnamed_in: dict[str, set[int]] = {}  # by directory: the inodes that `_find_unnamed` will look for
         self._wake = asyncio.Event()
 
     def on_event(self, event: FileEvent) -> None:
@@ -95,8 +95,8 @@ class Vacancies:
             return
         if event.change is Change.OVERFLOW:
             self._has_lost_events = bool(self._burst)
-        elif event.change is Change.GONE and NFS_NAME.fullmatch(event.path.rpartition("/")[2]):
-            self._note_unnamed(parent_of(event.path))
+        elif event.change is Change.GONE and (renamed := NFS_NAME.fullmatch(event.path.rpartition("/")[2])):
+            self._note_unnamed(parent_of(event.path), int(renamed[1], 16))
         elif event.change in LEAVING:
             with suppress(InvalidNameError):
                 self._note(check_path(event.path) + "/" * (event.change is not Change.GONE), event.cookie)
@@ -105,18 +105,21 @@ class Vacancies:
         else:
             self._note_arrival(event)
 
-    def _note_unnamed(self, folder: str) -> None:
+    def _note_unnamed(self, folder: str, inode: int) -> None:
         if folder not in self._unnamed_in:
-            self._unnamed_in.add(folder)
             self._ingestor.spawn(self._find_unnamed(folder))
+        self._unnamed_in.setdefault(folder, set()).add(inode)
 
     async def _find_unnamed(self, folder: str) -> None:
-        """Find the open files that were deleted from a directory on NFS. Their events have only the `NFS_NAME`."""
+        """Find the open files that were deleted from a directory on NFS. Their events have only the `NFS_NAME`.
+
+        Other missing files may have been moved on another host. The manifest has no inode of a live database or log.
+        """
         ingestor = self._ingestor
-        self._unnamed_in.discard(folder)
+        inodes = self._unnamed_in.pop(folder)
         with suppress(SporeError, sqlite3.Error):
             named = [path for path in await self._paths_below(folder and f"{folder}/") if parent_of(path) == folder]
-            present = set(ingestor.manifest.places_at(named))
+            present = {path for path, place in ingestor.manifest.places_at(named).items() if place.inode in inodes}
             present.update(path for path in named if path in ingestor.databases or ingestor.live.follows(path))
             for path in await asyncio.to_thread(self._vacant_among, present):
                 ingestor.gone(Path(path))
