@@ -187,18 +187,20 @@ class Revalidator:
         for blob in readers:
             blob.revoke()
 
-    def revalidate_folder(self, place: Place | None, tree: Tree, watched: bool) -> Place | None:
+    def revalidate_folder(
+        self, place: Place | None, tree: Tree, watched: bool, may_be_rewritten: bool = False
+    ) -> Place | None:
         """Return the location of a directory whose current state is `tree`, after hashing it if its stat changed.
 
         A restored directory keeps its location. A modified replica is recovered from its hard links. A user's own
         directory that is `watched` is not read here, because the watcher ingests it again. The same applies to a
-        replica with a later modification time: a program has written it, even if its bytes are the same.
+        replica that `may_be_rewritten` and has a later modification time, even if its bytes are the same.
         """
         if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
             return place
         if not place.size:  # it was assembled from a snapshot, and has no digest
             return replace(place, inode=tree.mark) if self.recognise_derived(place.path) else None
-        if watched and tree.mtime_ns - place.mtime_ns >= SECOND_NS:  # an archiver may round times
+        if watched and may_be_rewritten and tree.mtime_ns - place.mtime_ns >= SECOND_NS:  # an archiver may round times
             self.withdraw_if_present(place, f"{place.path} was written again")
             return None
         self.trees.open(place, rescan=True)

@@ -163,7 +163,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "takes a user's file for a replica because the replica that it replaced has left a link",
         "storage/blobstore/inventory.py",
-        "(linked and self._proves_replica(link, record, place))",
+        "linked and self._proves_replica(link, record, place)",
         "linked",
         "-x tests/storage/blobstore/test_replica_links.py -k still_the_users",
     ),

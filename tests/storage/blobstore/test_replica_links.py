@@ -204,7 +204,7 @@ def test_a_directory_that_a_program_has_written_again_is_no_longer_the_replica(t
     bench.folder_replica(Bench(tmp_path / "origin"))
     place, folder = bench.manifest.places[folders.PATH], bench.root / folders.PATH
     os.utime(folder / "model.safetensors", ns=(0, place.mtime_ns + 2 * 10**9))
-    assert bench.blobstore.revalidator.revalidate_folder(place, read_tree(folder), watched=True) is None
+    assert bench.blobstore.revalidator.revalidate_folder(place, read_tree(folder), True, may_be_rewritten=True) is None
     assert folders.PATH not in bench.manifest.places
 
 

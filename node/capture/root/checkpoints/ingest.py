@@ -391,7 +391,8 @@ class CheckpointIngestor:
             self._ingestor.blobstore.revalidator.links.wait_for_record(f"{path}/", tree.mtime_ns)
         self._repair_if_truncated(known, tree, versions)
         watched = watcher is not None and bool(watcher.matcher.found.get(path))
-        known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched)
+        may_be_rewritten = known is not None and self._would_record_rewrite(known, versions)
+        known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched, may_be_rewritten)
         is_same = known is not None and known.inode == mark
         self._record_files(known if is_same else None, tree)
         is_shared = bool(self.shared) and self.shared.get(os.path.realpath(folder)) == mark
@@ -428,6 +429,13 @@ class CheckpointIngestor:
     @property
     def _settle_seconds(self) -> float:
         return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
+
+    def _would_record_rewrite(self, place: Place, versions: Sequence[Record]) -> bool:
+        """Whether equal bytes would be a new version. Those of an outdated replica must not outrank the newest one."""
+        kind = self._ingestor.fleet().kind_of(versions[0].name) if versions else None
+        if kind is None or kind.delete != "propagate":
+            return False
+        return versions[0].digest == place.digest or versions[0].state is State.DELETED
 
     def _rest_of(self, folder: Path, tree: Tree, versions: Sequence[Record]) -> Digest | None:
         """Return the digest of the version of which this directory is a partly deleted, otherwise unchanged copy."""
