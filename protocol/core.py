@@ -212,7 +212,6 @@ class NodeCore:
         self.acceptance.spare = self.releases.on_spare
         self.publications.replaced_by = self.sweep.relocation.replaced_by
         self.acceptance.reclaim_path = self._reclaim_path
-        self.acceptance.drop_duplicate = self.publications.drop_duplicate
 
     def _handler_of_each_event(self) -> dict[type, Callable[[Any], None]]:
         return {

@@ -84,7 +84,6 @@ class Acceptance:
         self.keep_predecessors: Callable[[Record], None] = lambda record: None  # called before each new record
         self.lineages = lineages
         self.reclaim_path: Callable[[Record], None] = lambda record: None  # fetches or publishes a version
-        self.drop_duplicate: Callable[[Record], None] = lambda record: None  # see `Publications`
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
         self._withdrawn: OrderedDict[str, Digest] = OrderedDict()  # by path: the content that has last left it
 
@@ -477,7 +476,6 @@ class Acceptance:
         self.tell(rows)
         self._answer(put, record)
         self._follow_publishers(record)
-        self.drop_duplicate(record)
 
     def _follow_publishers(self, kept: Record) -> None:
         """Bring the publishers' version back to its path, now that a record keeps the file that replaced it."""

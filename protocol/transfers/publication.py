@@ -14,7 +14,7 @@ from protocol.context import Context
 from protocol.effects import Answer, CheckHeld, Index, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
-from protocol.names import PEERS_FOLDER, is_composite, publishable
+from protocol.names import is_composite, publishable
 from protocol.replication.deletion import Deletions, is_root_peers_file
 from protocol.replication.lineage import PAGES, is_per_node_file, is_small_database
 from protocol.replication.path_rule import ANOTHER_NODE
@@ -139,19 +139,8 @@ class Publications:
             return
         if self.lacks_name(record, places):
             self._create_or_index(record)
-        else:
-            self.drop_duplicate(record)
-
-    def drop_duplicate(self, record: Record) -> None:
-        """Delete a version's copy below `peers/` if its own path has the same content.
-
-        Two nodes of one root may have published it at once, or it arrived before the file there had been ingested.
-        """
-        visible = [place.path for place in self.ctx.places(record.digest) if not place.private]
-        if len(visible) < 2 or self.ctx.is_naming(record):
-            return
-        if sum(path in visible for path in self.policy.paths(record)) > 1:
-            self.publish([record])
+        elif self.ctx.host.nfs_group and len({place.path for place in places} & {*self.policy.paths(record)}) > 1:
+            self.publish([record])  # two nodes have published it at once; this deletes the copy below `peers/`
 
     def _create_or_index(self, record: Record) -> None:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
@@ -412,9 +401,6 @@ class Publications:
             self._drop_left_over(left_over)
             if not is_late:
                 self._clear_beside(items, event)
-            for record, place in event.done if incoming is not None else ():
-                if place.path.startswith(f"{PEERS_FOLDER}/") and not is_per_node_file(self.ctx, record.name):
-                    self.drop_duplicate(record)  # the file in its way may have been ingested meanwhile
 
         self.ctx.commit(batch, done, lambda error: self._uncommitted(event, incoming, error))
 

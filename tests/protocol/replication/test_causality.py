@@ -8,7 +8,7 @@ import pytest
 
 from protocol import events as e
 from protocol.clock import first_stamp
-from protocol.effects import PrivateCopy, Publish, Unlink
+from protocol.effects import PrivateCopy, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of, is_rewrite
@@ -215,23 +215,6 @@ def test_a_directory_with_many_large_files_still_fits_the_wire() -> None:
     extended = extension_of([record(NAME, number) for number in range(1, 7)])
     version = alpha.accepted(NAME, 9, meta=(("parts", "x" * 1_900), *extended))
     assert as_meta([list(item) for item in version.meta]) == version.meta
-
-
-def test_a_replica_that_arrived_before_an_equal_file_was_found_leaves_peers() -> None:
-    alpha = ready(role="training")
-    beside = replace(place(f"peers/{NAME}", 1), published=True)
-    alpha.has(OLD, holding("alpha", 1), places=[beside])
-    (publish,) = only(alpha.done(alpha.put(NAME, 1, known=False)), Publish)
-    effects = alpha.done(e.Published(publish.op, ((OLD, place("x", 1)),)))
-    assert beside in [each for unlink in only(effects, Unlink) for each in unlink.places]
-
-
-def test_a_replica_leaves_peers_if_an_equal_file_was_found_during_its_publication() -> None:
-    alpha = ready(role="training")
-    (publish,) = only(alpha.arrives("beta", OLD), Publish)
-    alpha.done(alpha.put(NAME, 1, known=False))
-    (again,) = only(alpha.done(e.Published(publish.op, ((OLD, place(f"peers/{NAME}", 1)),))), Publish)
-    assert [(item.path, item.beside) for item in again.items] == [("x", f"peers/{NAME}")]
 
 
 @pytest.mark.parametrize(("deleted_ms", "spreads"), [(-500, False), (500, True)])
