@@ -222,17 +222,21 @@ class Propagation:
         newest = removal.newest
         if self.ctx.fleet.is_for_replicas(removal.event.path) or not self.policy.lineages.knows(newest):
             return False
-        equal = (each for each in self.ctx.versions(newest.name) if each.digest == newest.digest)
-        if newest.hlc < SCANNED_MAX and not all(map(self.policy.was_written_here, equal)):
+        if self._is_found_copy(newest):
             return False
         return IN_ROOT_MARK in newest.meta or is_live(newest) or self._has_left(removal.event.path, newest)
+
+    def _is_found_copy(self, version: Record) -> bool:
+        """Whether a scan has found a version's file, and another root had the same content."""
+        equal = (each for each in self.ctx.versions(version.name) if each.digest == version.digest)
+        return version.hlc < SCANNED_MAX and not all(map(self.policy.was_written_here, equal))
 
     def _has_left(self, path: str, newest: Record) -> bool:
         return path in self._withdrawn and self._withdrawn[path].newest == newest
 
     def _has_original(self, newest: Record) -> bool:
         """Whether a program in this root wrote the content that the newest version repeats or extends."""
-        written = (each for each in self.ctx.versions(newest.name) if each.hlc >= SCANNED_MAX)
+        written = (each for each in self.ctx.versions(newest.name) if not self._is_found_copy(each))
         originals = (each for each in written if IN_ROOT_MARK in each.meta and self.policy.lineages.knows(each))
         return any(contains(newest, each.digest) for each in originals)
 

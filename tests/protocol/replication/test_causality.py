@@ -181,10 +181,11 @@ def test_a_change_of_the_current_version_is_no_conflict(name: str, had_it: bool,
     assert conflict_copies(alpha) == [f"{name}~beta"] * conflicts
 
 
+@pytest.mark.parametrize("known", [True, False])
 @pytest.mark.parametrize(("extends", "spreads"), [(True, True), (False, False)])
-def test_a_writer_deletes_a_directory_to_which_another_host_has_added_files(extends: bool, spreads: bool) -> None:
+def test_a_writer_deletes_a_directory_to_which_another_host_has_added_files(extends, spreads, known) -> None:
     alpha = ready()
-    saved = saves(alpha, NAME, 1)
+    saved = saves(alpha, NAME, 1, known=known)
     hears(alpha, record(NAME, 2, "beta", alpha.now_ms, meta=extension_of([saved] * extends)))
     remove(alpha, 1)
     assert (contents(alpha) == []) is spreads
