@@ -150,11 +150,13 @@ class CatalogCache:
     def parsed_below(self, prefix: str, limit: int, parse: Callable[[Record], Answer | None]) -> list[Answer]:
         """Parse the newest live record of each name below a prefix, and leave out None. Only changed names are read.
 
-        All calls for one prefix must pass the same pure function.
+        All calls for one prefix must pass the same pure function. The names of batches in flight are read too, because
+        a catch-up ends as soon as the manifest has the rows, which is before `committed` is called.
         """
         if prefix not in self._folders:
             self._folders[prefix] = {}, {record.name for record in self.below(prefix, limit)}
         parsed, changed = self._folders[prefix]
+        changed.update(name for name in self._changing if name.startswith(f"{prefix}/"))
         for name in sorted(changed):
             parsed.pop(name, None)
             versions = self._catalog.versions(name)

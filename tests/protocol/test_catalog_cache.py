@@ -207,3 +207,13 @@ def test_no_table_grows_beyond_its_bound() -> None:
     for number in range(3 * KEPT_MAX):
         recent.versions(f"model/{number}")
     assert len(recent._versions._young) + len(recent._versions._old) <= KEPT_MAX
+
+
+def test_a_parsed_folder_has_the_rows_of_a_commit_that_is_not_reported_yet() -> None:
+    """The sketch has them too, so a node that has caught up would otherwise repeat an alert that a peer has sent."""
+    manifest, cache = pair()
+    assert cache.parsed_below("model", 10, lambda each: each.name) == []
+    batch = Batch(Rows(records=(record("model/a"),)))
+    cache.begin(batch)
+    manifest.apply([batch])
+    assert cache.parsed_below("model", 10, lambda each: each.name) == ["model/a"]
