@@ -13,7 +13,7 @@ import os
 import re
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -53,7 +53,7 @@ from protocol.names import InvalidNameError, is_folder_path, is_held
 from protocol.replication.group import name_under
 from protocol.replication.links import target_field
 from protocol.replication.withholding import CUT_MARK
-from protocol.values import APPENDED_MARK, LINK_MARK, Digest, NodeId, Place, Record
+from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place, Record
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
@@ -235,6 +235,15 @@ class Ingestor:
         self.watcher.is_open_elsewhere = self.group.is_only_open_elsewhere
         self.watcher.observed_replicas = tuple(self.propagating_folders() - {""})
         await self.watcher.start()
+
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        """On a shared root, watch each listed file's directory, so that a deletion before the next scan spreads."""
+        if self.watcher is None or not self.blobstore.store.shared:
+            return
+        for batch in batches:
+            for place in batch.places:
+                if not place.private:
+                    self.watcher.watch_parents(place.path)
 
     def _on_event(self, event: FileEvent) -> None:
         self.databases.writers.on_event(event)

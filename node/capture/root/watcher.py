@@ -19,7 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, ParamSpec, TypeVar
 
 from node.base.files.budget import FREE_ROWS
@@ -217,6 +217,12 @@ class Watcher:
 
     def is_watched(self, folder: str) -> bool:
         return folder in self._watches
+
+    def watch_parents(self, path: str) -> None:
+        """Watch the directories above a file now. Another host may have created them, which causes no event here."""
+        for folder in map(str, PurePosixPath(path).parents[:-1]):
+            if folder not in self._watches and (self._may_hold(folder) or self._leads_to_replicas(folder)):
+                self._watches.watch(folder, modifications=self._databases.may_hold(folder))
 
     async def handled_events(self) -> None:
         """Wait until the files of all events so far are queued, including those in new directories."""

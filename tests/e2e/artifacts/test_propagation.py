@@ -24,6 +24,11 @@ KINDS = {
     }
 }
 HOSTS = {"a": {"role": "training"}, "b": {"ephemeral": True}}
+NO_EVENTS_OF_NEW_DIRECTORIES = """
+from node.base.host import inotify
+decode, NEW = inotify._decode, inotify.IN_CREATE | inotify.IN_ISDIR
+inotify._decode = lambda data: [event for event in decode(data) if event[1] & NEW != NEW]
+"""
 
 
 def expect(fleet, node, *paths):
@@ -152,3 +157,24 @@ def test_two_quick_moves_by_a_consumer_spread():
         expect(fleet, "a", "nets/first/x.dat")
         (root / "nets/first").rename(root / "nets/second").rename(root / "nets/third")
         expect(fleet, "b", "nets/third/x.dat")
+
+
+@pytest.mark.ci
+def test_a_deletion_spreads_from_a_shared_directory_that_no_scan_has_seen(tmp_path):
+    """On NFS, a directory that another host creates causes no event."""
+    (tmp_path / "sitecustomize.py").write_text(NO_EVENTS_OF_NEW_DIRECTORIES)
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    member = {"role": "training", "provider": "pair", "root": str(shared)}
+    hosts = {"a": {"role": "training"}, "b": member, "c": member}
+    routing = {"nfs_sharing_groups": [["b", "c"]], "auto_sync_interval_seconds": 3600, "min_copies": 1}
+    with running(hosts, KINDS, env={"PYTHONPATH": str(tmp_path)}, **routing) as fleet:
+        written(fleet, "a", "chunks/kept.dat", b"kept")
+        written(fleet, "a", "chunks/new/x.dat", b"deleted")
+        name = "chunk/chunks/new/x.dat"
+        for each in ("chunk/chunks/kept.dat", name):  # a gets no events either, so the wait ingests the file
+            fleet.ask("a", "wait", name=each, copies=1, timeout_seconds=GENEROUS_SECONDS)
+        fleet.until((shared / "chunks/new/x.dat").exists, "the replica arrives")
+        fleet.until(lambda: len(fleet.where("a", name)["holders"]) > 1, "the group reports its replica")
+        (shared / "chunks/new/x.dat").unlink()
+        expect(fleet, "a", "chunks/kept.dat")
