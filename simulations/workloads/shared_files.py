@@ -43,7 +43,6 @@ class Write:
     node: SimNode
     life: int
     digest: Digest
-    at_ms: int
     known: frozenset[RecordKey]  # the records of its name that the agent had
 
 
@@ -98,7 +97,7 @@ class SharedFiles:
         self._written.pop(name, None)
         if kind.delete == "propagate" and kind.namespace != "node" and node.is_ready():
             known = frozenset(record.key for record in node.disk.catalog.versions(name))
-            self._written[name] = Write(node, node.life, digest, self.env.schedule.now_ms, known)
+            self._written[name] = Write(node, node.life, digest, known)
         node.watcher.user_writes(path, digest, size)
 
     def _rerun(self, node: SimNode, kind: Kind) -> None:
