@@ -145,7 +145,7 @@ class Publications:
     def _create_or_index(self, record: Record) -> None:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
         is_original = self._is_root_peers_original(record) and not self.policy.replaces_file(record)
-        holders = {each.node for each in self.ctx.catalog.holdings(record.digest) if each.store == self.ctx.store}
+        holders = self._holders_in_root(record)
         earlier_holders = {node for node in holders if node < self.ctx.node and node in self.policy.members.alive}
         is_left_to_holder = any(self._is_left_to(node, record) for node in earlier_holders)
         is_peers_task = is_left_to_holder and not self.policy.receives_for_store()
@@ -153,6 +153,9 @@ class Publications:
             self.ctx.emit(Index(record, self.policy.plain_path(record)))
         else:
             self.publish([record])
+
+    def _holders_in_root(self, record: Record) -> set[NodeId]:
+        return {each.node for each in self.ctx.catalog.holdings(record.digest) if each.store == self.ctx.store}
 
     def _is_left_to(self, node: NodeId, record: Record) -> bool:
         """Whether we rely on a node with our store id for a version's file.
@@ -173,9 +176,9 @@ class Publications:
             return
         match [self.ctx.place(path) for path in self.policy.paths(record)]:
             case [None, Place(digest=record.digest)]:
-                for older in self.ctx.versions(record.name):  # an unlisted file cannot be replaced, even by `handover`
-                    if self._is_root_peers_original(older):
-                        self.ctx.emit(Index(older, self.policy.plain_path(record)))
+                for version in self.ctx.versions(record.name):  # an unlisted file can be neither used nor replaced
+                    if self._is_root_peers_original(version) or self._holders_in_root(version) - {self.ctx.node}:
+                        self.ctx.emit(Index(version, self.policy.plain_path(record)))
                 self.publish([record])
             case [Place() as there, Place(digest=record.digest) as beside] if there.digest != record.digest:
                 if self.lacks_name(record, (beside,)):  # the root peer that stored it may not list the older file

@@ -8,7 +8,7 @@ import pytest
 
 from protocol import events as e
 from protocol.clock import first_stamp
-from protocol.effects import PrivateCopy, Unlink
+from protocol.effects import Index, PrivateCopy, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of, is_rewrite
@@ -260,3 +260,13 @@ def test_a_restored_name_returns_although_a_root_peer_removed_its_file_while_thi
     alpha.done(e.Withdrawn(replica, "it is missing", vacated=True))
     assert alpha.core.policy.paths(restored)
     assert alpha.core.policy.cleanups.has_ended_for(restored)
+
+
+def test_a_replica_leaves_peers_if_only_a_root_peer_lists_the_found_copy_at_the_path() -> None:
+    beside = replace(place(f"peers/{NAME}", 1), published=True)
+    alpha = ready(role="training", nfs_group="alpha")
+    ours = holding("alpha", 1)
+    alpha.has(OLD, ours, holding("gamma", 1, store=ours.store), places=[beside])
+    (index,) = only(alpha.done(e.ReviewPaths((NAME,))), Index)
+    alpha.done(e.Indexed(index.record, place(index.path, 1), index.path))
+    assert alpha.core.replica_paths.extra_version(beside) == OLD
