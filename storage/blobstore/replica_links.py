@@ -130,7 +130,7 @@ class ReplicaLinks:
             linked = self.has_link(place.path)
             by_user = linked or (trees.places.is_replica(place) and not trees.places.removed_by_spore(place.path))
             by_root_peer = self._was_removed_in_shared_root(place, trees)
-            is_going = by_user and not linked and self._is_partly_deleted(place, trees)  # no rescued link records it
+            is_going = by_user and self._is_partly_deleted(place, trees)
             if by_user and not by_root_peer and (is_going or not os.path.lexists(self.store.root / place.path)):
                 with suppress(OSError):  # a full disk has no room for the marker, but the rename needs none
                     self._mark_deleted(place)

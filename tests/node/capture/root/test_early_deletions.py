@@ -42,6 +42,15 @@ def read_reports_clean_up(bench, place):
     return agent.post_from_thread.call_args.args[0].vacated
 
 
+def test_a_linked_directory_that_is_being_deleted_is_reported_as_a_clean_up(tmp_path):
+    """Otherwise the clean-up of an earlier version lets it return, or a rewrite of the same bytes never arrives."""
+    bench = Bench(tmp_path)
+    _, place = deliver(bench)
+    assert bench.blobstore.revalidator.links.has_link(PATH)
+    (bench.root / MEMBER).unlink()
+    assert read_reports_clean_up(bench, place)
+
+
 def returns_after_slow_deletion(bench):
     _, place = deliver(bench)
     (bench.root / MEMBER).unlink()
