@@ -25,6 +25,7 @@ from node.capture.root.ingestor import PLACES_PAGE, Ingestor
 from node.capture.root.inotify import LEAVING, Change, FileEvent
 from node.capture.root.patterns import sidecar_base
 from node.capture.root.removers import Removers
+from protocol.clock import stamp_ms
 from protocol.collector.margins import DELETED_KEPT_MS
 from protocol.effects import Report
 from protocol.errors import SporeError
@@ -276,7 +277,8 @@ class Vacancies:
         busy = set(ingesting(ingestor))
         while burst:
             busy.intersection_update(ingesting(ingestor))
-            stuck = await self._not_ingested() if has_moves else set()
+            last_ms = max(vacancy.at_ms for vacancy in burst)
+            stuck = await self._not_ingested(last_ms) if has_moves else set()
             ready = []
             for vacancy in burst:
                 awaits_destination = vacancy.moved and (busy or (vacancy.destination or vacancy.new_folder) in stuck)
@@ -294,8 +296,11 @@ class Vacancies:
             if vacancy.new_folder and not vacancy.destination and os.path.lexists(self._ingestor.root / path):
                 vacancy.destination = path
 
-    async def _not_ingested(self) -> set[str]:
-        """Return the files and directories that match a kind but have no record yet, and all their parents."""
+    async def _not_ingested(self, since_ms: int) -> set[str]:
+        """Return the files and directories that match a kind but have no record yet, and all their parents.
+
+        A database or log whose name a user has deleted after `since_ms` needs no record any more.
+        """
         ingestor = self._ingestor
         watcher = ingestor.watcher
         assert watcher is not None, "the root has been scanned"
@@ -306,7 +311,10 @@ class Vacancies:
         for path in filter(ingestor.live.follows, watcher.being_written):
             if kind := ingestor.fleet().kind_of_path(path):
                 live[ingestor.databases.name_of(kind.name, path)] = path
-        paths += [path for name, path in live.items() if not self._propagation.names.states(name)]
+        for name, path in live.items():
+            was_removed = any(stamp_ms(each.hlc) >= since_ms for each in self._propagation.ctx.versions(name))
+            if not (was_removed or self._propagation.names.states(name)):
+                paths.append(path)
         return {*paths, *(str(parent) for path in paths for parent in PurePosixPath(path).parents)} - {""}
 
     async def _report(self, vacancies: list[Vacancy]) -> None:

@@ -15,6 +15,8 @@ from node.agent.health import local_problems
 from node.agent.recovery.absent_content import AbsentContent
 from node.capture.root import removers, vacancies
 from node.capture.root.inotify import Change, FileEvent
+from protocol.values import State
+from tests.support.core.cores import NOW, record
 from tests.support.known_faults import known_fault
 
 
@@ -136,3 +138,14 @@ def test_deletions_that_spread_before_the_root_was_emptied_are_an_error(tmp_path
     agent = MagicMock(manifest=manifest, now_ms=lambda: 0, absent_content=MagicMock(alert=""))
     assert not spreads(tmp_path / "root", monkeypatch, manifest=manifest)
     assert [problem.remedy for problem in local_problems._root(agent)] == ["spore undelete --list"] * has_spread
+
+
+@pytest.mark.parametrize(("removed_ms", "is_awaited"), [(NOW - 1_000, True), (NOW + 1_000, False)])
+def test_a_moved_database_is_awaited_unless_a_user_has_removed_its_new_name_since(removed_ms, is_awaited):
+    ingestor = MagicMock(manifest=MagicMock(fact=lambda _: ""))
+    ingestor.databases.paths.return_value = {"game/new.db": "new.db"}
+    propagation = MagicMock()
+    propagation.names.states.return_value = []
+    propagation.ctx.versions.return_value = [record("game/new.db", 0, "beta", removed_ms, state=State.DELETED)]
+    awaited = asyncio.run(vacancies.Vacancies(ingestor, propagation, lambda: 0)._not_ingested(NOW))
+    assert ("new.db" in awaited) is is_awaited
