@@ -526,7 +526,7 @@ class NodeCore:
                 self.evacuation.on_more_copies(pending)
         self.acceptance.on_retractions(h for h in concerned if not h.present)
         self.sync_requests.on_holdings(rows.holdings)
-        self.root_peers.on_holdings(rows.holdings)
+        self.root_peers.on_rows(rows)
         self.retention.withdrawals.note(rows.holdings)
         self.backlog.freeing.on_holdings(rows.holdings)
         self._consider(rows, backlog)

@@ -12,7 +12,6 @@ private files are indexed only while it is down (takeover.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random
 
@@ -25,7 +24,7 @@ from protocol.maintenance.takeover import Takeover
 from protocol.messages import RootPeerHello
 from protocol.names import OWN_FOLDER
 from protocol.transfers.publication import Publications
-from protocol.values import Batch, Holding, NodeId, State
+from protocol.values import Batch, Holding, NodeId, Rows, State
 
 CHECK_MS = 5_000  # between checks for a marker file
 CACHED_MS_MAX = 90_000  # an NFS client caches a directory's attributes and listing for 60 s (acdirmax)
@@ -143,16 +142,22 @@ class SharedRootPeers:
         """Return, by node, how the actual roots contradict the hosts file or the store UUIDs."""
         return dict(self._contradictions)
 
-    def on_holdings(self, holdings: Iterable[Holding]) -> None:
-        """Index the files that shared-root peers hold in our store."""
-        theirs = [holding for holding in holdings if holding.store == self.ctx.store and holding.node != self.ctx.node]
+    def on_rows(self, rows: Rows) -> None:
+        """Index the files that shared-root peers hold in our store. A record may arrive after its holdings."""
+        theirs = list(filter(self._is_root_peers, rows.holdings))
         self.takeover.on_holdings(theirs)
-        for holding in theirs:
-            if not holding.present or self.ctx.places(holding.digest):
+        if self.ctx.host.nfs_group or self.root_peers:
+            for record in rows.records:
+                theirs += filter(self._is_root_peers, self.ctx.catalog.holdings(record.digest))
+        for digest in dict.fromkeys(holding.digest for holding in theirs if holding.present):
+            if self.ctx.places(digest):
                 continue
-            for record in self.ctx.catalog.sharers(holding.digest):
+            for record in self.ctx.catalog.sharers(digest):
                 for path in self.policy.paths(record) if record.state is State.LIVE else ():
                     self.ctx.emit(Index(record, path))
+
+    def _is_root_peers(self, holding: Holding) -> bool:
+        return holding.store == self.ctx.store and holding.node != self.ctx.node
 
     def on_indexed(self, event: Indexed) -> None:
         """Record the path of a file that a peer wrote to our shared root. The peer remains its holder."""

@@ -162,6 +162,13 @@ def test_only_one_node_of_a_root_creates_another_name_of_stored_content() -> Non
     assert {look.path for look in only(out, f.Index)} == {"y"}
 
 
+def test_a_peers_file_is_indexed_although_its_holding_arrives_before_its_record() -> None:
+    alpha = ready(*GROUP)
+    alpha.told("beta", holding("beta", 5, store=OURS))
+    version = record("npz/x", 5, "beta", meta=(IN_ROOT_MARK,))
+    assert f.Index(version, "x") in alpha.told("beta", version)
+
+
 def test_a_peers_original_that_blocks_a_newer_version_is_indexed() -> None:
     original = record("net/x", 5, meta=(IN_ROOT_MARK,))
     beside = replace(place("peers/net/x", 6), published=True)
