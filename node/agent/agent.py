@@ -562,7 +562,7 @@ class Agent(Examined):
         unreplicated = self.store.shared and self.pending.protects(place.digest)
         aside = self.blobstore.of_root_peers(place.digest) if unreplicated else None
         is_live = self.stage >= Stage.CORE and place.path in self.ingestor.databases
-        vacated = self.blobstore.revalidator.links.is_deleted(place.path, place.digest)
+        vacated = self.blobstore.revalidator.links.is_vacated(place, self.blobstore.trees)
         self.post_from_thread(e.Withdrawn(place, why, aside=aside, is_live=is_live, vacated=vacated))
 
     def _damaged_from_thread(self, place: Place, why: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
 from protocol.replication.acceptance import Acceptance
-from protocol.replication.causality import contains
+from protocol.replication.causality import contains, is_shared
 from protocol.replication.cleanups import NOTHING
 from protocol.replication.path_rule import claims, records_at
 from protocol.replication.removals import standing
@@ -51,7 +51,7 @@ class DeletedReplicas:
         for record in versions:
             is_other_writers = self.ctx.writer(record.origin) != self.ctx.writer(self.ctx.node)
             is_foreign = is_other_writers or self.policy.lineages.is_from_predecessor(record)
-            would_return = is_foreign and self.policy.wants(record)
+            would_return = is_foreign and (self.policy.wants(record) or is_shared(self.ctx, record.name))
             if (place.published or would_return) and place.path in self.policy.paths(record):
                 self.note(record.name, record.hlc)
 

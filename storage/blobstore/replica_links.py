@@ -108,6 +108,14 @@ class ReplicaLinks:
         """Return whether a user deleted the replica with this digest from this path."""
         return os.path.lexists(self._marker(path, digest))
 
+    def is_vacated(self, place: Place, trees: Trees) -> bool:
+        """Return whether a user has deleted a replica or an original, or has begun to delete that directory."""
+        if place.published or place.private:
+            return self.is_deleted(place.path, place.digest)
+        if trees.places.removed_by_spore(place.path) or self._was_removed_in_shared_root(place, trees):
+            return False
+        return not os.path.lexists(self.store.root / place.path) or self._is_partly_deleted(place, trees)
+
     def allow(self, path: str, digest: Digest) -> None:
         """Let a deleted replica be published at its path again."""
         self.discard(Path(self._marker(path, digest)))

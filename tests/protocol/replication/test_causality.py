@@ -191,6 +191,16 @@ def test_a_writer_deletes_a_directory_to_which_another_host_has_added_files(exte
     assert (contents(alpha) == []) is spreads
 
 
+@pytest.mark.parametrize("role", ["training", "selfplay"])
+def test_an_extension_does_not_take_the_path_that_its_writer_has_just_emptied(role: str) -> None:
+    alpha = ready(role=role)
+    extension = record(NAME, 2, "beta", alpha.now_ms + 5_000, meta=extension_of([saves(alpha, NAME, 1)]))
+    hears(alpha, extension)
+    alpha.has(holding("gamma", 2), holding("delta", 2))
+    alpha.done(e.Withdrawn(place("x", 1), "a user removed it", vacated=True))
+    assert alpha.core.policy.paths(extension) == []
+
+
 @pytest.mark.parametrize("is_newest", [True, False])
 @pytest.mark.parametrize(("role", "spreads"), [("training", True), ("selfplay", False)])
 def test_a_file_that_several_hosts_have_found_counts_as_a_replica(role: str, spreads: bool, is_newest: bool) -> None:

@@ -107,7 +107,7 @@ class Inspection:
     without_logs: int = 0  # for a complete directory with an open log, a change token of the other files
     grouping: bool = False  # it contains checkpoints, which are separate artifacts, so it is not one itself
     rest_of: Digest | None = None  # the digest of the version of which it is a partly deleted or damaged copy
-    vacated: bool = False  # the store has marked that version's replica as deleted by a user
+    vacated: bool = False  # a user has begun to delete that version's original or replica
 
 
 class CheckpointIngestor:
@@ -399,7 +399,8 @@ class CheckpointIngestor:
         if is_shared or (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
             return Inspection(tree, folders, known=True)
         if (rest_of := self._rest_of(folder, tree, versions)) is not None:
-            vacated = self._ingestor.blobstore.revalidator.links.is_deleted(f"{path}/", rest_of)
+            is_original = known is not None and not known.published
+            vacated = is_original or self._ingestor.blobstore.revalidator.links.is_deleted(f"{path}/", rest_of)
             return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of, vacated=vacated)
         names = {path.partition("/")[0] for path in paths}
         framework, temp_file = framework_of(folder.name, names), will_be_renamed(folder.name, names)

@@ -96,6 +96,15 @@ def test_the_deletion_of_a_local_put_is_no_clean_up(bench):
     assert not read_reports_clean_up(bench, place)
 
 
+def test_a_read_during_the_deletion_of_an_original_reports_the_emptied_path(bench):
+    """Another host's version of the directory would otherwise take the path, and cancel the deletion."""
+    write_folder(bench.root / PATH)
+    place = bench.blobstore.accept_folder(PATH).place
+    bench.manifest.places[PATH] = place
+    (bench.root / MEMBER).unlink()
+    assert read_reports_clean_up(bench, place)
+
+
 def test_a_missing_file_is_a_clean_up_only_if_a_user_removed_it_last(bench):
     [(_, place)] = bench.publish(bench.arrive(OLD)).done
     del bench.manifest.places[place.path]
