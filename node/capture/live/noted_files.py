@@ -186,7 +186,11 @@ class NotedFiles:
                 self._forget(note.stream)
 
     def needing_attention(self) -> list[str]:
-        """Return the names whose files need `verify`. This costs two stats for each replica."""
+        """Return the names whose files need `verify`, or were just made by another node of a shared root.
+
+        That node may have started with outdated records. This costs two stats for each replica.
+        """
+        known = set(self.notes)
         if self._blobstore.store.shared:
             self._notes.load()
         if self._is_shared:
@@ -195,7 +199,8 @@ class NotedFiles:
             note = self.notes.get(stream)
             if note is None or not self._occupied.may_be_locked(note.path):
                 self.replacements.note_unlocked(stream)
-        return [note.stream for note in list(self.notes.values()) if not self._is_settled(note)]
+        notes = list(self.notes.values())
+        return [note.stream for note in notes if note.stream not in known or not self._is_settled(note)]
 
     def _is_untouched(self, note: Note) -> bool:
         """Whether the stats of a file and its WAL show that nobody has written to them since the note."""

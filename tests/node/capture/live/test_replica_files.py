@@ -542,6 +542,15 @@ def lock_from_another_host(holder, *ranges, is_reader=False):
 
 
 @pytest.mark.costly
+def test_a_replica_that_another_member_has_made_is_examined_once(shared):
+    """That member may have started with the records of a database that has expired since."""
+    other = ReplicaFiles(shared.blobstore, lambda: False, lambda: shared.fleet)
+    shared.update()
+    shared.files.verify(STREAM)
+    assert [other.needing_attention(), other.needing_attention()] == [[STREAM], []]
+
+
+@pytest.mark.costly
 def test_with_locks_a_shared_replica_is_updated_in_place(shared):
     shared.reader.run("dump")
     assert shared.update() == shared.path
