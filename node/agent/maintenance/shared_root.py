@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from protocol.effects import ClaimFiles, Index, ListPrivate, LookForMark, Mark, Report
-from protocol.events import Indexed, MarkSeen, PrivateListed
+from protocol.events import Indexed, MarkSeen, PrivateListed, Withdrawn
 from protocol.names import OWN_FOLDER
 from protocol.values import Place, State
 from storage.blobstore.lock_scope import LockTest
@@ -69,6 +69,7 @@ async def _test_locks(context: AgentContext, test: LockTest) -> None:
 async def _index(context: AgentContext, effect: Index) -> None:
     """Index a file that a peer wrote to the shared directory. Retries, as NFS caching may hide it for a minute."""
     place: Place | None = None
+    listed = context.core.ctx.place(effect.path)  # before the file is read, so that it is no later replica
     for _ in range(INDEX_POLLS):
         with suppress(StoreError):
             place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)
@@ -77,6 +78,8 @@ async def _index(context: AgentContext, effect: Index) -> None:
         if effect.record.state is State.DELETED:  # each sweep asks again
             break
         await asyncio.sleep(INDEX_SECONDS)
+    if listed and place and listed.published and place.published and listed.digest != place.digest:
+        context.post(Withdrawn(listed, f"{listed.path} was replaced by another node of this root"))
     context.post(Indexed(effect.record, place, effect.path))
 
 

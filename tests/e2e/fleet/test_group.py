@@ -48,6 +48,22 @@ def test_a_version_that_one_member_receives_replaces_the_one_that_another_publis
 
 
 @pytest.mark.ci
+def test_a_rollback_arrives_although_only_the_member_that_is_down_received_the_version_before(
+    fleet: LocalFleet, shared: Path
+) -> None:
+    first, second = os.urandom(90_000), os.urandom(90_001)
+    written(fleet, "a", "checkpoints/step", first)
+    shows(fleet, shared / "checkpoints/step", first)
+    started(fleet, "b")
+    written(fleet, "a", "checkpoints/step", second)
+    shows(fleet, shared / "checkpoints/step", second)
+    durable(fleet, "c", "checkpoint/checkpoints/step", plain(second))
+    fleet.terminate("b")
+    written(fleet, "a", "checkpoints/step", first)
+    shows(fleet, shared / "checkpoints/step", first)
+
+
+@pytest.mark.ci
 def test_a_users_file_in_a_shared_root_is_kept_whichever_member_receives_the_next_version(
     fleet: LocalFleet, shared: Path
 ) -> None:
