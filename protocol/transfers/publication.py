@@ -177,7 +177,8 @@ class Publications:
         match [self.ctx.place(path) for path in self.policy.paths(record)]:
             case [None, Place(digest=record.digest)]:
                 for version in self.ctx.versions(record.name):  # an unlisted file can be neither used nor replaced
-                    if self._is_root_peers_original(version) or self._holders_in_root(version) - {self.ctx.node}:
+                    may_be_found_copy = version == record and self._holders_in_root(record) - {self.ctx.node}
+                    if may_be_found_copy or self._is_root_peers_original(version):
                         self.ctx.emit(Index(version, self.policy.plain_path(record)))
                 self.publish([record])
             case [Place() as there, Place(digest=record.digest) as beside] if there.digest != record.digest:
@@ -436,8 +437,11 @@ class Publications:
         is_delivered = is_predecessors and record.key not in self._followed
         if own and ROTATED_MARK not in record.meta and not is_delivered:
             return False
-        before = self.ctx.place(place.path) if own or names_removed(record) else None
-        return before is None or before.published
+        before = self.ctx.place(place.path)
+        if before is None or before.published:
+            return True
+        is_found_copy = before.digest == place.digest and not place.private
+        return not (own or names_removed(record) or is_found_copy)
 
     def _left_over(self, event: Published) -> tuple[Place, ...]:
         """Return the files that were moved aside to free a path and that no version references.

@@ -169,7 +169,8 @@ class SharedRoot:
             claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
             layout = saved_layout(self.trees, record.digest, tree)
             is_claimed = claims.proves(*state, record.digest) and self._has_files_of(record.digest, folder, tree)
-            if is_claimed or self.trees.hash(folder, tree, layout).digest == record.digest:
+            may_match = layout.size == record.size
+            if is_claimed or (may_match and self.trees.hash(folder, tree, layout).digest == record.digest):
                 place = self.trees.place_at(relpath, record.digest, record.size, tree)
                 place = replace(place, published=claims.published(*state))
                 return place

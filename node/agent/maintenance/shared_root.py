@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from protocol.effects import ClaimFiles, Index, ListPrivate, LookForMark, Mark, Report
 from protocol.events import Indexed, MarkSeen, PrivateListed, Withdrawn
-from protocol.names import OWN_FOLDER
+from protocol.names import OWN_FOLDER, PEERS_FOLDER
 from protocol.values import Place, State
 from storage.blobstore.lock_scope import LockTest
 from storage.errors import StoreError
@@ -78,9 +78,16 @@ async def _index(context: AgentContext, effect: Index) -> None:
         if effect.record.state is State.DELETED:  # each sweep asks again
             break
         await asyncio.sleep(INDEX_SECONDS)
+        if effect.path.startswith(f"{PEERS_FOLDER}/") and _is_listed_at_own_path(context, effect):
+            break
     if listed and place and listed.published and place.published and listed.digest != place.digest:
         context.post(Withdrawn(listed, f"{listed.path} was replaced by another node of this root"))
     context.post(Indexed(effect.record, place, effect.path))
+
+
+def _is_listed_at_own_path(context: AgentContext, effect: Index) -> bool:
+    place = context.core.ctx.place(context.core.policy.plain_path(effect.record))
+    return place is not None and place.digest == effect.record.digest
 
 
 async def _list_private(context: AgentContext, effect: ListPrivate) -> None:

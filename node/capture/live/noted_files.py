@@ -81,6 +81,7 @@ class NotedFiles:
         # These are by name.
         self._records: dict[str, Sequence[Record]] = {}  # of the snapshot or version that the file has
         self._needs_wal: set[str] = set()  # a long query has delayed an update
+        self._examined: set[str] = set()  # by the last `needing_attention`
         self._locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
         self._locks_guard = threading.Lock()
 
@@ -186,11 +187,10 @@ class NotedFiles:
                 self._forget(note.stream)
 
     def needing_attention(self) -> list[str]:
-        """Return the names whose files need `verify`, or were just made by another node of a shared root.
+        """Return the names whose files need `verify`, or are new in a shared root.
 
-        That node may have started with outdated records. This costs two stats for each replica.
+        Another node may have made such a file from outdated records. This costs two stats for each replica.
         """
-        known = set(self.notes)
         if self._blobstore.store.shared:
             self._notes.load()
         if self._is_shared:
@@ -200,7 +200,9 @@ class NotedFiles:
             if note is None or not self._occupied.may_be_locked(note.path):
                 self.replacements.note_unlocked(stream)
         notes = list(self.notes.values())
-        return [note.stream for note in notes if note.stream not in known or not self._is_settled(note)]
+        new = {note.stream for note in notes} - self._examined if self._blobstore.store.shared else set()
+        self._examined = {note.stream for note in notes}
+        return [note.stream for note in notes if note.stream in new or not self._is_settled(note)]
 
     def _is_untouched(self, note: Note) -> bool:
         """Whether the stats of a file and its WAL show that nobody has written to them since the note."""

@@ -8,7 +8,7 @@ import pytest
 
 from protocol import events as e
 from protocol.clock import first_stamp
-from protocol.effects import Index, PrivateCopy, Unlink
+from protocol.effects import Index, PrivateCopy, Publish, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of, is_rewrite
@@ -277,6 +277,11 @@ def test_a_replica_leaves_peers_if_only_a_root_peer_lists_the_found_copy_at_the_
     alpha = ready(role="training", nfs_group="alpha")
     ours = holding("alpha", 1)
     alpha.has(OLD, ours, holding("gamma", 1, store=ours.store), places=[beside])
-    (index,) = only(alpha.done(e.ReviewPaths((NAME,))), Index)
-    alpha.done(e.Indexed(index.record, place(index.path, 1), index.path))
+    effects = alpha.done(e.ReviewPaths((NAME,)))
+    (index,) = only(effects, Index)
+    found = place(index.path, 1)
+    alpha.done(e.Indexed(index.record, found, index.path))
     assert alpha.core.replica_paths.extra_version(beside) == OLD
+    (publish,) = only(effects, Publish)
+    alpha.done(e.Published(publish.op, ((OLD, found),)))
+    assert alpha.catalog.place("x") == found, "the user's file must not become a replica"
