@@ -173,8 +173,8 @@ class Cluster:
                 self._signal(host, signal.SIGCONT)
 
     def _signal(self, host: str, number: int) -> None:
-        if self._nfs and host in self._remote_fleets:
-            self._nfs.signal(host, number)
+        if host in self._remote_fleets:
+            self._remote_fleets[host].send_signal(host, number)
         else:
             self.fleet.nodes[host].process.send_signal(number)
 

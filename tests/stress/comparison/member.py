@@ -14,15 +14,21 @@ KEY = b"comparison"  # only the private network reaches the port
 SLOWDOWN = 4  # of a virtual machine's system calls
 
 
+class FleetOfOne(LocalFleet):
+    def send_signal(self, name: str, number: int) -> None:
+        self.nodes[name].process.send_signal(number)
+
+
 def fleet_of_one(name: str, folder: Path, port: int) -> LocalFleet:
-    return LocalFleet(folder.parent, {}, nodes={name: Node(name, folder, port)})
+    return FleetOfOne(folder.parent, {}, nodes={name: Node(name, folder, port)})
 
 
 class Member(BaseManager):
     """Creates objects in the virtual machine, and returns their proxies."""
 
 
-Member.register("fleet_of_one", fleet_of_one, exposed=("start", "kill", "terminate", "ask", "rows", "spore"))
+FLEET_METHODS = ("start", "kill", "terminate", "send_signal", "ask", "rows", "spore")
+Member.register("fleet_of_one", fleet_of_one, exposed=FLEET_METHODS)
 Member.register("site", Site)
 
 if __name__ == "__main__":

@@ -54,9 +54,6 @@ class NfsHosts:
     def site(self, host: str) -> Any:
         return self._members[host].site(self.root)
 
-    def signal(self, host: str, number: int) -> None:
-        self.machines[host].sh(f"kill -{number} $(cat node/agent.pid)")
-
     def fetch_log(self, node: Node) -> None:
         """Copy an agent's log to the data directory from which it was made."""
         node.log.write_text(self.machines[node.name].run("cat node/agent.log").output)
