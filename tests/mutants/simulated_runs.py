@@ -53,8 +53,8 @@ SIMULATED_RUN_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "commits whatever a guest says about a run's history",
         "protocol/guests/custody.py",
-        "        if self.rumors.anti_entropy.is_catching_up():\n            return False\n",
-        "        if record.name:\n            return self._commit(record)\n",
+        "decision = self._decide(access, record, is_settled)",
+        'decision = Decision(Outcome.COMMIT, "")',
         _SEEDS,
     ),
     Mutant(
