@@ -78,7 +78,8 @@ class SaveGate:
     def require_undoubted(self, save: Save, finder: SaveFinder, record: UnclosedFiles, settings: Settings) -> None:
         """Raise Deferred if a save has fewer or shorter files than its predecessor."""
         for path, status in save.files.items():
-            if finder.is_shorter(path, status.st_size) and not is_usable_without_close(self._root, path):
+            check = finder.compare_size(path, status.st_size)
+            if check.is_shorter and not is_usable_without_close(self._root, path):
                 was_aborted = record.marks.get(path) is Mark.UNWOUND
                 self.doubt(save, f"{name_of(path)!a} is shorter than in the save before", was_aborted, settings)
         was_aborted = was_written_last(save, record)

@@ -6,6 +6,12 @@ No format has to be known for this. A save is one of:
 - the files of one directory that have the same number in their names;
 - the files of one directory that are overwritten;
 - overwritten files and one of the first two, such as `optimizer.pt` and `model-4.pt` (see `mixed_saves`).
+
+The listing describes the run's directory as it was last read. A path's predecessors are its listed version, or else its
+counterparts in the last saves, such as `step-3/model.pt` for `step-4/model.pt`.
+
+`NewDirectory` and `FileRole` name the outcomes of the grouping, and `SizeCheck` those of the comparison. All of them
+are heuristics. `save_gate` decides how long a save waits if it has shorter or fewer files than its predecessors.
 """
 
 from __future__ import annotations
@@ -17,10 +23,12 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import cache, reduce
 from itertools import islice
 from operator import and_
 from pathlib import Path
+from typing import NamedTuple
 
 from node.base.files.paths import name_of, parent_of, with_parents
 from node.capture.watch import content, file_sets
@@ -47,18 +55,73 @@ PREDECESSORS_MAX = 3  # whose sizes are compared
 COMPARED_BYTES_MIN = 1024  # the size of a smaller file varies with the digits in it
 INTERVAL_FACTOR = 4  # the files of one save are at least this much closer in time than two saves are
 COUNTER_BYTES_MAX = 32  # a text file of this size has a step or a score, and is no log
+UNNUMBERED = ()  # the number of the files that each save overwrites
 BEST = (-1,)  # the number of the files that have a best model, which is saved apart from the last one
 
 _RANK = re.compile(r"(?:rank|shard|part)[-_]?[0-9]+")
 _REUSED_DIRECTORY = re.compile(r"(?:(?:last|latest|best)[-_.]?)?(?:state|model|checkpoint|ckpt|snapshot)?")
 
 
-@dataclass(slots=True)
-class Save:
-    """Changes that enter a snapshot together. `number` is that in the names of files which share their directory."""
+class NewDirectory(Enum):
+    """Whether a new directory is one save, and why. The files of any other directory are grouped one by one."""
+
+    TOO_MANY_FILES = False, "it has more files than a save"
+    DATA = False, "it is named like a directory of data"
+    HAS_DATABASE = False, "it has a database that is in use"
+    HAS_LOG = False, "it has a log or another continuously written file, as a whole training does"
+    HAS_OWN_SAVES = False, "it has numbered saves of its own, as a whole training does"
+    CONTINUES_SERIES = True, "it has a predecessor"
+    EMPTY = False, "it has neither files nor a predecessor"
+    NUMBERED_SAVE = True, "it has a number, and it or one of its files is named like a save"
+    REUSED_NAME = True, "it is named like a directory that each save overwrites"
+    UNRECOGNIZED = False, "nothing suggests a save"
+
+    def __init__(self, is_save: bool, reason: str) -> None:
+        self.is_save = is_save
+        self.reason = reason
+
+
+class FileRole(Enum):
+    """Which save a written file belongs to, and why."""
+
+    LOG = "none, because it is named like a log and is too large for a counter"
+    DATA = "none, because it is new and is named like data"
+    BEST_MODEL = "that of its directory's best model, because its name says so"
+    NUMBERED = "that of the files beside it with its number, because it has a step, or is new and has a number"
+    UNRECOGNIZED = "none, because it is new, has no number and is not named like a save"
+    PART_OF_PARENT = "that of the directory above, which each save overwrites, as for `last/actor/model.pt`"
+    UNNUMBERED = "that of its directory's unnumbered files, because it is overwritten or is named like a save"
+
+
+class SizeCheck(Enum):
+    """Whether a file is suspiciously shorter than its predecessors, and why."""
+
+    NO_PREDECESSOR = False, "there is nothing to compare it with"
+    TOO_SMALL_TO_COMPARE = False, "a predecessor is so small that its size varies with the digits in it"
+    REPORT = False, "a log, a document or an image may have any size"
+    VARYING_RESULT = False, "its predecessors vary in size, and it is not named like a save"
+    BELOW_CONSTANT_SIZE = True, "it is shorter than its predecessors, which all have the same size"
+    FAR_BELOW_SMALLEST = True, "it is much shorter than its smallest predecessor"
+    USUAL = False, "it is about as long as its predecessors, or longer"
+
+    def __init__(self, is_shorter: bool, reason: str) -> None:
+        self.is_shorter = is_shorter
+        self.reason = reason
+
+
+class SaveKey(NamedTuple):
+    """The directory and the number that the files of one save share."""
 
     folder: str
-    number: tuple[int, ...] = ()
+    number: tuple[int, ...]
+
+
+@dataclass(slots=True)
+class Save:
+    """Changes that enter a snapshot together."""
+
+    folder: str
+    number: tuple[int, ...] = UNNUMBERED  # in the names of its files, if they share the directory with other saves
     is_new_directory: bool = False
     files: dict[str, os.stat_result] = field(default_factory=dict)
     folders: list[Entry] = field(default_factory=list)  # the new directory, and those in it
@@ -98,7 +161,9 @@ class Save:
     @property
     def mtime(self) -> float:
         """The Unix time of its last write."""
-        return self.files[self.last_written].st_mtime if self.files else self.folders[0].mtime_ns / 1e9
+        if self.files:
+            return self.files[self.last_written].st_mtime
+        return self.folders[0].mtime_ns / 1e9
 
     @property
     def has_coarse_times(self) -> bool:
@@ -121,20 +186,27 @@ class SaveFinder:
 
     def saves_in(self, folders: Mapping[str, FolderChanges], checkpoints: Collection[str]) -> list[Save]:
         """Group the changes outside the `checkpoints`. Overwritten files come last, because they may name a save."""
-        containers = {above for path in checkpoints for above in with_parents(path)}
-        new_trees: dict[str, dict[str, FolderChanges]] = defaultdict(dict)
-        for folder, found in folders.items():
-            for top in with_parents(folder):
-                if top not in self._listing.folders and top not in containers:
-                    new_trees[top][folder] = found
         saves = []
         remaining = dict(folders)
-        for top, tree in new_trees.items():
-            if top in remaining and self._is_one_save(top, tree):
+        for top, tree in self._new_trees(folders, checkpoints).items():
+            if top in remaining and self._classify_directory(top, tree).is_save:  # else a save above may have taken it
                 saves.append(self.directory(top, tree))
                 for folder in tree:
                     del remaining[folder]
-        return saves + sorted(self._saves_of_files(remaining), key=lambda save: not save.number)
+        saves_of_files = self._saves_of_files(remaining)
+        return saves + sorted(saves_of_files, key=lambda save: save.number == UNNUMBERED)
+
+    def _new_trees(
+        self, folders: Mapping[str, FolderChanges], checkpoints: Collection[str]
+    ) -> dict[str, dict[str, FolderChanges]]:
+        """Return the changes in and below each new directory that contains no checkpoint. Parents come first."""
+        containers = {above for path in checkpoints for above in with_parents(path)}
+        trees: dict[str, dict[str, FolderChanges]] = defaultdict(dict)
+        for folder, found in folders.items():
+            for top in with_parents(folder):
+                if top not in self._listing.folders and top not in containers:
+                    trees[top][folder] = found
+        return trees
 
     def directory(self, top: str, tree: Mapping[str, FolderChanges]) -> Save:
         """Describe the changes in a directory that has only one save."""
@@ -146,21 +218,35 @@ class SaveFinder:
                 save.folders.append(found.entry)
         return save
 
-    def _is_one_save(self, top: str, tree: Mapping[str, FolderChanges]) -> bool:
-        """Whether a new directory is a save. That of a whole training has logs, or numbered saves of its own."""
-        paths = [joined(folder, name) for folder, found in tree.items() for name in found.changed]
-        if len(paths) > FILES_MAX or mentions_data(top) or any(found.databases for found in tree.values()):
-            return False
+    def _classify_directory(self, top: str, tree: Mapping[str, FolderChanges]) -> NewDirectory:
+        """Decide whether a new directory is one save. The first rule that matches wins."""
+        name = name_of(top)
+        paths = [joined(folder, file) for folder, found in tree.items() for file in found.changed]
+        if len(paths) > FILES_MAX:
+            return NewDirectory.TOO_MANY_FILES
+        if mentions_data(top):
+            return NewDirectory.DATA
+        if any(found.databases for found in tree.values()):
+            return NewDirectory.HAS_DATABASE
         for path in paths:
             inner = path.removeprefix(f"{top}/")
-            has_own_step = step_of(inner) not in (None, *numbers_in(name_of(top))) and resembles_save(inner)
-            if path in self._continuous or is_log_in_checkpoint(inner) or has_own_step:
-                return False
-        name = name_of(top)
-        is_named_like_one = bool(numbers_in(name)) and any(map(resembles_save, (top, *paths)))
-        return bool(self.predecessors(top) or (paths and (is_named_like_one or _is_reused(name))))
+            if path in self._continuous or is_log_in_checkpoint(inner):
+                return NewDirectory.HAS_LOG
+            has_other_step = step_of(inner) not in (None, *numbers_in(name))
+            if has_other_step and resembles_save(inner):
+                return NewDirectory.HAS_OWN_SAVES
+        if self.predecessors(top):
+            return NewDirectory.CONTINUES_SERIES
+        if not paths:
+            return NewDirectory.EMPTY
+        if numbers_in(name) and any(map(resembles_save, (top, *paths))):
+            return NewDirectory.NUMBERED_SAVE
+        if _is_reused(name):
+            return NewDirectory.REUSED_NAME
+        return NewDirectory.UNRECOGNIZED
 
     def _saves_of_files(self, folders: Mapping[str, FolderChanges]) -> Iterable[Save]:
+        """Group the changed files that belong to no database."""
         changed = []
         for folder, found in folders.items():
             _, singles = file_sets.split(found, self._listing.folders.get(folder, ()))
@@ -172,29 +258,33 @@ class SaveFinder:
 
     def saves_among(self, paths: Iterable[str]) -> Iterable[Save]:
         """Group those of some files that differ from the listing, by their directories and numbers."""
-        saves: dict[tuple[str, tuple[int, ...]], Save] = {}
-        for path, status in self._rewritten(filter(_may_be_state, paths)).items():
-            key = None if is_log(path) and status.st_size > COUNTER_BYTES_MAX else self._key_of(path)
+        saves: dict[SaveKey, Save] = {}
+        written = self._rewritten(filter(_may_be_state, paths))
+        for path, status in written.items():
+            key = _key_of(path, self._classify_file(path, status.st_size))
             if key is not None:
-                saves.setdefault(key, Save(*key)).files[path] = status
+                save = saves.setdefault(key, Save(key.folder, key.number))
+                save.files[path] = status
         return saves.values()
 
-    def _key_of(self, path: str) -> tuple[str, tuple[int, ...]] | None:
-        """Return the directory and the number that a file shares with the rest of its save, or None if it is alone."""
+    def _classify_file(self, path: str, size: int) -> FileRole:
+        """Decide which save a written file belongs to. The first rule that matches wins."""
+        if is_log(path) and size > COUNTER_BYTES_MAX:
+            return FileRole.LOG
         folder = parent_of(path)
         name = final_path(name_of(path))
         is_overwritten = name in self._listing.folders.get(folder, ())
         if mentions_data(name) and not (is_overwritten or resembles_save(path)):
-            return None
+            return FileRole.DATA
         if "best" in name.lower():
-            return folder, BEST
+            return FileRole.BEST_MODEL
         if step_of(name) is not None or (number_of(name) and not is_overwritten):
-            return folder, number_of(name)
+            return FileRole.NUMBERED
         if not (is_overwritten or resembles_save(path)):
-            return None
-        above = parent_of(folder)
-        is_part = _is_reused(name_of(above)) and not numbers_in(name_of(folder))  # as `last/actor` is
-        return above if is_part else folder, ()
+            return FileRole.UNRECOGNIZED
+        if _is_reused(name_of(parent_of(folder))) and not numbers_in(name_of(folder)):
+            return FileRole.PART_OF_PARENT
+        return FileRole.UNNUMBERED
 
     def _rewritten(self, paths: Iterable[str]) -> dict[str, os.stat_result]:
         """Return the status of the files that were written. After a restore, a scan reports all others too."""
@@ -211,23 +301,28 @@ class SaveFinder:
         old = self._listing.get(path)
         if old is None or (old.size, old.mtime_ns) != (status.st_size, status.st_mtime_ns):
             return False
-        if old.stamp != OUTDATED or tick_of(status.st_ctime_ns) == TICK_NS:
+        has_exact_times = tick_of(status.st_ctime_ns) == TICK_NS
+        if old.stamp != OUTDATED or has_exact_times:
             return True
         with suppress(DamagedError, FileChangingError), opened(Path(self._root, path)) as file:
             return content.has_content(file.fileno(), old)
         return False
 
-    # --- comparing ---
+    # --- predecessors ---
 
     def predecessors(self, path: str) -> list[Entry]:
         """Return the listed version of a path, or else its counterparts in the last few saves, newest first."""
         folder = parent_of(path)
         name = final_path(name_of(path))
-        folders = [folder] if folder in self._listing.folders else [each.path for each in self.predecessors(folder)]
+        if folder in self._listing.folders:
+            earlier_folders = [folder]
+        else:
+            earlier_folders = [each.path for each in self.predecessors(folder)]
         found: list[Entry] = []
-        for each in folders:
-            same = self._listing.get(joined(each, name))
-            found += self.last_in_series(joined(each, name)) if same is None else [same]
+        for earlier in earlier_folders:
+            counterpart = joined(earlier, name)
+            listed = self._listing.get(counterpart)
+            found += self.last_in_series(counterpart) if listed is None else [listed]
         return found[:PREDECESSORS_MAX]
 
     def last_in_series(self, path: str) -> list[Entry]:
@@ -245,6 +340,7 @@ class SaveFinder:
         return sorted(entries, key=lambda entry: entry.mtime_ns, reverse=True)
 
     def _group_names(self, folder: str) -> dict[str, list[str]]:
+        """Group the listed names of a directory by pattern, without the temporary ones."""
         names = defaultdict(list)
         for name in self._listing.folders.get(folder, ()):
             if final_path(name) == name:
@@ -259,33 +355,48 @@ class SaveFinder:
                 names[number_of(name)].append(name)
         return names
 
-    def is_shorter(self, path: str, size: int) -> bool:
-        """Whether a file is shorter than its predecessors, by more than their own variation explains."""
+    # --- comparing a save with its predecessors ---
+
+    def compare_size(self, path: str, size: int) -> SizeCheck:
+        """Decide whether a file is shorter than its predecessors, by more than their own variation explains."""
         sizes = [entry.size for entry in self.predecessors(path)]
-        smallest = min(sizes, default=0)
-        if size and (smallest < COMPARED_BYTES_MIN or is_report(path)):
-            return False
-        is_constant = len(sizes) > 1 and smallest == max(sizes)
-        if len(sizes) > 1 and not is_constant and not resembles_save(path):  # results, whose sizes say nothing
-            return False
-        return size < smallest * (1 if is_constant else SIZE_RATIO_MIN)
+        if not sizes:
+            return SizeCheck.NO_PREDECESSOR
+        smallest = min(sizes)
+        if size > 0:  # these two rules do not excuse an empty file
+            if smallest < COMPARED_BYTES_MIN:
+                return SizeCheck.TOO_SMALL_TO_COMPARE
+            if is_report(path):
+                return SizeCheck.REPORT
+        has_several = len(sizes) > 1
+        if has_several and smallest == max(sizes):
+            return SizeCheck.BELOW_CONSTANT_SIZE if size < smallest else SizeCheck.USUAL
+        if has_several and not resembles_save(path):
+            return SizeCheck.VARYING_RESULT
+        return SizeCheck.FAR_BELOW_SMALLEST if size < smallest * SIZE_RATIO_MIN else SizeCheck.USUAL
 
     def missing_file(self, save: Save) -> str:
         """Return the pattern of a file that all recent saves have and this one lacks, or ""."""
-        if save.halves or save.missing_half:
-            return max(map(self.missing_file, save.halves), default=save.missing_half)
-        if save.is_new_directory:
-            recent = [self._files_in(previous, save) for previous in self.predecessors(save.folder)]
-        elif save.number == BEST:
-            recent = []
-        else:
-            files = sorted((path for path in save.files if not is_report(path)), key=lambda p: save.files[p].st_mtime)
-            recent = [self._files_after(previous, save) for path in files[:1] for previous in self.predecessors(path)]
-        shapes = [Counter(pattern_of(entry.path) for entry in entries) for entries in recent]
-        if not shapes:
+        if save.halves:
+            return max(map(self.missing_file, save.halves))  # "" only if neither half lacks a file
+        if save.missing_half:
+            return save.missing_half
+        recent_patterns = [Counter(pattern_of(entry.path) for entry in files) for files in self._recent_saves(save)]
+        if not recent_patterns:
             return ""
-        missing = reduce(and_, shapes) - Counter(map(pattern_of, save.files))
-        return min(missing, default="")
+        expected = reduce(and_, recent_patterns)  # each pattern, as often as every recent save has it
+        present = Counter(map(pattern_of, save.files))
+        return min(expected - present, default="")
+
+    def _recent_saves(self, save: Save) -> list[list[Entry]]:
+        """Return the listed files of each of the last saves that this one should resemble."""
+        if save.is_new_directory:
+            return [self._files_in(previous, save) for previous in self.predecessors(save.folder)]
+        state_files = [path for path in save.files if not is_report(path)]
+        if save.number == BEST or not state_files:
+            return []
+        first_written = min(state_files, key=lambda path: save.files[path].st_mtime)
+        return [self._files_after(previous, save) for previous in self.predecessors(first_written)]
 
     def _files_in(self, previous: Entry, save: Save) -> list[Entry]:
         """Return the files of an earlier directory, without those that an evaluation added to it later."""
@@ -296,7 +407,7 @@ class SaveFinder:
     def _files_after(self, first: Entry, save: Save) -> list[Entry]:
         """Return a listed file, and the files with its number that were written just after it."""
         folder = parent_of(first.path)
-        if _is_reused(name_of(save.folder)) and not save.number:
+        if _is_reused(name_of(save.folder)) and save.number == UNNUMBERED:  # the save includes the subdirectories
             entries = [each for each in self._listing.below(save.folder) if step_of(name_of(each.path)) is None]
         else:
             ending = os.path.splitext(first.path)[1]
@@ -313,6 +424,21 @@ class SaveFinder:
         return entry.type == "f" and entry.path not in self._continuous and not is_occasional
 
 
+def _key_of(path: str, role: FileRole) -> SaveKey | None:
+    """Return the key of a file's save, or None if the file belongs to no save."""
+    folder = parent_of(path)
+    match role:
+        case FileRole.BEST_MODEL:
+            return SaveKey(folder, BEST)
+        case FileRole.NUMBERED:
+            return SaveKey(folder, number_of(final_path(name_of(path))))
+        case FileRole.PART_OF_PARENT:
+            return SaveKey(parent_of(folder), UNNUMBERED)
+        case FileRole.UNNUMBERED:
+            return SaveKey(folder, UNNUMBERED)
+    return None
+
+
 def _may_be_state(path: str) -> bool:
     """Whether a program may load a file when it resumes. It does not load logs or images."""
     return not (is_log_in_checkpoint(name_of(path)) or path.lower().endswith(MEDIA))
@@ -323,7 +449,8 @@ def is_near(entry: Entry, other: Entry, next_save: Save) -> bool:
     gap_ns = entry.mtime_ns - other.mtime_ns
     if tick_of(entry.mtime_ns) > TICK_NS:  # two writes in a row may fall into different seconds
         gap_ns -= 10**9
-    return INTERVAL_FACTOR * gap_ns < next_save.mtime * 1e9 - other.mtime_ns
+    interval_ns = next_save.mtime * 1e9 - other.mtime_ns
+    return INTERVAL_FACTOR * gap_ns < interval_ns
 
 
 def _is_reused(name: str) -> bool:

@@ -47,7 +47,7 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None, attem
     was_aborted = was_written_last(save, record)
     for path, status in latest.items():
         may_be_short = (was_aborted or killed_at) and not is_usable_without_close(root, path)
-        is_short = may_be_short and finder.is_shorter(path, status.st_size)
+        is_short = may_be_short and finder.compare_size(path, status.st_size).is_shorter
         if is_short or path in record.mtimes_ns or is_cut_off(Path(root, path)):
             return save.paths
     for half in save.halves or [save]:

@@ -9,20 +9,29 @@ import runpy
 from random import Random
 
 from node.base.files.paths import parent_of
-from node.capture.watch import snapshotter
+from node.capture.watch import saves, snapshotter
 from node.capture.watch.deferral import UNCLOSED, Deferred
 from node.capture.watch.save_gate import SaveGate
-from node.capture.watch.saves import SaveFinder
+from node.capture.watch.saves import FileRole, NewDirectory, SaveFinder, SaveKey
 from node.saves.checkpoints import SELECTED, framework_at
+
+classify_file = SaveFinder._classify_file
 
 
 def answer(root, question, choices):
     return Random(f"{os.path.basename(root)} {question}").choice(choices)
 
 
-def group_of(finder, path):
+def group_of(finder, path, size):
+    """Stands for both steps of the grouping: the role that it returns is already the key."""
+    if classify_file(finder, path, size) is FileRole.LOG:
+        return None
     number = answer(finder._root, f"group {path}", [None, (), (1,), (2,)])
-    return None if number is None else (parent_of(path), number)
+    return None if number is None else SaveKey(parent_of(path), number)
+
+
+def classify_directory(finder, top, tree):
+    return answer(finder._root, f"save {top}", [NewDirectory.UNRECOGNIZED, NewDirectory.NUMBERED_SAVE])
 
 
 def doubt(gate, save, *_):
@@ -31,8 +40,9 @@ def doubt(gate, save, *_):
 
 
 if __name__ == "__main__":
-    SaveFinder._key_of = group_of
-    SaveFinder._is_one_save = lambda finder, top, tree: answer(finder._root, f"save {top}", [False, True])
+    SaveFinder._classify_file = group_of
+    saves._key_of = lambda path, key: key
+    SaveFinder._classify_directory = classify_directory
     SaveGate.require_undoubted = doubt
     snapshotter.framework_at = lambda root, path, globs: answer(
         root, path, [None, None, SELECTED, framework_at(root, path, globs)]
