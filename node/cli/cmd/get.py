@@ -100,7 +100,7 @@ def _save_snapshot(directory: Path, header: dict[str, Any], target: Path) -> dic
 
 def _restore(name: str, output: str | None, version: str, directory: Path, as_json: bool) -> None:
     """Restore the newest snapshot of a watched directory. Like any `get` of a directory, it changes no existing one."""
-    from node.commands.restore import restore
+    from node.commands.restore import LocalPolicy, SnapshotChoice, restore
     from storage.snapshots.entries import RESTORING
 
     remedy = shell.command("spore", "restore", name.partition("/")[2])
@@ -116,7 +116,7 @@ def _restore(name: str, output: str | None, version: str, directory: Path, as_js
     def warn(text: str) -> None:
         click.echo(f"spore: warning: {plain(text)}", err=True)
 
-    done = restore(directory, name, target, salvage=True, records=directory, warn=warn)
+    done = restore(directory, name, target, SnapshotChoice(salvage=True), LocalPolicy(records=directory), warn=warn)
     done.require_whole(warn)
     if as_json:
         print_json(

@@ -11,7 +11,7 @@ import os
 import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -25,6 +25,7 @@ from node.commands.restore.attempt_label import release
 from node.commands.restore.damage import INCOMPLETE, drop_collisions, stage_intact
 from node.commands.restore.local import LocalData
 from node.commands.restore.logs import disguised, update_logs
+from node.commands.restore.options import MOVE_ASIDE, NEWEST_WHOLE, LocalPolicy, SnapshotChoice
 from node.commands.restore.plan import Plan, Planner, rename_unfinished
 from node.commands.restore.publication import Aside, backdate, keep_save_order, private_folder, publish, writable
 from node.commands.restore.refresh import Refresh
@@ -34,7 +35,7 @@ from node.commands.restore.shares import listing_of_shares
 from node.commands.restore.source import LOCAL_CODES, READ_ERRORS, Source
 from node.commands.restore.staging import FOLDER_MODES, UNFINISHED, Staging
 from node.commands.restore.stored_content import stored_hashes
-from node.saves.checkpoints import checkpoints_in
+from node.saves.checkpoints import Found, checkpoints_in
 from protocol.errors import Code, code_of
 from protocol.runs.restored_files import RestoredState
 from storage.checkouts import GITIGNORE
@@ -100,57 +101,31 @@ def restore(
     directory: Path,
     name: str,
     destination: Path,
+    choice: SnapshotChoice = NEWEST_WHOLE,
+    policy: LocalPolicy = MOVE_ASIDE,
     *,
-    at: float | None = None,
-    node: str = "",
-    snapshot: str = "",
-    keep_newer: bool = False,
-    keep_extra: bool = False,
-    leave: Collection[str] = (),
-    globs: Sequence[str] = (),
     only: Selection | None = None,
-    salvage: bool = False,
-    retired: Row | None = None,
-    records: Path | None = None,
-    follows: bool = False,
     warn: Callable[[str], None] = lambda message: None,
 ) -> Restored:
-    """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
-
-    With the id of a `snapshot`, no other is tried. `retired` is its row if it is in the trash.
-
-    Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
-    `keep_newer`, `protocol.runs.local_files` decides what stays, and torn checkpoints are moved aside. The
-    checkpoints in `leave` stay as they are unless the snapshot has them. `globs` are those of `--checkpoints`.
-
-    With the data directory that has the `records` of earlier restores, their unchanged files are replaced or deleted,
-    and logs grow in place. A caller that `follows` will call again: its patterns need not match yet, and it waits for
-    an unfinished upload rather than go back to an earlier state.
+    """Make `destination` equal to a snapshot of `name`. `directory` is the data directory of the agent to ask.
 
     With `only`, other paths are neither downloaded nor changed, and a watch of `destination` does not continue the
     snapshot.
 
-    With `salvage`, the intact files of a damaged snapshot are restored, and the caller must report the result's
-    `missing`. Local data then stays unless an intact file replaces it. Otherwise only a whole snapshot is restored.
-
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled, and DISK_FULL.
     """
-    job = _Job(
-        directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn, records, follows
-    )
-    job.globs = globs
-    job.is_retired = retired is not None
-    rows = [retired] if retired else job.candidates(at, node, snapshot)
+    job = _Job(directory, name.removeprefix("watch/").rstrip("/"), choice, policy, only, warn)
+    rows = [choice.retired] if choice.retired else job.candidates()
     try:
         with job.working_in(destination):
             for _ in range(ROUNDS_MAX):
                 with suppress(_Pruned):
-                    restored = job.first_of(rows, salvage)
-                    if rows[0].get("command") and not keep_newer:  # the user has asked for a run's files
-                        has_other_files = keep_extra or only is not None or bool(restored.missing)
+                    restored = job.first_of(rows)
+                    if rows[0].get("command") and not policy.keep_newer:  # the user has asked for a run's files
+                        has_other_files = policy.keep_extra or only is not None or bool(restored.missing)
                         release(Path(job.root), directory, job.name, has_other_files)
                     return restored
-                rows = job.candidates(at, node, snapshot)
+                rows = job.candidates()
     except OSError as error:
         where = error.filename or destination
         message = f"{name} cannot be restored to {where}: {error.strerror}; fix that and run the command again"
@@ -188,8 +163,8 @@ def stage_newest(directory: Path, name: str, destination: Path) -> None:
 
     Nothing else in `destination` changes. Raises SporeError and OSError.
     """
-    job = _Job(directory, name, keep_newer=True, keep_extra=False, leave=(), only=None, warn=lambda message: None)
-    available = [row for row in job.candidates(None, "", "") if row["available"]]
+    job = _Job(directory, name, NEWEST_WHOLE, LocalPolicy(keep_newer=True), only=None, warn=lambda message: None)
+    available = [row for row in job.candidates() if row["available"]]
     if not available:
         return
     with job.working_in(destination):
@@ -230,18 +205,15 @@ class _Pruned(Exception):
 
 @dataclass(slots=True)
 class _Job:
+    """One restore. It lists the `candidates`, locks the destination, and restores the first candidate that it can."""
+
     directory: Path
     name: str
-    keep_newer: bool
-    keep_extra: bool
-    leave: Collection[str]
+    choice: SnapshotChoice
+    policy: LocalPolicy
     only: Selection | None
     warn: Callable[[str], None]
-    records: Path | None = None
-    follows: bool = False
-    globs: Sequence[str] = ()
-    root: str = ""
-    is_retired: bool = False
+    root: str = ""  # the destination's real path
     lock: BinaryIO = field(init=False)
     root_mode: ExitStack = field(default_factory=ExitStack)  # closing it makes a read-only root read-only again
 
@@ -255,15 +227,15 @@ class _Job:
         if "warning" in answer:
             self.warn(answer["warning"])
 
-    def candidates(self, at: float | None, node: str, snapshot: str) -> list[Row]:
+    def candidates(self) -> list[Row]:
         """Return the snapshots to try, best first. They all descend from the same directory."""
         known = self._ask("snapshots")
-        if snapshot:
+        if snapshot := self.choice.snapshot:
             if rows := [row for row in known if row["snapshot"] == snapshot]:
                 return rows
             message = f"{self.name} has no snapshot {snapshot[:40]!r}; --list --all shows all"
             raise CommandError(message, code=Code.NOT_FOUND)
-        rows = matching(self.name, known, at, node)
+        rows = matching(self.name, known, self.choice.at, self.choice.node)
         if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"] and row["available"]}):
             self.warn(
                 f"{', '.join(others)} watched another directory as {self.name}; this restores the one of "
@@ -271,7 +243,7 @@ class _Job:
             )
         rows = [row for row in rows if row["line"] == rows[0]["line"]]
         fullest = max(rows, key=lambda row: row["files"])
-        if at is None and not self.follows and 4 * rows[0]["files"] < fullest["files"]:
+        if self.choice.at is None and not self.choice.follows and 4 * rows[0]["files"] < fullest["files"]:
             self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
         return rows
 
@@ -285,34 +257,41 @@ class _Job:
             with _locked_staging(self.root, destination) as self.lock:
                 yield
 
-    def first_of(self, rows: list[Row], salvage: bool) -> Restored:
+    def _tries(self, rows: list[Row]) -> list[tuple[Row, bool]]:
+        """Return the snapshots to try, and for each whether a part of it is acceptable."""
+        # An older agent does not state `was_stored`.
+        tries = [(row, self.choice.salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
+        if self.choice.follows and self.policy.records:
+            reached = Refresh(self.root, self.policy.records).record.state.time
+            tries[1:] = [(row, salvages) for row, salvages in tries[1:] if row["time"] >= reached]
+        elif self.choice.salvage:
+            tries.append((rows[0], True))  # some files of an unfinished upload are better than none
+        return tries
+
+    def first_of(self, rows: list[Row]) -> Restored:
         """Restore the first snapshot that can be assembled. With `salvage`, none that was stored whole is skipped."""
         troubles: list[str] = []
-        # An older agent does not state `was_stored`.
-        tries = [(row, salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
-        if self.follows and self.records:
-            reached = Refresh(self.root, self.records).record.state.time
-            tries[1:] = [(row, salvages) for row, salvages in tries[1:] if row["time"] >= reached]
-        elif salvage:
-            tries.append((rows[0], True))  # some files of an unfinished upload are better than none
-        for row, salvages in tries:
+        for row, salvages in self._tries(rows):
             earlier = rows[rows.index(row) + 1 :]
             why = "no reachable node has some of its parts"
             try:
                 if row["available"] or salvages:
                     source = Source(self.directory, self.name, row["snapshot"], salvages=salvages)
-                    restored = self._restore(source, row, earlier)
+                    if self.only is None:
+                        restored = self._restore_all(source, row, earlier)
+                    else:
+                        restored = self._restore_selection(source, row, self.only)
                     restored.missing = source.missing
                     restored.older = self._available(earlier) if source.missing else []
                     restored.fell_back = row is not rows[0]
-                    if restored.fell_back and not self.follows:
+                    if restored.fell_back and not self.choice.follows:
                         self.warn(f"{troubles[0]}; restored the one from {moment(row['time'])} instead")
                     return restored
             except UnmatchedError:
                 if not troubles:
                     raise
-                if salvage:
-                    return self.first_of([rows[0] | {"was_stored": True}], salvage)
+                if self.choice.salvage:
+                    return self.first_of([rows[0] | {"was_stored": True}])
                 break  # the newer snapshot may have that path, so its trouble is the cause
             except READ_ERRORS as error:
                 if error.code in LOCAL_CODES:
@@ -325,7 +304,7 @@ class _Job:
         raise CommandError(f"{troubles[0]}; {advice_on_damage(self._available(earlier))}", code=Code.UNAVAILABLE)
 
     def _require_kept(self, snapshot: str) -> None:
-        if not self.is_retired and snapshot not in {each["snapshot"] for each in self._ask("snapshots")}:
+        if self.choice.retired is None and snapshot not in {each["snapshot"] for each in self._ask("snapshots")}:
             raise _Pruned
 
     def _available(self, rows: list[Row]) -> list[str]:
@@ -335,7 +314,7 @@ class _Job:
 
     def _stage(self, top: str, source: Source, listing: Listing, plan: Plan) -> int:
         """Download a plan's files, and return the bytes read. Remove the missing ones from plan and listing."""
-        fetched_bytes = update_logs(self.root, source, listing.index, plan) if self.records else 0
+        fetched_bytes = update_logs(self.root, source, listing.index, plan) if self.policy.records else 0
         fetched_bytes += stage_intact(top, source, listing, plan)
         if source.missing:
             self._require_kept(source.snapshot)
@@ -360,27 +339,14 @@ class _Job:
             shutil.rmtree(f"{top}/{UNFINISHED}")
             self.warn(f"{top} has files that are intact, but may be older than the snapshot")
 
-    def _restore(self, source: Source, row: Row, earlier: list[Row]) -> Restored:
-        if self.only is not None:
-            return self._restore_selection(source, row, self.only)
+    def _restore_all(self, source: Source, row: Row, earlier: list[Row]) -> Restored:
+        """Restore all paths of a snapshot in four passes: plan, stage, publish and finish."""
         work = f"{self.root}/{RESTORING}"
         listing = self._listing(source, row)
         aside = self._aside(row, listing)
         unfinished = rename_unfinished(listing)
         drop_collisions(work, source, listing)
-        own = self._own(source, listing)
-        checkpoints = []
-        local = None
-        if self.keep_newer:
-            checkpoints = [each for each in checkpoints_in(Path(self.root), self.globs) if each.path not in own]
-            local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier], self.globs)
-        plan = Planner(self.root, listing, own, aside.is_current, local).plan()
-        plan.related |= not {*plan.extra}.isdisjoint(aside.earlier_paths)
-        plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)
-        # With --to, a temporary node answers, which knows no directory.
-        plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
-        torn = [found.path for found in checkpoints if found.path and not found.whole]
-        plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
+        plan, checkpoints = self._plan_all(source, listing, aside, [row, *earlier])
         fetched_bytes = self._stage(f"{work}/{TREE}", source, listing, plan)
         if source.missing:  # a watch of this directory must not continue the snapshot
             Path(self.root, INCOMPLETE).touch()
@@ -391,17 +357,39 @@ class _Job:
         self._publish(f"{work}/{TREE}", source, listing, plan, aside)
         later = [each.path for each in checkpoints if each.path in plan.kept and each.path not in plan.backdated]
         backdate(self.root, plan.backdated, keep_save_order(self.root, listing.index.checkpoints, later), aside)
+        self._finish(row, listing, plan)
+        return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
+
+    def _plan_all(self, source: Source, listing: Listing, aside: Aside, rows: list[Row]) -> tuple[Plan, list[Found]]:
+        """Compare the destination with the first of `rows`. With `keep_newer`, also return its local checkpoints."""
+        own = self._own(source, listing)
+        checkpoints = []
+        local = None
+        if self.policy.keep_newer:
+            checkpoints = [each for each in checkpoints_in(Path(self.root), self.policy.globs) if each.path not in own]
+            local = LocalData.of(self.root, source, listing, checkpoints, rows, self.policy.globs)
+        plan = Planner(self.root, listing, own, aside.is_current, local).plan()
+        plan.related |= not {*plan.extra}.isdisjoint(aside.earlier_paths)
+        plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)
+        # With --to, a temporary node answers, which knows no directory.
+        plan.related |= any(each.get("command") and each["path"] == self.root for each in rows)
+        torn = [found.path for found in checkpoints if found.path and not found.whole]
+        plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
+        return plan, checkpoints
+
+    def _finish(self, row: Row, listing: Listing, plan: Plan) -> None:
+        """Let a watch continue the snapshot, delete the staging directory, and restore the root's mode and time."""
         try:
             self._register("restored", row)
         except AgentResponseError as error:
             self.warn(f"a watch of {self.root} cannot continue {self.name}: {error}")
         self.lock.close()  # NFS cannot remove a directory that has an open file
-        _clear(Path(work), keeps_saves=bool(self.leave) or self.keep_newer)  # those callers restore the saves next
+        keeps_saves = bool(self.policy.leave) or self.policy.keep_newer  # those callers restore the saves next
+        _clear(Path(self.root, RESTORING), keeps_saves)
         self.root_mode.close()
         if not plan.kept:
             set_mode(self.root, listing.index.mode & FOLDER_MODES)
             set_mtime(self.root, listing.index.mtime_ns)
-        return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
 
     def _restore_selection(self, source: Source, row: Row, only: Selection) -> Restored:
         """Restore some paths. To a watch of the destination, that is an edit like any other."""
@@ -409,12 +397,12 @@ class _Job:
         listing = self._listing(source, row)
         aside = self._aside(row, listing)
         unfinished = rename_unfinished(listing)
-        whole_folders = only.narrow(listing, self.name, must_match=not self.follows)
+        whole_folders = only.narrow(listing, self.name, must_match=not self.choice.follows)
         if only.names_only_files_of(listing):
             source.missing.clear()  # a lost page of the listing has none of them
         drop_collisions(f"{self.root}/{RESTORING}", source, listing)
         plan = Planner(self.root, listing, self._own(source, listing), aside.is_current).plan()
-        if not self.keep_extra:
+        if not self.policy.keep_extra:
             plan.aside += [path for path in plan.extra if path.rpartition("/")[0] in whole_folders]
         fetched_bytes = self._stage(staged, source, listing, plan)
         self._publish(staged, source, listing, plan, aside)
@@ -436,10 +424,10 @@ class _Job:
 
     def _aside(self, row: Row, listing: Listing) -> Aside:
         """Return the handler of local data for the restore of a snapshot."""
-        if self.records is None:
+        if self.policy.records is None:
             return Aside(self.root)
         available = [self._state(each) for each in kept_snapshots(self.directory, self.name) if each["available"]]
-        refresh = Refresh(self.root, self.records)
+        refresh = Refresh(self.root, self.policy.records)
         wanted = (entry.text for entry in listing.below() if row["available"])
         refresh.keep_last_copies(
             listing, chain(wanted, stored_hashes(self.directory, self.name, refresh.record.state.time))
@@ -459,7 +447,7 @@ class _Job:
         try:
             if source.missing:
                 aside.record.written -= {*plan.aside}  # they may belong to the last whole state
-            elif self.follows and self.only and not self.keep_extra:
+            elif self.choice.follows and self.only and not self.policy.keep_extra:
                 for path in plan.extra:
                     aside.delete_written(path, self.only.has)
             publish(self.root, staged, plan, aside)
@@ -471,7 +459,7 @@ class _Job:
     def _own(self, source: Source, listing: Listing) -> set[str]:
         """Return the local paths that the restore must not touch."""
         own = {os.path.relpath(os.path.realpath(each), self.root) for each in source.agent_directories}
-        return own | {path for path in self.leave if listing.get(path) is None}
+        return own | {path for path in self.policy.leave if listing.get(path) is None}
 
     def _result(
         self, row: Row, listing: Listing, unfinished: list[str], fetched_bytes: int, aside: Aside, plan: Plan
@@ -479,7 +467,7 @@ class _Job:
         """Warn of what may be incomplete, and describe the restore."""
         for path in unfinished:
             self.warn(f"{path} is a checkpoint that was never finished")
-        open_files = () if self.keep_newer else listing.index.open_files  # a run's command left them so itself
+        open_files = () if self.policy.keep_newer else listing.index.open_files  # a run's command left them so itself
         for path in sorted(filter(listing.get, open_files)):
             self.warn(f"{path} was copied while it was open for writing, so it may be incomplete")
         if row["partial"]:
@@ -502,9 +490,9 @@ class _Job:
 
     def _extra(self, plan: Plan) -> list[str]:
         """Return the local paths to move aside because the snapshot lacks them."""
-        if self.keep_extra or not plan.extra:
+        if self.policy.keep_extra or not plan.extra:
             return []
-        if not plan.related and not self.keep_newer:
+        if not plan.related and not self.policy.keep_newer:
             message = (
                 f"{self.root} has other files, and nothing in common with {self.name}; restore to a new directory, "
                 "or pass --keep-extra"

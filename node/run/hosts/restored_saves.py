@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from node.base.ipc.errors import AgentResponseError, CommandError
+from node.commands.restore.options import LocalPolicy, SnapshotChoice
 from node.commands.restore.publication import Aside, move
 from node.commands.restore.refresh import Refresh
 from node.commands.restore.retired import kept_snapshots, retired_listing, retired_snapshots
@@ -103,29 +104,29 @@ class RunSaves:
         """
         is_current = at is None and not (node or snapshot)
         step = self.current() if is_current else self.with_id(snapshot)
-        options: dict[str, Any] = {"keep_extra": keep_extra, "warn": warn, "salvage": True}
-        options |= {"records": self._records, "follows": follows}
+        choice = SnapshotChoice(salvage=True, follows=follows)
+        policy = LocalPolicy(keep_extra=keep_extra, records=self._records)
         if snapshot and not step and snapshot not in (row["snapshot"] for row in self._kept()):
             retired = {row["snapshot"]: row for row in retired_snapshots(self._directory, self._name, warn)}
             if ids := retired.get(snapshot, {}).get("with_saves"):
                 return self._restore_retired(folder, [retired[each] for each in ids], only, warn)
-            options["retired"] = retired.get(snapshot)
+            choice = replace(choice, retired=retired.get(snapshot))
         self._disown_lost_saves(folder, step)
         if not step:  # a save always comes with the current snapshot
-            options |= {"at": at, "node": node, "snapshot": snapshot}
+            choice = replace(choice, at=at, node=node, snapshot=snapshot)
         if only is not None:
             others = [] if snapshot else self._selectable_saves(at, node)
-            return self._restore_selection(folder, step, others, only, options)
+            return self._restore_selection(folder, step, others, only, choice, policy, warn)
         if not step:
             if self._rows and not follows and not (is_current and self._rows[0].get("replaced")):
                 remedy = shell.command("spore", "restore", self._name, "--list")
                 listing = f"`{remedy}`"
                 warn(f"none of the checkpoints that several hosts wrote is restored; see {listing}")
-            return restore(self._directory, self._name, folder, **options)
+            return restore(self._directory, self._name, folder, choice, policy, warn=warn)
         newest = next(row for row in self._rows if row["whole"])
         if is_current and not newest["available"]:
             warn(f"{newest['path']} is skipped, because some of it is on no reachable node")
-        return self._restore_with_step(folder, step, options)
+        return self._restore_with_step(folder, step, choice, policy, warn)
 
     def _refresh(self, folder: Path) -> Refresh:
         return Refresh(os.path.realpath(folder), self._records)
@@ -154,27 +155,29 @@ class RunSaves:
         _warn_of_set_aside(folder, aside, warn)
         return restored
 
-    def _restore_with_step(self, folder: Path, step: list[Row], options: dict[str, Any]) -> Restored:
+    def _restore_with_step(
+        self, folder: Path, step: list[Row], choice: SnapshotChoice, policy: LocalPolicy, warn: Callable[[str], None]
+    ) -> Restored:
         """Restore the current snapshot, and then all ranks' files of one step's saves. The result counts both.
 
         The snapshot has the run's other files, such as its logs. Its restore leaves the saves' paths alone, so that
         local files that equal the saves' need no download. The saves of an earlier restore stay until these are whole.
         """
         leave = self._refresh(folder).record.saves | {save["path"] for save in step}
-        restored = restore(self._directory, self._name, folder, leave=leave, **options)
+        restored = restore(self._directory, self._name, folder, choice, replace(policy, leave=leave), warn=warn)
         saves = Saves(self._directory, self._name, folder.resolve())
         aside = self._refresh(folder)
         earlier = aside.record.saves
         aside.record.saves = set()
         with self._salvaging(step, folder, None, aside, restored):
             saves.restore_step(step, Recipient(may_take_host_files=True), aside)
-            if not options["keep_extra"]:
+            if not policy.keep_extra:
                 aside.move(earlier - aside.record.saves)
             restored.files += sum(save["files"] for save in step)
             restored.bytes += sum(save["size"] for save in step)
         restored.checkpoint = step[0]["path"]
         restored.step = step_of(restored.checkpoint)
-        _warn_of_set_aside(folder, aside, options["warn"])
+        _warn_of_set_aside(folder, aside, warn)
         return restored
 
     @contextmanager
@@ -211,7 +214,14 @@ class RunSaves:
         return [row for row in from_node if not (row.get("replaced") or row.get("abandoned"))]
 
     def _restore_selection(
-        self, folder: Path, step: list[Row], others: list[Row], only: Selection, options: dict[str, Any]
+        self,
+        folder: Path,
+        step: list[Row],
+        others: list[Row],
+        only: Selection,
+        choice: SnapshotChoice,
+        policy: LocalPolicy,
+        warn: Callable[[str], None],
     ) -> Restored:
         """Restore what `only` selects: of a snapshot, of the saves in `step`, and of `others` that it names.
 
@@ -224,7 +234,8 @@ class RunSaves:
         for save in (*step, *named):
             by_path.setdefault(save["path"], save)
         selected = [save for save in by_path.values() if _is_selected(saves, save, only)]
-        restored = restore(self._directory, self._name, folder, leave=list(by_path), only=only, **options)
+        policy = replace(policy, leave=list(by_path))
+        restored = restore(self._directory, self._name, folder, choice, policy, only=only, warn=warn)
         aside = self._refresh(folder)
         for save in selected:
             with self._salvaging([save], folder, only, aside, restored):
@@ -232,7 +243,7 @@ class RunSaves:
                 saves.restore_files(save, files, aside)
                 restored.files += len(files)
                 restored.bytes += sum(file["size"] for file in files)
-        _warn_of_set_aside(folder, aside, options["warn"])
+        _warn_of_set_aside(folder, aside, warn)
         return restored
 
 

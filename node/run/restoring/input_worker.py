@@ -24,7 +24,7 @@ from pathlib import Path
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.capture.watch.input_files import InputFiles
-from node.commands.restore import restore
+from node.commands.restore import LocalPolicy, SnapshotChoice, restore
 from node.commands.restore.artifacts import save_snapshot
 from node.commands.restore.publication import Aside, private_folder, writable
 from node.commands.restore.refresh import Refresh
@@ -205,16 +205,9 @@ def _restore_watch(request: _Request, files: InputFiles) -> list[str]:
     only = _Unspared(request, files)
     data = Path(request.data)
     folder = Path(request.folder)
-    restore(
-        data,
-        request.name,
-        folder,
-        snapshot=request.version,
-        keep_extra=True,
-        only=only,
-        records=data,
-        warn=request.notes.append,
-    )
+    choice = SnapshotChoice(snapshot=request.version)
+    policy = LocalPolicy(keep_extra=True, records=data)
+    restore(data, request.name, folder, choice, policy, only=only, warn=request.notes.append)
     return only.paths
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
-from node.commands.restore import restore, set_aside_torn
+from node.commands.restore import LocalPolicy, restore, set_aside_torn
 from node.commands.restore.attempt_label import AttemptLabel
 from node.commands.restore.damage import INCOMPLETE
 from node.commands.restore.workflow import Restored
@@ -140,10 +140,9 @@ class Resumption:
 
         That is no error yet, because the caller decides whether to wait for absent nodes or to start without a restore.
         """
+        policy = LocalPolicy(keep_newer=True, globs=self.globs, leave=leave)
         try:
-            restored = restore(
-                self.directory, self.name, self.folder, keep_newer=True, leave=leave, globs=self.globs, warn=self.say
-            )
+            restored = restore(self.directory, self.name, self.folder, policy=policy, warn=self.say)
         except CommandError as error:
             if error.code in (Code.UNAVAILABLE, Code.HOLDERS_DOWN):
                 return None

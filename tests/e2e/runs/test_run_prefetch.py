@@ -11,7 +11,7 @@ import pytest
 from node.base.ipc import runs
 from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
-from node.commands.restore import restore
+from node.commands.restore import LocalPolicy, restore
 from node.commands.restore.workflow import TREE, discard_staged
 from node.run.restoring.resume import KnownRun, Resumption
 from node.run.writer import prefetch
@@ -53,7 +53,7 @@ def test_a_prefetch_publishes_nothing_and_the_restore_uses_only_what_is_current(
         with staged[0].open():  # so that a new file cannot get this inode
             write("echo newer >changed")
             fleet.ask("keeper", "run_state", run="early", timeout_seconds=60)
-            restore(agent, "early", folder, keep_newer=True)
+            restore(agent, "early", folder, policy=LocalPolicy(keep_newer=True))
     assert {path.name: path.read_text() for path in folder.iterdir()} == {"kept": "same\n", "changed": "newer\n"}
     assert (folder / "kept").stat().st_ino == staged_inode
 

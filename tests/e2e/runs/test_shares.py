@@ -16,7 +16,7 @@ import spore
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
-from node.commands.restore import restore
+from node.commands.restore import SnapshotChoice, restore
 from node.commands.workflows.get.download import fetch
 from node.config import HOSTS_FILE_NAME
 from protocol.errors import Code
@@ -253,7 +253,7 @@ def test_a_watch_stays_part_of_its_job_after_a_restore_into_its_directory(fleet:
     fleet.ask("a", "watch", path=str(tmp_path), name="back", job=job(0), series="back")
     first = fleet.ask("a", "snapshot", name="back", timeout_seconds=GENEROUS_SECONDS)["snapshot"]
     write(notes, b"second")
-    restore(fleet.nodes["a"].folder, "back", tmp_path, snapshot=first)
+    restore(fleet.nodes["a"].folder, "back", tmp_path, SnapshotChoice(snapshot=first))
     write(tmp_path / "step-1/model-rank0.bin", b"new")
     fleet.ask("a", "snapshot", name="back", ended=True, timeout_seconds=GENEROUS_SECONDS)
     fleet.ask("a", "unwatch", name="back")

@@ -17,7 +17,7 @@ import pytest
 
 from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
-from node.commands.restore import restore
+from node.commands.restore import LocalPolicy, restore
 from protocol.errors import Code
 from protocol.replication.withdrawals import HEARD_MS
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, logged, running, started
@@ -246,6 +246,6 @@ def test_a_directory_on_another_file_system_is_rewritten_recreated_and_taken_bac
 
         # As `spore run` does on its first machine: files that were deleted meanwhile go, and new local ones stay.
         write(here / "notes/today.txt")
-        result = restored(fleet, "a", here, newest, keep_newer=True)
+        result = restored(fleet, "a", here, newest, policy=LocalPolicy(keep_newer=True))
         assert (sorted(result.set_aside), result.kept) == (["array.npy", "table/old.parquet"], ["notes"])
         assert contents(here, "notes") == contents(there)

@@ -15,7 +15,7 @@ from node.capture.watch.parts import Parts
 from node.capture.watch.settings import Settings
 from node.capture.watch.snapshotter import Snapshotter
 from node.capture.watch.update import Update
-from node.commands.restore import Restored, restore, workflow
+from node.commands.restore import LocalPolicy, Restored, SnapshotChoice, restore, workflow
 from node.commands.restore.source import Source
 from node.saves.attempts import recording
 from protocol.chunks import digest_of
@@ -24,6 +24,7 @@ from protocol.errors import Code
 from storage.blobstore.ingest import Accepted
 from storage.snapshots.index import Part
 from storage.snapshots.listing import Listing
+from tests.support.components.options import take
 from tests.support.disks.blobstores import Bench
 
 
@@ -111,10 +112,11 @@ class Watched:
         rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
         rows = [row | self.facts.get(at, {}) for at, row in enumerate(rows)]
         self.read = []
+        choice, policy = take(SnapshotChoice, options), take(LocalPolicy, options)
         with (
             patch.multiple(Source, blocks=blocks, remains=remains),
             patch.object(workflow._Job, "_ask", return_value=rows[::-1]),
             patch("node.commands.restore.stored_content._candidates", return_value=[rows]),
             patch.object(workflow, "kept_snapshots", return_value=rows[::-1]),
         ):
-            return restore(self.top.parent, self.name, target, warn=self.warnings.append, **options)
+            return restore(self.top.parent, self.name, target, choice, policy, warn=self.warnings.append, **options)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
-from node.commands.restore import restore
+from node.commands.restore import SnapshotChoice, restore
 from node.run import EXIT_PREEMPTED
 from storage.snapshots.entries import ASIDE, RESTORING
 from tests.support.clusters.rented import SECONDS_MAX, Machine
@@ -247,7 +247,12 @@ class DurableSaves:
             rows = self._fleet.ask("keeper-1", "snapshots", name=name)
             snapshot = next((row["snapshot"] for row in rows if row["durable"]), None)
             if snapshot is not None and snapshot not in self._steps:
-                restore(self._fleet.nodes["keeper-1"].folder, name, self._scratch / snapshot, snapshot=snapshot)
+                restore(
+                    self._fleet.nodes["keeper-1"].folder,
+                    name,
+                    self._scratch / snapshot,
+                    SnapshotChoice(snapshot=snapshot),
+                )
                 self._steps[snapshot] = max(self._program.steps(self._scratch / snapshot), default=0)
         except CommandError:  # there is no snapshot yet, or a newer one has just replaced it
             pass
