@@ -43,6 +43,7 @@ from node.capture.root.source_sync import SourceSync
 from node.capture.root.unprotected import WAITING
 from node.capture.root.wall_clock import SteadyClock
 from node.capture.root.watcher import Watcher
+from node.capture.root.watcher_setup import KnownFiles, WatcherCallbacks, WatcherSettings
 from node.saves.names import is_log
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
@@ -194,6 +195,32 @@ class Ingestor:
                 with contextlib.suppress(SporeError):  # a full disk must not prevent a start
                     await self.manifest.set_fact(REPLICAS_FACT, "\n".join(folders))
 
+    def _known_files(self) -> KnownFiles:
+        return KnownFiles(
+            is_known=self.is_known,
+            is_own_link=self.blobstore.is_own_link,
+            stats_at=self.manifest.thread_catalog.stats_at,
+            is_assembled=self.live.has_assembled,
+            is_replica=self._is_replica,
+            is_open_elsewhere=self.group.is_only_open_elsewhere,
+            unknown_among=self._unknown_among,
+            is_queued=self._is_queued,
+            needs_scans=lambda: bool(self.troubles or self.links) or self.blobstore.store.shared,
+        )
+
+    def _watcher_callbacks(self) -> WatcherCallbacks:
+        return WatcherCallbacks(
+            on_found=self.found,
+            on_folder=self.folders.found,
+            on_gone=self.gone,
+            on_renamed=self._renamed,
+            on_open=self.writing.set,
+            on_hidden_write=lambda path: self.spawn(self._recheck(path)),
+            on_unchanged=self.preexisting.mark_ingested,
+            on_scanned=self._scanned,
+            on_event=self._on_event,
+        )
+
     async def _watch(self) -> None:
         if self.watcher is not None:
             await self.watcher.stop()
@@ -204,36 +231,23 @@ class Ingestor:
         globs = {kind.name: kind.paths for kind in fleet.kinds}
         usual = {kind.name: kind.usual for kind in fleet.kinds}
         self.preexisting.watch({kind: (*paths, *usual[kind]) for kind, paths in globs.items()}, time.time_ns())
-        self.watcher = Watcher(
-            self.root,
-            globs,
-            usual,
+        settings = WatcherSettings(
+            globs=globs,
+            usual_globs=usual,
+            snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
+            ignore_files=routing.ignore_files,
+            observed_replicas=tuple(self.propagating_folders() - {""}),
             rescan_seconds=routing.auto_sync_interval_seconds,
             settle_seconds=routing.settle_seconds,
-            on_found=self.found,
-            on_gone=self.gone,
-            is_known=self.is_known,
-            on_scanned=self._scanned,
-            stats_at=self.manifest.thread_catalog.stats_at,
-            on_unchanged=self.preexisting.mark_ingested,
-            unknown_among=self._unknown_among,
-            is_queued=self._is_queued,
-            is_own_link=self.blobstore.is_own_link,
-            snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
-            matcher=self.folders.matcher(),
-            on_folder=self.folders.found,
-            on_open=self.writing.set,
-            overwrites=self.overwrites,
-            ignore_files=routing.ignore_files,
         )
-        self.watcher.is_assembled = self.live.has_assembled
-        self.watcher.is_replica = self._is_replica
-        self.watcher.renames.on_renamed = self._renamed
-        self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
-        self.watcher.needs_scans = lambda: bool(self.troubles or self.links) or self.blobstore.store.shared
-        self.watcher.on_event = self._on_event
-        self.watcher.is_open_elsewhere = self.group.is_only_open_elsewhere
-        self.watcher.observed_replicas = tuple(self.propagating_folders() - {""})
+        self.watcher = Watcher(
+            self.root,
+            settings,
+            self._known_files(),
+            self._watcher_callbacks(),
+            matcher=self.folders.matcher(),
+            overwrites=self.overwrites,
+        )
         await self.watcher.start()
 
     def on_committed(self, batches: Iterable[Batch]) -> None:

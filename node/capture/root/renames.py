@@ -14,8 +14,8 @@ UNPAIRED_MAX = 1_000  # the second event follows almost at once, or never if the
 class Renames:
     """Calls `on_renamed(kind, path, final)` for a rename within a kind, and with "" if the path may be in use again."""
 
-    def __init__(self, kind_of: Callable[[str], str | None]) -> None:
-        self.on_renamed: Callable[[str, str, str], None] = lambda kind, path, final: None
+    def __init__(self, kind_of: Callable[[str], str | None], on_renamed: Callable[[str, str, str], None]) -> None:
+        self._on_renamed = on_renamed
         self._kind_of = kind_of
         self._last = ("", "")  # the paths of the last rename
         self._unpaired: OrderedDict[int, str] = OrderedDict()  # old paths, by cookie
@@ -45,9 +45,9 @@ class Renames:
         if kind is None or kind != self._kind_of(final) or is_exchange:
             return
         self._vacant[path] = kind
-        self.on_renamed(kind, path, final)
+        self._on_renamed(kind, path, final)
         if len(self._vacant) > NAMES_MAX:
             self._revoke(next(iter(self._vacant)))
 
     def _revoke(self, path: str) -> None:
-        self.on_renamed(self._vacant.pop(path), path, "")
+        self._on_renamed(self._vacant.pop(path), path, "")

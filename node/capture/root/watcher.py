@@ -29,7 +29,7 @@ from node.capture.root.checkpoints.matcher import CheckpointMatcher
 from node.capture.root.found import FolderFound, Found, WatcherFacts, found_at
 from node.capture.root.inotify import LEAVING, Change, FileEvent, Watches
 from node.capture.root.overwrites import Overwrites
-from node.capture.root.patterns import NO_GLOBS, KindPatterns, sidecar_base
+from node.capture.root.patterns import KindPatterns, sidecar_base
 from node.capture.root.provenance import Provenance
 from node.capture.root.renames import Renames
 from node.capture.root.scan import (
@@ -43,7 +43,6 @@ from node.capture.root.scan import (
     InCheckpoint,
     Refused,
     State,
-    StatsAt,
     examine_all,
     folder_seen,
     next_batch,
@@ -53,6 +52,7 @@ from node.capture.root.scan import (
 )
 from node.capture.root.symlinks import KindFiles
 from node.capture.root.unprotected import Unprotected
+from node.capture.root.watcher_setup import KnownFiles, WatcherCallbacks, WatcherSettings
 from node.saves.growth import GrowingLogs, stays_empty
 from node.sqlite.snapshot import close_between_copies
 from protocol.errors import Code, Reason, reason_of
@@ -86,71 +86,44 @@ def _globs_of(kinds: Collection[str], patterns: Mapping[str, Sequence[str]]) -> 
 
 
 class Watcher:
-    """Watches the globs of each kind below `root`, from `start` to `stop`. `usual` globs apply if no other matches.
+    """Watches the globs of each kind below `root`, from `start` to `stop`.
 
-    `is_known` must quickly say whether a file is ingested, being ingested, or a replica. `stats_at` returns recorded
-    stats in bulk, and files that match go to `on_unchanged` instead. These two run in threads too; all other callbacks
-    run on the event loop. `on_gone` reports a deleted or moved path, `on_folder` a changed checkpoint directory,
-    `on_open` a file with a writer, and `on_scanned` the end of a full scan, after which `provenance` is up to date.
-
-    Two callbacks only save work in a burst. `unknown_among` returns files for which `is_known` would return False.
-    `is_queued` says whether the caller is about to ingest a file in this state, and already takes it as live.
+    It asks `known` about the files that it sees, and reports to `callbacks`. `matcher` recognizes checkpoint
+    directories, and `overwrites` learns of every writer that closes a file.
     """
 
     def __init__(
         self,
         root: Path,
-        patterns: Mapping[str, Sequence[str]],
-        usual: Mapping[str, Sequence[str]] = NO_GLOBS,
+        settings: WatcherSettings,
+        known: KnownFiles,
+        callbacks: WatcherCallbacks,
         *,
-        rescan_seconds: float,
-        settle_seconds: float,
-        on_found: Callable[[Found], None],
-        on_gone: Callable[[Path], None],
-        is_known: Callable[[str, os.stat_result], bool],
-        on_scanned: Callable[[], None] = lambda: None,
-        stats_at: StatsAt = lambda paths: (),
-        on_unchanged: Callable[[str], None] = lambda path: None,
-        unknown_among: Callable[[Mapping[str, os.stat_result]], Collection[str]] = lambda files: (),
-        is_queued: Callable[[FileSeen], bool] = lambda seen: False,
-        is_own_link: Callable[[str], bool] = lambda path: False,
-        snapshot_kinds: frozenset[str] = frozenset(),
         matcher: CheckpointMatcher | None = None,
-        on_folder: Callable[[FolderFound], None] = lambda found: None,
-        on_open: Callable[[], None] = lambda: None,
         overwrites: Overwrites | None = None,
-        ignore_files: Sequence[str] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._root = os.path.realpath(root)
-        self._patterns = KindPatterns(patterns, usual, matcher.replica_folders if matcher else ())
-        self._databases = KindPatterns(_globs_of(snapshot_kinds, patterns), _globs_of(snapshot_kinds, usual))
-        self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
-        self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
-        self._stats_at, self._on_unchanged = stats_at, on_unchanged
-        self._unknown_among, self._is_queued = unknown_among, is_queued
+        self._settings = settings
+        self._known = known
+        self._callbacks = callbacks
+        self._clock = clock
+        self._patterns = KindPatterns(settings.globs, settings.usual_globs, matcher.replica_folders if matcher else ())
+        database_globs = _globs_of(settings.snapshot_kinds, settings.globs)
+        self._databases = KindPatterns(database_globs, _globs_of(settings.snapshot_kinds, settings.usual_globs))
+        self.matcher = matcher or CheckpointMatcher(self._root)
         self._unknown: Collection[str] = ()  # in the batch that the event loop is handling
-        self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
-        self.matcher, self._on_folder, self._on_open = matcher or CheckpointMatcher(self._root), on_folder, on_open
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
-        self._candidates = Candidates(settle_seconds, clock)
+        self._candidates = Candidates(settings.settle_seconds, clock)
         self.provenance = Provenance(time.time_ns())
-        self.renames = Renames(self._patterns.kind_of)
+        self.renames = Renames(self._patterns.kind_of, callbacks.on_renamed)
         self.logs = GrowingLogs()
         self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
         self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
-        self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False  # by the agent itself
-        self.is_replica: Callable[[str, State], bool] = lambda path, state: False  # whatever its stat says; blocks
-        self.is_open_elsewhere: Callable[[str], bool] = lambda path: False  # on another member of the group; blocks
-        self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
-        self.on_event: Callable[[FileEvent], None] = lambda event: None
-        self.needs_scans: Callable[[], bool] = lambda: False  # the caller waits for a scan to report a file again
-        self.observed_replicas: tuple[str, ...] = ()  # directories that are watched only for deletions; each ends in /
         self._handling = asyncio.Lock()  # held while a batch of events is handled
         kinds = KindFiles(self._root, self._patterns, self.matcher)
-        self.unprotected = Unprotected(kinds, is_known, stats_at, self.logs, ignore_files)
-        self._watches = Watches(self._root, is_own_link)
-        self._is_own_link = is_own_link
+        self.unprotected = Unprotected(kinds, known.is_known, known.stats_at, self.logs, settings.ignore_files)
+        self._watches = Watches(self._root, known.is_own_link)
         self._overwrites = overwrites
         if overwrites is not None:
             overwrites.is_watched = self.is_watched
@@ -267,20 +240,20 @@ class Watcher:
         async with self._handling:
             for notice in notices:
                 self._call_safely(self.renames.on_event, notice)
-                self._call_safely(self.on_event, notice)
+                self._call_safely(self._callbacks.on_event, notice)
                 if self._leads_to_replicas(notice.path):
                     await self._on_replica_event(notice)
                 await self._on_event(notice)
 
     def _leads_to_replicas(self, path: str) -> bool:
         """Whether a path is in one of `observed_replicas`, or above one."""
-        return any(path.startswith(each) or each.startswith(f"{path}/") for each in self.observed_replicas)
+        return any(path.startswith(each) or each.startswith(f"{path}/") for each in self._settings.observed_replicas)
 
     async def _on_replica_event(self, notice: FileEvent) -> None:
         if notice.change is Change.FOLDER_NEW:
             await self._watch_replicas(notice.path)
         elif notice.change in LEAVING:
-            self._call_safely(self._on_gone, Path(notice.path))
+            self._call_safely(self._callbacks.on_gone, Path(notice.path))
 
     async def _watch_replicas(self, top: str) -> None:
         waiting = [top]
@@ -293,7 +266,7 @@ class Watcher:
     def _note_writer(self, notice: FileEvent, overwrites: Overwrites) -> None:
         if notice.change is Change.OVERFLOW:
             overwrites.note_lost_events()
-        elif notice.change is Change.WRITTEN and not notice.path.startswith(self.observed_replicas):
+        elif notice.change is Change.WRITTEN and not notice.path.startswith(self._settings.observed_replicas):
             checkpoint = self.matcher.around(notice.path)
             overwrites.note_write(notice.path if checkpoint is None else f"{checkpoint}/")
         elif notice.change is Change.GONE:
@@ -314,7 +287,7 @@ class Watcher:
             case Change.FOLDER_MOVED:
                 self._watches.forget(path)
                 if self._may_hold(path):
-                    self._call_safely(self._on_gone, Path(path))
+                    self._call_safely(self._callbacks.on_gone, Path(path))
             case change if change is not Change.FOLDER_DELETED:
                 self._on_file_event(change, path)
 
@@ -324,7 +297,7 @@ class Watcher:
             self._watches.watch(notice.path, modifications=False)
         elif notice.change is Change.FOLDER_MOVED:
             self._watches.forget(notice.path)
-        self._call_safely(self._on_folder, FolderFound(checkpoint, self.matcher.found[checkpoint], live=True))
+        self._call_safely(self._callbacks.on_folder, FolderFound(checkpoint, self.matcher.found[checkpoint], live=True))
 
     def _may_hold(self, folder: str) -> bool:
         return self._patterns.may_hold(folder) or self.matcher.may_hold(folder)
@@ -367,7 +340,7 @@ class Watcher:
             self._log_once("", Reason(Code.STORE_UNAVAILABLE, why))
             return
         self.hides_writes = await self._in_thread(folder_hides_writes, os.path.join(self._root, OWN_FOLDER))
-        if self.observed_replicas:
+        if self._settings.observed_replicas:
             await self._watch_replicas("")
         distrusts_cache = is_awaited and await self._in_thread(may_be_remote, Path(self._root))
         if await self._read_tree("", live=False, distrusts_cache=distrusts_cache):
@@ -376,11 +349,12 @@ class Watcher:
             self.unprotected.scanned()
             self._scans += 1
             self._scan_seconds = self._clock() - begun_seconds
-            self._call_safely(self._on_scanned)
+            self._call_safely(self._callbacks.on_scanned)
 
     async def _until_next_scan(self) -> None:
         pause_seconds = self._scan_seconds * (1 / SCAN_SHARE_MAX - 1)
-        wait_seconds = min(self._rescan_seconds, LIMITED_RESCAN_SECONDS_MAX if self._watches.limited else float("inf"))
+        longest_seconds = LIMITED_RESCAN_SECONDS_MAX if self._watches.limited else math.inf
+        wait_seconds = min(self._settings.rescan_seconds, longest_seconds)
         budget_due_seconds = self._clock() + (self._entries - FREE_ROWS) / ENTRIES_PER_SECOND
         while not self._scan_wanted.is_set():
             try:
@@ -394,7 +368,8 @@ class Watcher:
 
     async def _hears_all_changes(self) -> bool:
         """Whether scans are only a safety net, because events report all changes and no file awaits a retry."""
-        if not self._watches.is_complete or self._open or self._refused or self.awaits_scan or self.needs_scans():
+        awaits_retry = self._open or self._refused or self.awaits_scan
+        if not self._watches.is_complete or awaits_retry or self._known.needs_scans():
             return False
         return not await self._in_thread(may_be_remote, Path(self._root))
 
@@ -418,13 +393,13 @@ class Watcher:
         self._listings.add(entries)
         try:
             while True:
-                batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
+                batch, unchanged = await self._in_thread(next_batch, entries, self._known.stats_at)
                 self._entries += len(unchanged)
                 self.awaits_scan |= any(isinstance(entry, FileSeen) and entry.is_link for entry in batch)
                 files = (entry for entry in batch if isinstance(entry, FileSeen) and entry.path not in unchanged)
                 with self._looked_up({file.path: file.status for file in files}):
                     for entry in batch:
-                        self._is_own_link(entry.path)  # it may predate the watch, so its next event is a user's
+                        self._known.is_own_link(entry.path)  # it may predate the watch, so its next event is a user's
                         if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
                             self._call_safely(self._enter, entry, waiting, live)
                 await self._candidates.space()
@@ -439,24 +414,24 @@ class Watcher:
     @contextmanager
     def _looked_up(self, files: Mapping[str, os.stat_result]) -> Iterator[None]:
         """Look up a batch of files with one query. The block must not await, or the result would become stale."""
-        self._unknown = self._unknown_among(files) if len(files) > 1 else ()
+        self._unknown = self._known.unknown_among(files) if len(files) > 1 else ()
         try:
             yield
         finally:
             self._unknown = ()
 
     def _knows(self, path: str, status: os.stat_result) -> bool:
-        return path not in self._unknown and self._is_known(path, status)
+        return path not in self._unknown and self._known.is_known(path, status)
 
     def _skip(self, unchanged: FileSeen) -> bool:
         """Mark an unchanged file as ingested and return True. Return False for a database, whose WAL may have
         changed.
         """
-        if unchanged.logged or unchanged.kind in self._snapshot_kinds:
+        if unchanged.logged or unchanged.kind in self._settings.snapshot_kinds:
             return False
         self.provenance.known(unchanged.path)
         self.unprotected.known(unchanged.path)
-        self._on_unchanged(unchanged.path)
+        self._callbacks.on_unchanged(unchanged.path)
         return True
 
     def _enter(self, entry: Entry, waiting: list[str], live: bool) -> None:
@@ -481,11 +456,12 @@ class Watcher:
         """Watch and report a checkpoint directory."""
         path = f"{seen.path}/"
         self._watches.watch(seen.path, modifications=False)
-        known = self._is_known(path, seen.status)
+        known = self._known.is_known(path, seen.status)
         if known:
             self.provenance.known(path)
         live = live or self.provenance.scanned(path, seen.status, remember=not known)
-        self._call_safely(self._on_folder, FolderFound(seen.path, self.matcher.found.get(seen.path, ""), live))
+        found = FolderFound(seen.path, self.matcher.found.get(seen.path, ""), live)
+        self._call_safely(self._callbacks.on_folder, found)
 
     def watch_below(self, checkpoint: str, folders: Iterable[str]) -> None:
         """Watch the subdirectories of a checkpoint directory."""
@@ -497,10 +473,10 @@ class Watcher:
         if known:
             self.provenance.known(seen.path)
             self.unprotected.known(seen.path)
-        if not known or seen.logged or seen.kind in self._snapshot_kinds:
+        if not known or seen.logged or seen.kind in self._settings.snapshot_kinds:
             live = live or self.provenance.scanned(seen.path, seen.status, remember=not known)
             was_open = seen.path in self._open  # it may be closed by now
-            if was_open or seen.logged or not self._is_queued(seen):
+            if was_open or seen.logged or not self._known.is_queued(seen):
                 self._queue(Candidate(seen.path, seen.kind, live), hurry=was_open)
 
     def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
@@ -517,7 +493,8 @@ class Watcher:
 
     def _examine_all(self, batch: list[Candidate]) -> list[State | Gone | Refused | InCheckpoint]:
         """Runs in a thread."""
-        states = examine_all(self._root, [candidate.path for candidate in batch], self.matcher, self.is_assembled)
+        paths = [candidate.path for candidate in batch]
+        states = examine_all(self._root, paths, self.matcher, self._known.is_assembled)
         for candidate, state in zip(batch, states, strict=True):
             if not isinstance(state, State) or state.writer is OpenState.NONE or state.database:
                 self.logs.forget(candidate.path)
@@ -536,10 +513,10 @@ class Watcher:
         self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint
     ) -> State | Gone | Refused | InCheckpoint:
         """Mark a replica that changes although no user edits it, or another member's open file. Runs in a thread."""
-        if isinstance(state, State) and self.is_replica(candidate.path, state):
+        if isinstance(state, State) and self._known.is_replica(candidate.path, state):
             return replace(state, is_replica=True)
         if isinstance(state, State) and state.writer is OpenState.PRESENT and not state.database:
-            return replace(state, is_left_to_writer=self.is_open_elsewhere(candidate.path))
+            return replace(state, is_left_to_writer=self._known.is_open_elsewhere(candidate.path))
         return state
 
     def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
@@ -558,7 +535,7 @@ class Watcher:
                 self.provenance.known(candidate.path)
                 self._log_marks.pop(candidate.path, None)
                 self._in_use.discard(candidate.path)
-                self._call_safely(self._on_gone, Path(candidate.path))
+                self._call_safely(self._callbacks.on_gone, Path(candidate.path))
             case Refused(path, message):
                 self.provenance.blocked(path)
                 self._log_once(path, message)
@@ -575,7 +552,7 @@ class Watcher:
 
     def _decide_file(self, candidate: Candidate, state: State, was_copied_open: bool) -> None:
         match state:
-            case State(status) if candidate.kind in self._snapshot_kinds and not status.st_size:
+            case State(status) if candidate.kind in self._settings.snapshot_kinds and not status.st_size:
                 self.provenance.blocked(candidate.path)  # not yet a database; its first write is seen
             case State(status, OpenState.NONE) if self.matcher.may_join_checkpoint(candidate.path):
                 self._await_checkpoint(candidate, status, was_copied_open)
@@ -598,21 +575,21 @@ class Watcher:
             self._open[path] = path in self.logs and not is_replica
             if stays_empty(path, status):
                 self.empty.add(path)
-            self._on_open()
+            self._callbacks.on_open()
 
     def _block_on_writer(self, candidate: Candidate, status: os.stat_result) -> None:
         """Record that a file has a writer, and report it anyway if it is a log."""
         self._note_open(candidate.path, status)
         self.provenance.blocked(candidate.path)
-        if candidate.path in self.logs and not self._is_known(candidate.path, status):
+        if candidate.path in self.logs and not self._known.is_known(candidate.path, status):
             found = found_at(candidate.path, candidate.kind, status, live=candidate.live, is_open=True)
-            self._call_safely(self._on_found, found)
+            self._call_safely(self._callbacks.on_found, found)
 
     def _await_checkpoint(self, candidate: Candidate, status: os.stat_result, was_copied_open: bool) -> None:
         """Delay a new file by the settle time, in which a trainer's next file can make its directory a checkpoint."""
         now_seconds = self._clock()
         closed_at_seconds = now_seconds if candidate.closed_at_seconds is None else candidate.closed_at_seconds
-        has_waited = now_seconds >= closed_at_seconds + self._settle_seconds
+        has_waited = now_seconds >= closed_at_seconds + self._settings.settle_seconds
         if has_waited or was_copied_open or self._knows(candidate.path, status):
             self._report(candidate, status, was_copied_open)
         else:
@@ -625,7 +602,7 @@ class Watcher:
             if candidate.identity is not None:
                 self._block_on_writer(candidate, status)
             candidate = replace(candidate, identity=identity, looked_at_seconds=now_seconds)
-        elif now_seconds - candidate.looked_at_seconds >= self._settle_seconds:
+        elif now_seconds - candidate.looked_at_seconds >= self._settings.settle_seconds:
             self._report(candidate, status)
             return
         self._candidates.again(candidate)
@@ -634,11 +611,11 @@ class Watcher:
         path, mark = candidate.path, state.log_identity
         self.provenance.blocked(path)  # only its snapshots become known, never the file itself
         log_changed = mark is not None and self._log_marks.get(path) != mark
-        if state.is_replica or (not log_changed and self._is_known(path, state.status)):
+        if state.is_replica or (not log_changed and self._known.is_known(path, state.status)):
             self.provenance.known(path)
             return
         now_seconds = self._clock()
-        if now_seconds - self._reported_seconds.get(path, float("-inf")) < self._settle_seconds:
+        if now_seconds - self._reported_seconds.get(path, float("-inf")) < self._settings.settle_seconds:
             self._candidates.again(candidate)  # report at most once per settle time
             return
         self._remember_report(path, mark, now_seconds)
@@ -646,7 +623,7 @@ class Watcher:
             self._watch_commits(path)
         live = candidate.live and (log_changed or not self.provenance.is_old(path, state.status))
         found = found_at(path, candidate.kind, state.status, live=live)
-        self._call_safely(self._on_found, replace(found, snapshot=True, at_rest=state.at_rest))
+        self._call_safely(self._callbacks.on_found, replace(found, snapshot=True, at_rest=state.at_rest))
 
     def _watch_commits(self, path: str) -> None:
         folder = path.rpartition("/")[0]
@@ -657,7 +634,7 @@ class Watcher:
     def _remember_report(self, path: str, mark: FileIdentity | None, now_seconds: float) -> None:
         self._reported_seconds.pop(path, None)
         self._reported_seconds[path] = now_seconds
-        while now_seconds - next(iter(self._reported_seconds.values())) >= self._settle_seconds:
+        while now_seconds - next(iter(self._reported_seconds.values())) >= self._settings.settle_seconds:
             del self._reported_seconds[next(iter(self._reported_seconds))]
         self._log_marks.pop(path, None)
         if mark is not None and len(self._log_marks) < LOG_MARKS_MAX:
@@ -669,11 +646,11 @@ class Watcher:
             self.provenance.known(candidate.path)
             was_written = self._overwrites is not None and candidate.path in self._overwrites
             if candidate.live and (was_written or self.hides_writes):
-                self._call_safely(self.on_hidden_write, candidate.path)
+                self._call_safely(self._callbacks.on_hidden_write, candidate.path)
         else:
             self._watches.watch_next_save(candidate.path, status.st_size)
             live = candidate.live and not self.provenance.is_old(candidate.path, status)
-            self._call_safely(self._on_found, found_at(candidate.path, candidate.kind, status, live=live))
+            self._call_safely(self._callbacks.on_found, found_at(candidate.path, candidate.kind, status, live=live))
 
     def _is_valid_name(self, path: str) -> bool:
         try:

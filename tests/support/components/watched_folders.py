@@ -15,6 +15,8 @@ import pytest
 from node.base.files.stability import FileIdentity
 from node.capture.root.found import Found
 from node.capture.root.watcher import Watcher
+from node.capture.root.watcher_setup import KnownFiles, WatcherCallbacks, WatcherSettings
+from tests.support.components.options import take
 
 PATTERNS: Mapping[str, Sequence[str]] = {
     "game": ["games/**/*.db"],
@@ -62,19 +64,26 @@ class Agent:
         return [found for found in self.found if found.path == path]
 
 
-@asynccontextmanager
-async def watching(root: Path, agent: Agent, **more: Any) -> AsyncIterator[Watcher]:
-    """A started watcher whose first scan is over; it scans again only when asked."""
+def watcher_of(root: Path, agent: Agent, **more: Any) -> Watcher:
+    """A watcher that scans again only when asked. `more` may have any field of its collaborators."""
     options: dict[str, Any] = {
+        "globs": PATTERNS,
         "rescan_seconds": 3600.0,
         "settle_seconds": SETTLE_SECONDS,
-        "snapshot_kinds": frozenset({"game"}),
         "on_found": agent.on_found,
         "on_gone": agent.on_gone,
         "on_scanned": agent.on_scanned,
         "is_known": agent.is_known,
+        **more,
     }
-    watcher = Watcher(root, PATTERNS, **(options | more))
+    collaborators = [take(group, options) for group in (WatcherSettings, KnownFiles, WatcherCallbacks)]
+    return Watcher(root, *collaborators, **options)
+
+
+@asynccontextmanager
+async def watching(root: Path, agent: Agent, **more: Any) -> AsyncIterator[Watcher]:
+    """A started watcher whose first scan is over; it scans again only when asked."""
+    watcher = watcher_of(root, agent, **({"snapshot_kinds": frozenset({"game"})} | more))
     await watcher.start()
     try:
         await until(lambda: agent.scans > 0)

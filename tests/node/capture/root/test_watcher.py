@@ -19,7 +19,6 @@ import pytest
 from node.base.files.stability import FileIdentity
 from node.capture.root.found import Found
 from node.capture.root.scan import BATCH_ENTRIES, read_folder
-from node.capture.root.watcher import Watcher
 from tests.support.components.watched_folders import (  # noqa: F401 - fixtures
     PATIENCE_SECONDS,
     PATTERNS,
@@ -29,6 +28,7 @@ from tests.support.components.watched_folders import (  # noqa: F401 - fixtures
     quiet,
     root_fixture,
     until,
+    watcher_of,
     watching,
 )
 
@@ -346,11 +346,6 @@ def listings_fixture(root: Path, monkeypatch: pytest.MonkeyPatch) -> list[object
 
     monkeypatch.setattr("node.capture.root.watcher.read_folder", read_and_keep)
     return listings
-
-
-def watcher_of(root: Path, agent: Agent, **more: Any) -> Watcher:
-    options: dict[str, Any] = {"on_found": agent.on_found, "on_gone": agent.on_gone, "is_known": agent.is_known}
-    return Watcher(root, PATTERNS, rescan_seconds=3600, settle_seconds=SETTLE_SECONDS, **(options | more))
 
 
 @pytest.mark.usefixtures("listings")

@@ -12,7 +12,6 @@ import pytest
 
 import node.capture.root.scan
 from node.capture.root.patterns import InvalidPatternError, KindPatterns
-from node.capture.root.watcher import Watcher
 from tests.support.components.watched_folders import (  # noqa: F401 - fixtures
     PATTERNS,
     SETTLE_SECONDS,
@@ -21,6 +20,7 @@ from tests.support.components.watched_folders import (  # noqa: F401 - fixtures
     quiet,
     root_fixture,
     until,
+    watcher_of,
     watching,
 )
 
@@ -31,16 +31,7 @@ def test_reserved_directories_are_never_scanned(root: Path, agent: Agent) -> Non
     async def scenario() -> None:
         (root / "peers" / "other" / "models" / "theirs.pth").write_bytes(b"theirs")
         everything = {"any": ["**"], "model": ["models/*.pth"]}
-        watcher = Watcher(
-            root,
-            everything,
-            rescan_seconds=3600,
-            settle_seconds=SETTLE_SECONDS,
-            on_found=agent.on_found,
-            on_gone=agent.on_gone,
-            on_scanned=agent.on_scanned,
-            is_known=agent.is_known,
-        )
+        watcher = watcher_of(root, agent, globs=everything)
         await watcher.start()
         try:
             await until(lambda: agent.scans == 1)
