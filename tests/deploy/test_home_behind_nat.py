@@ -1,4 +1,4 @@
-"""The commands of the README and the spot guide, with real SSH servers and a home that accepts no connection."""
+"""The commands of the spot guide, with real SSH servers and a home that accepts no connection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from node.base.ipc.client import Client
-from tests.docs.pages import read
+from tests.docs.pages import read, section
 from tests.support.clusters.bare_machines import BareMachine, add_bundle, bare_machine
 from tests.support.clusters.netns import Machines, machines
 from tests.support.clusters.rented import Machine
@@ -26,11 +26,12 @@ from tests.support.servers.sshd import Sshd, sshd_in
 pytestmark = pytest.mark.root
 until = Machine.until
 
-README = (ROOT / "README.md").read_text()
-INIT, BUILD, WATCH, INVITE = re.findall(r"^home\$ (.*)", README, re.MULTILINE)
-ENTER, RUN, SAFE = re.findall(r"^gpu\$ (.*)", README, re.MULTILINE)
-LINE = "env SPORE_TOKEN=spore1-… sh -c '…' spore"
 GUIDE = read("guides/spot-instances.md")
+FIRST_RUN = section(GUIDE, "Train on a rented machine")
+BACKGROUND_RUN = section(GUIDE, "A home behind NAT")
+INIT, BUILD, WATCH, INVITE = re.findall(r"^home\$ (.*)", FIRST_RUN, re.MULTILINE)
+ENTER, RUN, SAFE = re.findall(r"^gpu\$ (.*)", FIRST_RUN, re.MULTILINE)
+LINE = "env SPORE_TOKEN=spore1-… sh -c '…' spore"
 # Saves one step for each file `go-STEP` in the home directory, and finishes after the third.
 TRAINER = """import pathlib, time
 state = pathlib.Path("outputs/step")
@@ -145,13 +146,16 @@ def home(tmp_path: Path) -> Iterator[Host]:
 
 
 def invite(home: Host, *hosts: Host) -> str:
-    done = home.types(INVITE.replace("--ssh gpu", " ".join(f"--ssh {each.login()}" for each in hosts)))
+    options = [f"--ssh {each.login()}" for each in hosts]
+    if len(hosts) > 1:
+        options.append(f"--uses {len(hosts)}")
+    done = home.types(INVITE.replace("--ssh gpu", " ".join(options)))
     assert "matches nothing" not in done.stderr
     return done.stdout
 
 
 @pytest.mark.ci
-def test_the_readme_trains_loses_the_machine_and_continues(home: Host, tmp_path: Path) -> None:
+def test_the_guide_trains_loses_the_machine_and_continues(home: Host, tmp_path: Path) -> None:
     with host(home.net, "gpu1", tmp_path) as gpu:
         gpu.train(invite(home, gpu))
         gpu.types("touch go-1")
@@ -165,8 +169,8 @@ def test_the_readme_trains_loses_the_machine_and_continues(home: Host, tmp_path:
 
 
 def test_the_spot_guide_trains_in_the_background_and_ends_safely(home: Host, tmp_path: Path) -> None:
-    (inviting,) = re.findall(r"^home\$ (.*)", GUIDE, re.MULTILINE)
-    *training, safe = re.findall(r"^gpu\$ (.*)", GUIDE, re.MULTILINE)
+    (inviting,) = re.findall(r"^home\$ (.*)", BACKGROUND_RUN, re.MULTILINE)
+    *training, safe = re.findall(r"^gpu\$ (.*)", BACKGROUND_RUN, re.MULTILINE)
     with host(home.net, "gpu1", tmp_path) as gpu:
         line = home.types(inviting.replace("root@203.0.113.7:40022", gpu.login())).stdout
         gpu.types("touch go-1 go-2 go-3 train.log")
@@ -175,7 +179,7 @@ def test_the_spot_guide_trains_in_the_background_and_ends_safely(home: Host, tmp
 
 
 @pytest.mark.slow
-def test_the_readmes_token_accepts_the_saves_of_a_hook(home: Host, tmp_path: Path) -> None:
+def test_the_guides_token_accepts_the_saves_of_a_hook(home: Host, tmp_path: Path) -> None:
     with host(home.net, "gpu1", tmp_path) as gpu:
         gpu.types("touch go-1 go-2 go-3")
         gpu.start(invite(home, gpu), RUN.replace("train.py", "hooked.py"))

@@ -13,6 +13,12 @@ def read(page: str) -> str:
     return (DOCS / page).read_text()
 
 
+def section(page: str, heading: str) -> str:
+    """Return the text between a second-level heading and the next one."""
+    _, text = page.split(f"\n## {heading}\n")
+    return text.partition("\n## ")[0]
+
+
 def rows(page: str, *heads: str) -> Iterator[list[str]]:
     """Yield the cells of each row of the tables whose header begins with `heads`.
 

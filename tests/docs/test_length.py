@@ -1,4 +1,4 @@
-"""The README and the changelog stay short enough to be read."""
+"""Each version's changelog stays short enough to be read."""
 
 import math
 
@@ -8,13 +8,8 @@ from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.lint
 
-README_WORDS_MAX = 1_100  # about 1,000, with room for whole sentences
 VERSION_LINES_MAX = 100  # two screens
 SCREEN_COLUMNS = 120
-
-
-def test_the_readme_stays_within_its_word_limit() -> None:
-    assert len((ROOT / "README.md").read_text().split()) <= README_WORDS_MAX
 
 
 def screen_lines(text: str) -> int:

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.docs.pages import DOCS
+from tests.docs.pages import DOCS, section
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.lint
@@ -12,10 +12,10 @@ pytestmark = pytest.mark.lint
 README = ROOT / "README.md"
 
 
-def test_the_quick_start_has_lines_for_three_machines() -> None:
+def test_the_fleet_example_has_lines_for_three_machines() -> None:
     """tests/e2e/runs/test_quick_start.py runs these lines, but CI does not run that test."""
-    section = README.read_text().partition("## Quick start")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^(\w)\$ spore ", section, re.MULTILINE)) == {"a", "b", "c"}
+    example = section(README.read_text(), "A fleet of three machines")
+    assert set(re.findall(r"^(\w)\$ spore ", example, re.MULTILINE)) == {"a", "b", "c"}
 
 
 def test_every_make_target_in_the_manual_exists() -> None:

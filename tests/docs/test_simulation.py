@@ -42,7 +42,7 @@ def test_a_fleet_that_needs_the_lost_provider_fails_with_the_reason(tmp_path: Pa
     assert "hetzner-sp-1 was destroyed" in output
 
 
-def test_the_readme_simulates_the_fleet_of_the_self_play_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_self_play_guide_simulates_its_fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     guide = read("guides/self-play.md")
     hosts = yaml.safe_load(HOSTS) | yaml.safe_load(re.findall(r"```yaml\n(hosts:.*?)```", guide, re.DOTALL)[0])
     (deleted,) = re.findall(r"In `sync_routing`, delete (.*)", guide)
@@ -50,7 +50,7 @@ def test_the_readme_simulates_the_fleet_of_the_self_play_guide(tmp_path: Path, m
         del hosts["sync_routing"][key]
     (tmp_path / "distributed_hosts.yaml").write_text(yaml.safe_dump(hosts, sort_keys=False))
     monkeypatch.chdir(tmp_path)
-    ((command, shown),) = re.findall(r"^spore (simulate .*)# (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)
+    ((command, shown),) = re.findall(r"^spore (simulate .*)# (.*)", guide, re.MULTILINE)
     done = spore(*shlex.split(command))
     assert done.exit_code == 0, done.output
     assert re.search(shown.replace("…", ".*"), done.stdout), done.stdout

@@ -57,5 +57,7 @@ def test_the_tutorial_restores_a_checkpoint_on_another_node_and_cleans_up() -> N
         assert done.returncode == 0
         assert done.stdout.count("\nbest.pth\n") == 2
         assert "\nstep 2\n" in done.stdout
+        assert "run2 resumed from step-1.ckpt" in done.stderr
         assert "\nthe checkpoint is intact\n" in done.stdout
+        assert "\nthe model is back\n" in done.stdout
         assert not (directory / "spore-tutorial").exists()

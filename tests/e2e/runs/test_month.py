@@ -1,4 +1,4 @@
-"""A month in the README's set-up: one home, rented guests, and the commands of docs/guides/experiments.md.
+"""A month in the spot guide's set-up: one home, rented guests, and the commands of docs/guides/experiments.md.
 
 Every alert that is due arrives once, no other does, and no command complains while all is well. All timings and
 thresholds have their defaults.

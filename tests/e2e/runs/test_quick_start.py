@@ -1,4 +1,4 @@
-"""The README's quick start runs as printed, on machines that are network namespaces."""
+"""The README's fleet of three machines runs as printed, on machines that are network namespaces."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from node.base.ipc.client import Client
 from node.cli.demo import trainer
 from node.commands.workflows.background import agent_process
 from node.commands.workflows.lifecycle import stop_agent
+from tests.docs.pages import section
 from tests.support.clusters.agents import GENEROUS_SECONDS
 from tests.support.clusters.netns import Machines, machines
 from tests.support.clusters.recipes import installed
@@ -97,11 +98,11 @@ def terminals(tmp_path: Path) -> Iterator[Terminals]:
 
 @pytest.mark.slow
 def test_the_quick_start_finishes_its_run_and_leaves_an_issuer(terminals: Terminals, tmp_path: Path) -> None:
-    section = (ROOT / "README.md").read_text().partition("## Quick start")[2].partition("\n## ")[0]
+    example = section((ROOT / "README.md").read_text(), "A fleet of three machines")
     saved = trainer.save_checkpoint(tmp_path / "b/checkpoints/step-1000", b"weights")
     (tmp_path / "b/train.py").write_text(TRAIN.format(steps=10**6))
     step, said = 0, ""
-    for machine, line in re.findall(r"^(\w)\$ (.*)", section, re.MULTILINE):
+    for machine, line in re.findall(r"^(\w)\$ (.*)", example, re.MULTILINE):
         if "exit code 75" in line:
             step = terminals.preempt(machine, line)
             (tmp_path / "c/train.py").write_text(TRAIN.format(steps=step + 5))
