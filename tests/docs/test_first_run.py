@@ -40,7 +40,6 @@ def kill_trainer(run: subprocess.Popen[str]) -> None:
             child.kill()
 
 
-@pytest.mark.ci
 @pytest.mark.system
 def test_the_toy_trainer_continues_after_a_kill() -> None:
     with TemporaryDirectory() as name:  # shorter than tmp_path: a socket address has at most 107 bytes
