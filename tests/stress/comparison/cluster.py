@@ -181,6 +181,12 @@ class Cluster:
     def running_on(self, site: str) -> list[str]:
         return [host for host in HOSTS_OF[site] if host not in self.down]
 
+    def gets_events(self, site: str) -> bool:
+        """Whether an agent gets the inotify events of a site's programs. On NFS, only that of their own host does."""
+        if self._nfs and site == SHARED:
+            return self.database_host not in self.down
+        return bool(self.running_on(site))
+
     def awaits_database_host(self, item: Item) -> bool:
         """Whether a database was changed on a host whose agent is down."""
         return item.kind.shape is Shape.DATABASE and SHARED in item.changed_by and self.database_host in self.down

@@ -88,7 +88,7 @@ class History:
     def spreads_deletion(self, site: str, item: Item) -> bool:
         """A deletion spreads if an agent sees it. A rental may delete only what it wrote."""
         is_permitted = site == item.writer or site not in self.cluster.rentals
-        return item.kind.propagates and is_permitted and bool(self.cluster.running_on(site))
+        return item.kind.propagates and is_permitted and self.cluster.gets_events(site)
 
     def new_item(self, site: str, kind: Kind, is_numbered: bool = True) -> Item:
         """Items that will expire have no number, because expiry keeps the newest of a numbered series."""
@@ -192,7 +192,7 @@ class History:
         def is_possible(site: str, item: Item) -> bool:
             kind = item.kind
             deletes_artifacts = kind.shape is Shape.DIRECTORY and not kind.is_archive
-            if kind.is_live or (deletes_artifacts and not self.cluster.running_on(site)):
+            if kind.is_live or (deletes_artifacts and not self.cluster.gets_events(site)):
                 return False
             return kind.has_handover or (site == item.writer and not item.is_copied)
 

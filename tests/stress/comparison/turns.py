@@ -61,7 +61,7 @@ class Turns:
 
     def _other_writer(self, item: Item, deleter: str) -> str | None:
         """Choose another site that has an item, and whose next version would replace it everywhere."""
-        sites = [site for site in self.cluster.writers(item.kind) if site != deleter and self.cluster.running_on(site)]
+        sites = [site for site in self.cluster.writers(item.kind) if site != deleter and self.cluster.gets_events(site)]
         if item.kind.has_handover:
             return self.random.choice(sites) if sites else None
         return item.writer if item.writer in sites and not item.is_copied else None
@@ -118,7 +118,7 @@ class Turns:
         """A consumer adds a result to a directory, and the writer then rotates its own directory away."""
 
         def is_possible(site: str, item: Item) -> bool:
-            is_rotated = item.writer not in self.cluster.rentals and self.cluster.running_on(item.writer)
+            is_rotated = item.writer not in self.cluster.rentals and self.cluster.gets_events(item.writer)
             is_foreign = item.kind.name == "candidates" and site != item.writer and not item.is_copied
             return self._is_settled(item) and is_foreign and is_rotated and self.history.spreads_deletion(site, item)
 
