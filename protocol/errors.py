@@ -10,6 +10,9 @@ import errno
 from enum import IntEnum, StrEnum, auto
 from typing import Any, Self
 
+# For messages that cannot know a node's rights. They must not name a plain `spore token`, which admits a full member.
+SAME_TOKEN = "a token with the same options as before (a guest needs `--guest`)"  # noqa: S105 - advice, not a secret
+
 
 class Code(StrEnum):
     """The cause of an error, or the reason for a state. The value is the name in lower case."""
@@ -225,16 +228,16 @@ class Code(StrEnum):
     # --- Identity ---
 
     # A certificate or key is missing, expired, damaged or from another cluster.
-    # Remedy: Check the clock. Run `spore renew`, or `spore join TOKEN --anew`.
+    # Remedy: Check the clock. Run `spore renew`, or rejoin with the commands in the message.
     CERTIFICATE_INVALID = auto()
     # The join token is malformed, expired or used up.
-    # Remedy: Create a new one with `spore token`.
+    # Remedy: Create a new one with the same options. A guest needs `spore token --guest`.
     TOKEN_INVALID = auto()
     # No issuer answered, or this node is not an issuer.
     # Remedy: Start an issuer, or run the command on one.
     ISSUER_UNAVAILABLE = auto()
     # The node was revoked or removed.
-    # Remedy: Run `spore join TOKEN --anew` with a new token.
+    # Remedy: Rejoin with the commands that `spore status` prints on that node.
     REVOKED = auto()
 
     # --- Object stores and cloud providers ---

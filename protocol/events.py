@@ -260,6 +260,7 @@ class GuestUp:
     peer: NodeId
     hello: Hello
     scope: GuestScope
+    wall_ms: int = 0  # the wall clock, which is ahead of the core's after a suspend or a step forward
 
 
 @dataclass(frozen=True, slots=True)

@@ -129,7 +129,7 @@ def _launch(command: list[str], folder: Path, token: str | None, node: str | Non
     env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
     if not os.path.exists(folder / "identity"):
         if not token:
-            raise Refused(f"there is no node at {folder}; give token= from `spore token`, or run `spore init`")
+            raise Refused(f"there is no node at {folder}; give token= (--guest on a rental), or run `spore init`")
         joining = [*command, "join", "-", str(folder), *(["--node", node] if node else [])]
         done = subprocess.run(joining, input=token, env=env, capture_output=True, text=True, check=False)
         if done.returncode:

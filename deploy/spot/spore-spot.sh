@@ -5,8 +5,9 @@
 #   spore-spot.sh exec ARGS install, then become `spore ARGS`, as in `exec run --name run7 --dir out -- python train.py`
 #   spore-spot.sh start     install, then join and supervise in the background; does nothing if already running
 #   spore-spot.sh run       the same in the foreground; suitable as PID 1
-#   spore-spot.sh ready     exit 0 if the agent responds, 1 while it starts, 2 with the cause if it has failed, and 3 if
-#                           it does not run; `--wait [SECONDS]` waits while it starts (600 s)
+#   spore-spot.sh ready     exit 0 if the agent responds and, on an ephemeral node, is connected; 1 until then, 2 with
+#                           the cause if it has failed or is rejected, and 3 if it does not run; `--wait [SECONDS]`
+#                           waits while it starts (600 s)
 #   spore-spot.sh safe      exit 0 only if terminating this machine loses nothing; takes the options of `spore safe`
 #   spore-spot.sh stop      run the final flush and stop
 #   spore-spot.sh status    exit 0 while it runs, 3 otherwise
@@ -15,7 +16,7 @@
 # Environment variables. The first run needs SPORE_TOKEN and, to install, SPORE_BUNDLE, SPORE_PACKAGE or SPORE_INDEX:
 #
 #   SPORE_TOKEN      from `spore token --guest --role selfplay --uses N` on an issuer. For `exec run`, use
-#                    `--write GLOB` instead of the role
+#                    `--write GLOB` instead of the role. Each start applies it, which replaces an expired certificate
 #   SPORE_USER       for root: the account that trains, and so runs the agent (the owner of an existing node, else root)
 #   SPORE_DIR        the node's data directory, on a local disk (/var/lib/spore for root, else ~/.spore)
 #   SPORE_ROOT       for `start` and `run`: the directory in which your programs run (SPORE_DIR/files)
@@ -69,6 +70,7 @@ RESTART_SECONDS_MAX=30 # upper bound of the backoff between agent restarts
 STOP_SECONDS_MAX=180   # the longest grace period, plus time to exit
 FAILURES_MAX=3         # after so many crashes or refusals in a row, `ready` reports a failure; the tries go on
 READY_SECONDS=600      # enough for a slow download and all tries to join
+REJECTED_SECONDS=15    # a member that restarts may seem to reject the node for a moment
 LAUNCH_SECONDS=3       # `ready --wait` may overtake a `run &` on the line before it
 VPNS='tailscaled.service wg-quick.target wg-quick@wg0.service openvpn.service zerotier-one.service netbird.service nebula.service'
 
@@ -335,11 +337,16 @@ pip_for() {
 # A failed join leaves a key in identity/, but no certificate.
 has_joined() { [ -e "$SPORE_DIR/identity/node.pem" ]; }
 
+# A node that has joined before keeps its name and its root.
+apply_token() {
+    has_joined || set -- --node "$name" ${SPORE_ROOT:+--root "$SPORE_ROOT"}
+    output=$(printf '%s' "$join_token" | "$SPORE" join - "$SPORE_DIR" "$@" 2>&1)
+}
+
 join_cluster() {
-    ! has_joined || return 0
     name=$(node_name)
     try=1
-    until output=$(printf '%s' "$SPORE_TOKEN" | "$SPORE" join - "$SPORE_DIR" --node "$name" ${SPORE_ROOT:+--root "$SPORE_ROOT"} 2>&1); do
+    until apply_token; do
         case $output in # a refused token may still work once the clock is set, or its issuer is back
         *'[token_invalid]'*) [ "$try" -lt "$FAILURES_MAX" ] || write_state "$FAILURE_FILE" "$name could not join: $output" ;;
         *'choose another'*) # clouds reuse host names, and a guest cannot take a name from an earlier token
@@ -390,7 +397,7 @@ prepare() {
     make_root
     install_spore
     install_command 2>/dev/null || true # the agent does not need it
-    has_joined || [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token\` on an issuer"
+    has_joined || [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token --guest --role ROLE\` on an issuer"
     allow_delay
     hand_over "$1"
 }
@@ -410,6 +417,7 @@ forward() {
 }
 
 # Restarts the agent when it exits and forwards signals to it. After SIGTERM or SIGINT, exits together with the agent.
+# Returns only if the agent cannot run with its configuration or its certificate.
 supervise() {
     child='' stopping='' pause=1 crashes=0
     trap 'stopping=1; forward TERM; rm -f "$FAILURE_FILE" || true' TERM INT
@@ -423,7 +431,7 @@ supervise() {
         await_child
         child=
         [ -z "$stopping" ] || exit "$code"
-        [ "$code" != 2 ] || fail "the agent cannot run as it is configured (exit 2); see its log"
+        [ "$code" != 2 ] || return 0
         [ "$(($(date +%s) - began))" -lt 60 ] || pause=1 crashes=0
         crashes=$((code == 0 ? 0 : crashes + 1))
         if [ "$crashes" -lt "$FAILURES_MAX" ]; then
@@ -491,9 +499,24 @@ run() {
     fi
     prepare run
     export_addresses
-    join_cluster
+    join_token=${SPORE_TOKEN:-} may_need_token=''
     unset SPORE_TOKEN
+    if ! has_joined; then
+        join_cluster
+    elif [ -n "$join_token" ]; then # one try, because a node with a valid certificate needs neither token nor issuer
+        apply_token || may_need_token=1
+        case $output in
+        *'already has an identity'*) may_need_token='' ;; # a persistent node rejoins only by hand
+        ?*) say "$output" ;;
+        esac
+    fi
     supervise
+    if [ -n "$may_need_token" ]; then
+        trap 'exit 143' TERM INT
+        join_cluster
+        supervise
+    fi
+    fail "the agent cannot run as it is configured (exit 2); see its log"
 }
 
 start() {
@@ -525,10 +548,19 @@ ready() {
     esac
     [ "$seconds" -ge 0 ] 2>/dev/null || fail "usage: spore-spot.sh ready [--wait [SECONDS]]"
     began=$(date +%s)
-    until responds; do
+    rejected_since=''
+    until is_ready; do
         waited=$(($(date +%s) - began))
         pid=$(running_pid) || pid= # before the failure is read, because a process writes that and then exits
-        if [ -s "$FAILURE_FILE" ]; then
+        [ -n "$rejection" ] || rejected_since=''
+        if [ -n "$rejection" ]; then
+            rejected_for=$((waited - ${rejected_since:=$waited}))
+            if [ "$waited" -ge "$seconds" ] || [ "$rejected_for" -ge "$REJECTED_SECONDS" ]; then
+                not_ready 2 "rejected: $rejection"
+            fi
+        elif [ -n "$connecting" ]; then
+            [ "$waited" -lt "$seconds" ] || not_ready 1 "still connecting: $connecting"
+        elif [ -s "$FAILURE_FILE" ]; then
             not_ready 2 "failed: $(become cat "$FAILURE_FILE")"
         elif [ -n "$pid" ]; then
             [ "$waited" -lt "$seconds" ] || not_ready 1 "still starting"
@@ -539,10 +571,17 @@ ready() {
     done
 }
 
-responds() {
+# Sets `rejection` or `connecting` if the agent responds, but cannot exchange data.
+is_ready() {
     choose_account
-    [ -e "$SPORE_DIR/agent.sock" ] && (become "$SPORE" status --json --dir "$SPORE_DIR") >/dev/null 2>&1
+    rejection='' connecting=''
+    [ -e "$SPORE_DIR/agent.sock" ] && facts=$(become "$SPORE" status --json --dir "$SPORE_DIR" 2>/dev/null) || return 1
+    rejection=$(status_field shut_out)
+    connecting=$(status_field connecting)
+    [ -z "$rejection$connecting" ]
 }
+
+status_field() { printf '%s\n' "$facts" | sed -n "s/^  \"$1\": \"\(.*\)\",\{0,1\}\$/\1/p"; }
 
 # Exits with the code $1, after the end of the log and the message $2.
 not_ready() {

@@ -21,7 +21,6 @@ from node.agent.effects import EffectExecutor
 from node.agent.enrollment.enrollment import Enrollment
 from node.agent.enrollment.membership import membership_in
 from node.agent.enrollment.ssh_tunnels import SshTunnels
-from node.agent.enrollment.token_role import stored_role
 from node.agent.health.alert_monitor import Alerts
 from node.agent.health.database_lags import DatabaseLags
 from node.agent.health.health import Health
@@ -65,6 +64,7 @@ from node.capture.streams.registry import Streams
 from node.capture.watch.service import Watches
 from node.config.local_host import on_this_machine, root_of, unexpanded_root
 from node.config.reloading import needing_restart, overridden
+from node.config.stored_role import stored_role
 from node.config.tunnel_routes import stored_tunnel, tunnel_routes
 from node.external.backup.scheduler import BackupScheduler
 from node.external.bucket_jobs.job_watcher import JobWatcher

@@ -101,6 +101,9 @@ class Survey:
                 self._check_certificate(stated)
                 if stated.node != view.ctx.node or inputs.own is None:
                     self._add_stated(stated)
+        if view.ctx.host.ephemeral and (Event.REJECTED, view.ctx.node) in self.problems:
+            self.undecided.update(self.sent)  # every node seems down to it, and the remedies would remove them
+            return
         for node in (view.ctx.node, *self._members.current()):
             if self._is_rented(node):
                 self._check_rental(node)

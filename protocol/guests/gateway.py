@@ -21,13 +21,14 @@ from typing import Any
 from protocol import effects as f
 from protocol import messages as m
 from protocol import shell
-from protocol.clock import stamp_ms
+from protocol.clock import COUNTER_BITS, stamp_ms
 from protocol.errors import NO_REASON, Code, Limit, Reason
 from protocol.events import GuestUp
 from protocol.gossip.capabilities import GUESTS, Capabilities
 from protocol.gossip.read_barrier import ReadBarrier
 from protocol.gossip.removed_nodes import is_administrative
 from protocol.gossip.rumors import pages
+from protocol.guests import clocks
 from protocol.guests import records as stream_records
 from protocol.guests.custody import Custody, is_guarded
 from protocol.guests.quotas import Quotas
@@ -60,8 +61,8 @@ from protocol.walks import PAGE, Walk, Walks
 
 OFFERS_MAX = 8  # open offers of one guest: twice what an agent opens, and an eighth of what a node accepts
 ROW_MS_MIN = 1_000  # between changes of a guest's member row, each of which reaches every node
-FUTURE_MS_MAX = 3_600_000  # a timestamp further ahead would rank above the later versions of every other writer
 REPORT_MS_MIN = 60_000  # between log events about one guest
+REJECTED_MS = 30_000  # a rejected guest that still runs dials again within this time
 FORWARDING_MS = 20_000  # between confirmations of a running download; a guest waits a minute for the next
 LISTED_PER_REQUEST = 4 * PAGE  # records, rounded up to a whole page; that bounds the guest's uncommitted rows
 OUTPUT_OFFERS_MAX = 256  # remembered per guest; far more than can await their answer
@@ -82,6 +83,7 @@ class Guest:
     listed_count: int = 0  # the records sent since the guest's last request
     held_back: bool = False  # its listing waits until this node has caught up with its peers
     row_ms: int = 0
+    stated_seq: Hlc = 0  # the sequence number that the guest gave its last accepted member row
     reported_ms: int = -REPORT_MS_MIN
     farewell: m.Farewell | None = None
     said_goodbye: bool = False
@@ -103,6 +105,12 @@ class Guest:
         return list(dict.fromkeys(limits))
 
 
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    why: str
+    at_ms: int
+
+
 class Gateway:
     def __init__(
         self,
@@ -120,6 +128,8 @@ class Gateway:
         self.read_barrier = read_barrier
         self.quotas = Quotas(self.ctx, self.members, walks)
         self.sessions: dict[NodeId, Guest] = {}
+        self.rejected: dict[NodeId, Rejection] = {}  # the guests whose last session was refused
+        self._wall_lead_ms = 0  # how far the wall clock was ahead of the core's at the last new session
         self._confirm, self._farewell = on_confirm, on_farewell
         self._claimed: dict[NodeId, Claim] = {}  # the liveness that following guests were last told
         self._view_version = -1
@@ -145,9 +155,11 @@ class Gateway:
             return Reason(Code.PEER_TOO_OLD, f"{why}: {self._remedy(older[0])}")
         known = self.members.guests.get(node)
         taken = known is not None and token_of(known) not in token_ids and node not in self.members.removed
-        if node and (taken or self.is_member(node)):
-            why = f"the name {node} belongs to {'a guest of another token' if taken else 'a member'}: choose another"
-            return Reason(Code.CONFLICT, why)
+        if node and taken:
+            why = f"the name {node} belongs to a guest of another token"
+            return Reason(Code.CONFLICT, f"{why}: choose another, or join on that guest without --anew")
+        if node and self.is_member(node):
+            return Reason(Code.CONFLICT, f"the name {node} belongs to a member: choose another")
         return NO_REASON
 
     def _remedy(self, node: NodeId) -> str:
@@ -164,12 +176,18 @@ class Gateway:
         return self.members.is_member(node)
 
     def session_up(self, event: GuestUp) -> None:
+        self._wall_lead_ms = max(0, event.wall_ms - self.ctx.now_ms)
         node, why = event.peer, self._rejection(event)
         guest = Guest(node, event.scope, admitted=not why, has_address=bool(event.hello.member.address))
         self.sessions[node] = guest
         if why:
+            if node not in self.rejected:
+                self.ctx.report("warning", "guest_refused", f"refused a session of {node}: {why}")
+            self.rejected[node] = Rejection(why, self.ctx.now_ms)
             self.ctx.emit(f.Hangup(node, why))
             return
+        self.rejected.pop(node, None)
+        guest.stated_seq = event.hello.member.seq
         row, known = self._row(guest, event.hello.member), self.members.guests.get(node)
         if known is not None and known.role != row.role:  # its records must count against its present token
             row = replace(row, seq=max(row.seq, known.seq + 1))
@@ -183,10 +201,11 @@ class Gateway:
             return "guests do not serve each other"
         if self.is_member(event.peer):
             return f"the name {event.peer} belongs to a member: join again under another name"
-        return f"the clock of {event.peer} is ahead: set it" if self._is_future(event.hello.member.seq) else ""
+        access = Access(event.peer, event.scope, self.ctx.fleet)
+        return clocks.session_refusal(access, self._lead_ms(event.hello.member.seq))
 
-    def _is_future(self, stamp: Hlc) -> bool:
-        return stamp_ms(stamp) > self.ctx.now_ms + FUTURE_MS_MAX
+    def _lead_ms(self, stamp: Hlc) -> int:
+        return stamp_ms(stamp) - self.ctx.now_ms - self._wall_lead_ms
 
     def session_down(self, node: NodeId) -> None:
         guest = self.sessions.pop(node, None)
@@ -213,8 +232,13 @@ class Gateway:
 
     def _row(self, guest: Guest, stated: Member) -> Member:
         """Return a guest's row with everything replaced that placement, counting or dialling would act on."""
+        seq = stated.seq
+        if self._lead_ms(seq) > clocks.SHARED_LEAD_MS_MAX:  # the row's age shows whether the guest is alive
+            known = self.members.guests.get(guest.node)
+            seq = max(self.ctx.now_ms << COUNTER_BITS, known.seq + 1 if known else 0)
         return replace(
             stated,
+            seq=seq,
             node=guest.node,
             address="",
             role=GUEST_ROLE + guest.scope.token_id,
@@ -226,14 +250,14 @@ class Gateway:
         )
 
     def _commit_row(self, guest: Guest, row: Member) -> None:
-        if not self._is_future(row.seq):
-            self.rumors.on_rows(guest.node, Rows(members=(row,)))
+        self.rumors.on_rows(guest.node, Rows(members=(row,)))
 
     def _on_rows(self, guest: Guest, message: m.RowsMessage) -> None:
         """Accept a guest's own member row, and those of its records that need no upload. It holds no replicas."""
         row = next((member for member in message.rows.members if member.node == guest.node), None)
-        if row is not None and self.ctx.now_ms - guest.row_ms >= ROW_MS_MIN:
+        if row is not None and row.seq > guest.stated_seq and self.ctx.now_ms - guest.row_ms >= ROW_MS_MIN:
             guest.row_ms = self.ctx.now_ms
+            guest.stated_seq = row.seq
             self._commit_row(guest, self._row(guest, row))
         access = self._access(guest)
         new = (record for record in message.rows.records if not self.ctx.knows_record(record))
@@ -269,7 +293,7 @@ class Gateway:
             return f"{access.node} is a guest and may not remove versions of {called(record.name)}"
         if kind is not None and text_in(record.meta, SEEN) and not is_shared(self.ctx, record.name):
             return f"{access.node} is a guest and may not replace other writers' versions of {called(record.name)}"
-        if self._is_future(record.hlc):
+        if self._lead_ms(record.hlc) > clocks.lead_ms_max(access):
             current = self.ctx.current(record.name)
             if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:
                 return f"the timestamp of {called(record.name)} is in the future: set the clock of {access.node}"
@@ -471,6 +495,8 @@ class Gateway:
         if self._horizon_ms != self.members.horizon_ms:
             self._forget_tokens()
         self.quotas.expire(self.inbound.arriving)
+        for node in [node for node, last in self.rejected.items() if self.ctx.now_ms - last.at_ms > REJECTED_MS]:
+            del self.rejected[node]
         refusals, self._refusals = self._refusals, []
         for access, limit in refusals:
             self.custody.on_refusal(access, limit)

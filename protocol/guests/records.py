@@ -17,7 +17,7 @@ from protocol.values import NodeId, Record, State, number_in
 
 # The metadata that writers increase to outrank each other. A value near the limit of an integer would be final.
 COUNTERS = ("generation", "watch_generation", "above", "announced", "save", "change", "trained")
-COUNTER_LEAD_MAX = 3_600_000 << COUNTER_BITS  # above this node's clock; a generation may be a timestamp
+COUNTER_LEAD_MAX = 3_600_000 << COUNTER_BITS  # above the present time; a generation may be a timestamp
 COUNTER_STEP_MAX = 1 << 32  # or above the highest known value, which a member with a wrong clock may have set
 SAVE_OPEN_MS = 3_600_000  # a host may add files to a whole save for this long
 
@@ -109,7 +109,7 @@ def _foreign_input(access: Access, record: Record) -> str:
 
 
 def _unbeatable_counter(view: StreamView, record: Record) -> str:
-    by_clock = (view.ctx.now_ms << COUNTER_BITS) + COUNTER_LEAD_MAX
+    by_clock = max(view.ctx.now_ms << COUNTER_BITS, record.hlc) + COUNTER_LEAD_MAX  # the gateway limits the timestamp
     for field in COUNTERS:
         stated = number_in(record.meta, field) or 0
         if stated > by_clock and stated > _highest(view, record, field) + COUNTER_STEP_MAX:

@@ -8,7 +8,9 @@ from __future__ import annotations
 from protocol import shell
 from protocol.fleet import ROLE_DEFAULT, Fleet, Host
 from protocol.placement.ranking import wanted_by_role
-from protocol.scope import GuestScope
+from protocol.scope import QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, GuestScope
+
+TYPED_BYTES_MAX = 10**15 - 1  # a size on the command line has at most 15 digits
 
 
 def role_patterns(fleet: Fleet, role: str) -> tuple[list[str], list[str]]:
@@ -23,6 +25,24 @@ def role_patterns(fleet: Fleet, role: str) -> tuple[list[str], list[str]]:
     return reads, writes
 
 
+def guest_options(scope: GuestScope, role: str, fleet: Fleet | None) -> list[str]:
+    """Return the options with which `spore token` grants this scope again, and no more."""
+    options = ["--guest"]
+    reads, writes = role_patterns(fleet, role) if fleet and role else ([], [])
+    is_role_covered = bool(reads or writes) and {*reads} <= {*scope.read} and {*writes} <= {*scope.write}
+    if is_role_covered:
+        options += ["--role", role]
+    else:
+        reads, writes = [], []
+    if scope.quota_bytes != (QUOTA_BYTES_MAX if is_role_covered else QUOTA_BYTES_DEFAULT):
+        options += ["--quota", str(min(scope.quota_bytes, TYPED_BYTES_MAX))]
+    for option, patterns, implied in (("--read", scope.read, reads), ("--write", scope.write, writes)):
+        for pattern in patterns:
+            if pattern not in implied:
+                options += [option, pattern]
+    return options
+
+
 def scope_notice(fleet: Fleet, host: Host, scope: GuestScope | None) -> str:
     """Return a sentence with a remedy for a guest whose role has got further kinds since its token was made, or ""."""
     if scope is None or host.role == ROLE_DEFAULT:
@@ -31,7 +51,8 @@ def scope_notice(fleet: Fleet, host: Host, scope: GuestScope | None) -> str:
     lacking = set(reads).difference(scope.read) | set(writes).difference(scope.write)
     if not lacking:
         return ""
-    remedy_command = shell.command("spore", "token", "--guest", "--role", host.role)
+    quota = ["--quota", scope.quota_bytes] if scope.quota_bytes < QUOTA_BYTES_MAX else []
+    remedy_command = shell.command("spore", "token", "--guest", "--role", host.role, *quota)
     remedy = f"run `spore join` here with a new token from `{remedy_command}`"
     return f"the token of {host.name} does not cover {', '.join(sorted(lacking))}: {remedy}"
 
@@ -54,7 +75,7 @@ def role_notice(fleet: Fleet, host: Host) -> str:
         configure = shell.command("spore", "config", "set", f"hosts.{host.name}.role", "ROLE")
         remedy = f"run `{configure}` on an issuer"
     else:
-        remedy = "join again with a token from `spore token --role ROLE`, with `--guest` or `--ephemeral`"
+        remedy = "join again with a token from `spore token --guest --role ROLE`"
     missed = " or ".join(kind.name for kind in restricted)
     return (
         f"{host.name} has the role {host.role}, which receives no {missed} files: if it needs them, {remedy} "

@@ -13,6 +13,7 @@ A higher boot number does not decide between a clone and its original, because a
 
 from __future__ import annotations
 
+from protocol.errors import SAME_TOKEN
 from protocol.swim.claims import Claim, Standing, Twin
 from protocol.swim.dissemination import Dissemination
 from protocol.swim.state import SwimState
@@ -22,7 +23,7 @@ RIVALS_MAX = 8  # instances remembered; more clones than this means that the who
 YOUNG_MS = 60_000  # a clone meets its original within seconds of the first session, plus 30 s for dials
 CONTEST_MS = 10_000  # two old twins that meet after a partition outbid each other at most this often
 CLONE_ADVICE = (
-    "To keep both, run `spore token` on an issuer; then, on the copy, run `spore stop`, remove .spore/store from its "
+    f"To keep both, make {SAME_TOKEN}; then, on the copy, run `spore stop`, remove .spore/store from its "
     "root unless other hosts mount that root, and run `spore join TOKEN --anew --node NEW_NAME` and `spore start`"
 )
 

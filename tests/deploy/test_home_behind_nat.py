@@ -216,7 +216,7 @@ def test_hosts_with_their_own_invitations_train_together(home: Host, tmp_path: P
 def test_a_run_outlasts_a_sleeping_and_a_restarted_home(home: Host, tmp_path: Path) -> None:
     with host(home.net, "gpu1", tmp_path) as gpu:
         assert re.search("warning +ports .* private address", home.types("spore doctor").stdout)
-        assert "use spore invite --ssh HOST" in gpu.types(invite(home), exit_code=1).stderr
+        assert "add --ssh HOST to the invitation" in gpu.types(invite(home), exit_code=1).stderr
         line = invite(home, gpu)
         gpu.train(line)
         (address,) = re.findall(r"_a=([\d.:]+)", line)

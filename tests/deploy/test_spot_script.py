@@ -3,6 +3,7 @@
 deploy/test_spot_bootstrap.py tests the script on a minimal machine.
 """
 
+import json
 import os
 import shutil
 import signal
@@ -33,7 +34,7 @@ if [ "$1" = join ]; then
     exit 0
 fi
 [ "$1" != safe ] || exit 1
-[ "$1" != status ] || exec test -e "{notes}/ready"
+[ "$1" != status ] || {{ cat "{notes}/status" 2>/dev/null; exec test -e "{notes}/ready"; }}
 env | grep ^SPORE_ | sort >"{notes}/environment"
 trap 'echo TERM >>"{notes}/signals"; exit 7' TERM
 trap 'echo USR1 >>"{notes}/signals"' USR1
@@ -243,7 +244,7 @@ def test_a_reused_pid_is_not_mistaken_for_the_script(machine: Machine) -> None:
 def test_without_a_token_the_script_says_what_to_do(machine: Machine, command: str) -> None:
     done = machine.call(command, SPORE_TOKEN="")
     assert done.returncode == 2
-    assert "SPORE_TOKEN is not set; make one with `spore token`" in done.stderr
+    assert "SPORE_TOKEN is not set; make one with `spore token --guest" in done.stderr
 
 
 def test_spore_is_never_installed_by_name_from_a_public_index(tmp_path: Path) -> None:
@@ -290,6 +291,38 @@ def test_ready_stops_waiting_after_a_failure(machine: Machine, note: str, line: 
     done = machine.call("ready", "--wait")
     assert done.returncode == 2
     assert cause in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("refusal", "is_expired", "calls"),
+    [
+        ("", False, "join agent"),
+        ("no answer [issuer_unavailable]", False, "join agent"),
+        ("no answer [issuer_unavailable]", True, "join agent join agent"),
+    ],
+)
+def test_a_later_boot_applies_the_token_and_waits_for_an_issuer_only_if_it_must(
+    machine: Machine, refusal: str, is_expired: bool, calls: str
+) -> None:
+    (machine.directory / "identity").mkdir(parents=True)
+    (machine.directory / "identity/node.pem").touch()
+    (machine.notes / "refusals").write_text(refusal)
+    (machine.notes / "ends").write_text("2" * is_expired)
+    machine.run()
+    lines = {"join": f"join - {machine.directory}", "agent": f"agent {machine.directory}"}
+    assert machine.read("calls") == [lines[call] for call in calls.split()]
+    assert not any("spore1-x" in line for line in machine.read("environment"))
+
+
+@pytest.mark.parametrize(
+    ("shut_out", "connecting", "exit_code"), [("", "", 0), ("", "no member", 1), ("it was revoked", "no member", 2)]
+)
+def test_ready_needs_a_session(machine: Machine, shut_out: str, connecting: str, exit_code: int) -> None:
+    (machine.notes / "status").write_text(json.dumps({"shut_out": shut_out, "connecting": connecting}, indent=2))
+    machine.run()
+    done = machine.call("ready", "--wait", "1")
+    assert done.returncode == exit_code
+    assert done.stderr.strip().endswith(shut_out or connecting)
 
 
 def test_the_key_of_a_failed_join_does_not_count_as_an_identity(machine: Machine) -> None:

@@ -91,6 +91,14 @@ GUEST_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
+        "accepts timestamps that outrank other writers for days",
+        "protocol/guests/clocks.py",
+        "PLAYER_LEAD_MS_MAX if access.is_player else SHARED_LEAD_MS_MAX",
+        "PLAYER_LEAD_MS_MAX",
+        "tests/protocol/guests/test_guest_clocks.py",
+    ),
+    Mutant(
+        LOSING,
         "lets a guest write as another node",
         GATEWAY,
         "        if record.origin != access.node:",

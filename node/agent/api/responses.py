@@ -525,6 +525,7 @@ class Status(TypedDict):
     issuers: str  # a warning if fewer than two nodes can issue certificates; otherwise empty
     ssh_tunnels: list[SshTunnel]  # those of `spore invite --ssh`
     shut_out: str  # why the other nodes reject this one, and how to rejoin; empty if they do not
+    connecting: str  # why an ephemeral node cannot exchange data with its cluster yet; empty if it can
     runs: list[RunAttention]
     config: ConfigStatus
     set_apart: NotRequired[Totals]  # conflict copies

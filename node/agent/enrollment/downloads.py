@@ -48,7 +48,7 @@ class Downloads:
         if state != "valid":
             why = f"its token is {state.replace('_', ' ')}"
             self._context.refusals.refused(f"join-{state}", address, f"a download of spore was refused: {why}")
-            return _refusal(403, f"the issuer refused SPORE_TOKEN: {why}; make a new one with `spore invite`")
+            return _refusal(403, f"the issuer refused SPORE_TOKEN: {why}; invite again with the same options")
         path = self._context.directory / BUNDLES / name
         with suppress(OSError):
             if SCRIPT_NAME.fullmatch(name):
@@ -57,7 +57,7 @@ class Downloads:
                 async with self._turns:
                     with await asyncio.to_thread(path.open, "rb") as file:
                         return await self._send(request, file)
-        return _refusal(404, "the issuer no longer has the files of this line; run `spore invite` again")
+        return _refusal(404, "the issuer no longer has the files of this line; invite again with the same options")
 
     def _state_of(self, key: str) -> str:
         try:

@@ -21,6 +21,8 @@ from protocol.events import Declare
 from protocol.gossip.capabilities import declared
 from protocol.gossip.documents import CONFIGS
 from protocol.gossip.removed_nodes import removed_name
+from protocol.guests import clocks
+from protocol.scope import Access, parse_scope
 
 if TYPE_CHECKING:
     from node.base.host.cloud_detection import Machine
@@ -85,13 +87,17 @@ class Enrollment:
         asyncio.run_coroutine_threadsafe(self._prepare(request, grant), self._context.loop).result(REQUEST_SECONDS)
 
     async def _prepare(self, request: JoinRequest, grant: TokenGrant) -> None:
-        """Check a guest's name, or list a persistent joiner in the configuration. Raises JoinRejectedError."""
+        """Check a guest's name and clock, or add a persistent joiner to the hosts file. Raises JoinRejectedError."""
         context = self._context
         former = request.former
         claimed = "" if former and not former.has_lapsed else request.node  # its certificate proves a node's name
         earlier = former.rights.scope.token_id if former and former.rights.scope else request.token_id
         if grant.scope and (refusal := context.core.guests.refusal(claimed, request.token_id, earlier)):
             raise JoinRejectedError("guest", refusal)
+        if grant.scope:
+            access = Access(request.node, parse_scope(grant.scope), context.fleet)
+            if why := clocks.join_refusal(access, request.clock_ms - int(time.time() * 1000)):
+                raise JoinRejectedError("clock", why)
         if request.features and not grant.scope:  # or guests would be refused until the new member's agent has started
             context.post(declared(request.node, request.features))
         if grant.ephemeral or request.node in context.fleet.hosts:

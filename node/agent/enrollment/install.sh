@@ -21,7 +21,7 @@ _check_platform() (
     system="$(uname -s) $(uname -m)"
     [ "${system% *}" = Linux ] || _fail "this machine is $system, and spore needs Linux; nothing was installed"
     [ -n "$_release" ] || _fail "the issuer has no bundle for $system; nothing was installed." \
-        "Build one there with \`spore invite --build ${system#* }\`, and run \`spore invite\` again"
+        "Build one there with \`spore invite --build ${system#* }\`, and invite again with the same options"
     libc=$(getconf GNU_LIBC_VERSION 2>/dev/null)
     case $libc in
     "glibc 2.2"[89]* | "glibc 2."[3-9][0-9]* | "glibc "[3-9]*) ;;

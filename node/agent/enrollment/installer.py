@@ -51,7 +51,7 @@ _STEPS = (
     'for _x in "" ${_p:+"$_p"};do ${_x:+echo spore: trying HTTPS_PROXY}>&2',
     '_s=$(cat ~/.local/share/spore/$_d 2>/dev/null||_g 15 "$_u" $(command -v timeout))&&break;done',
     '[ "$(printf %s "$_s"|sha256sum)" = "$_d  -" ]&&eval "$_s"',
-    '[ "$_s" ]&&echo "spore: no intact installer; run spore invite again">&2',
+    '[ "$_s" ]&&echo "spore: no intact installer; repeat the invitation">&2',
     "exit 1",
 )
 

@@ -72,6 +72,7 @@ class JoinRequest:
     features: tuple[str, ...] = ()  # those that this release knows too
     certificate_pem: bytes = b""  # of a node that rejoins
     renewal_csr_pem: bytes = b""  # for that certificate's key
+    clock_ms: int = 0  # the joiner's wall clock; releases up to 0.7.0 do not state it
     former: FormerCertificate | None = None  # once the issuer has verified both
 
 
@@ -339,8 +340,9 @@ def _read_request(body: bytes, remote: str) -> JoinRequest:
         features = tuple(feature for feature in FEATURES if feature in stated)
         certificate, renewal_csr = (fields.get(name, "").encode() for name in ("certificate", "renewal_csr"))
         whereabouts = whereabouts_of(fields, remote)
+        clock_ms = int(fields.get("clock_ms", 0))
         return JoinRequest(
-            texts["token_id"], secret, texts["node"], csr, whereabouts, features, certificate, renewal_csr
+            texts["token_id"], secret, texts["node"], csr, whereabouts, features, certificate, renewal_csr, clock_ms
         )
-    except (AttributeError, ValueError, TypeError, KeyError, RecursionError) as error:
+    except (AttributeError, OverflowError, ValueError, TypeError, KeyError, RecursionError) as error:
         raise JoinRejectedError("unusable", "the join request cannot be read: use the same version of spore") from error

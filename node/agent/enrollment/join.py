@@ -22,10 +22,10 @@ from node.agent.enrollment.data_directory import why_unusable
 from node.agent.enrollment.host_entry import NO_ADDRESS, PORTS_MAX, Whereabouts
 from node.agent.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
 from node.agent.enrollment.membership import note_join
-from node.agent.enrollment.token_role import store_role
 from node.base.host.addresses import is_free_port, source_address
 from node.base.host.atomic_files import open_lock
 from node.base.ipc.address import SECOND_NODES
+from node.config.stored_role import store_role
 from node.config.tunnel_routes import store_tunnel
 from node.peers.pki.admission import PeerRejectedError
 from node.peers.pki.certificates import CertificateError, key_matches
@@ -41,7 +41,7 @@ from node.peers.pki.issuer_client import Answered, IssuerRequestError, ask
 from node.peers.pki.tls import pinned_join_context, unverified_join_context
 from node.peers.pki.tokens import Token, TokenError, parse_token
 from protocol import shell
-from protocol.errors import Code, SporeError, code_of
+from protocol.errors import SAME_TOKEN, Code, SporeError, code_of
 from protocol.fleet import PORT_DEFAULT, split_address
 from protocol.gossip.capabilities import FEATURES
 from protocol.gossip.config_history import ConfigVersion, version_of
@@ -183,7 +183,7 @@ def install_grant(
 
 def _check_expiry(token: Token, now: float) -> None:
     if now > token.expires_at:
-        message = "the token has expired: make a new one with `spore token` (or set this machine's clock)"
+        message = f"the token has expired: make {SAME_TOKEN}, or set this machine's clock"
         raise JoinError(message, Code.TOKEN_INVALID)
 
 
@@ -258,7 +258,7 @@ def tunnel_advice(token: Token) -> str:
         return (
             f"this line needs the tunnel of spore invite --ssh HOST to this machine: see the status of {token.issuer}"
         )
-    return f"if {token.issuer} is behind NAT or a firewall, use spore invite --ssh HOST there"
+    return f"if {token.issuer} is behind NAT or a firewall, add --ssh HOST to the invitation"
 
 
 def _ask_at(
@@ -273,7 +273,8 @@ def _ask_at(
         raise IssuerRequestError(f"{address}: {refusal.message}", distrusted=True) from refusal
     except (CertificateError, UnicodeDecodeError) as error:
         raise IssuerRequestError(f"{address} is not an issuer: {error}") from error
-    body = json.dumps({**question, "source": source_address(split_address(address)[0])}).encode()
+    source = source_address(split_address(address)[0])
+    body = json.dumps({**question, "source": source, "clock_ms": int(clock() * 1000)}).encode()
     path = "/v1/rejoin" if "certificate" in question else "/v1/join"
     return _read_grant(address, ask(address, context, "POST", path, body))
 

@@ -59,6 +59,6 @@ def verify_former(
     is_ours = any(issued_by(certificate_pem, authority) for authority in issuer.authorities)
     has_key = ca_pin(certificate_pem) == csr_key_sha256(csr_pem)  # a pin is the hash of a public key
     if not is_ours or not has_key or facts.node != node:
-        raise CertificateError(f"the certificate is not that of {node} in this cluster: run `spore join TOKEN --anew`")
+        raise CertificateError(f"the certificate is not that of {node} in this cluster: repeat the join with --anew")
     is_revoked = facts.joined_at <= revocations.get(node, -1)
     return FormerCertificate(Rights.of(facts), is_revoked, is_revoked or now > facts.not_after)

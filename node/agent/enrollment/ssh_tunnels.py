@@ -116,7 +116,7 @@ class SshTunnels:
                 login = Login(**fields)
                 self._keep(login).failed_hours = outages.get(login.host, 0)
         except (OSError, ValueError, TypeError) as error:
-            message = f"{self._path} is ignored ({error}); run `spore invite --ssh HOST` again"
+            message = f"{self._path} is ignored ({error}); repeat each invitation with --ssh, with the same options"
             self._context.report(Report("warning", "ssh_tunnel", message))
 
     def facts(self) -> list[SshTunnel]:
@@ -169,7 +169,7 @@ class SshTunnels:
                 if keeper.failed_hours > hours_max:
                     await self._keepers.pop(host).stop()
                     message = f"the SSH tunnel to {host} is closed after {hours_max} hours without a connection"
-                    remedy = "if the machine still exists, run `spore invite --ssh HOST` again"
+                    remedy = "if the machine still exists, repeat its invitation with the same options"
                     self._context.report(Report("warning", "ssh_tunnel", f"{message}; {remedy}"))
             await self._store(self._keepers)
 

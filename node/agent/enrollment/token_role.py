@@ -9,19 +9,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.base.host.atomic_files import replace_file
 from node.config import inspect_file
 from node.config.checks import role_suggestion
-from node.config.errors import BadValueError
 from node.config.local_host import with_role
-from node.config.values import KIND_NAME, read_role
+from node.config.stored_role import stored_role
+from node.config.values import KIND_NAME
 from node.peers.pki.certificates import CertificateFacts
 from node.peers.pki.tokens import TokenError
 from protocol import shell
 from protocol.fleet import ROLE_DEFAULT, Fleet
 from protocol.placement.roles import role_notice
-
-FILE = "role"
 
 
 def check_role(fleet: Fleet, role: str) -> None:
@@ -35,20 +32,6 @@ def check_role(fleet: Fleet, role: str) -> None:
         hint = f"Use one of {', '.join(sorted(known))}, or first add it to a kind's `roles`."
     if hint:
         raise TokenError(f"no host or kind in the hosts file has the role {role[:40]!r}. {hint}")
-
-
-def store_role(directory: Path, role: str) -> None:
-    """Store a token's role durably, or clear the former one if `role` is empty. Raises OSError."""
-    if role != stored_role(directory):
-        replace_file(directory / FILE, f"{role}\n".encode())
-
-
-def stored_role(directory: Path) -> str:
-    """Return the role of the node's token, or "" if it has none or the file is damaged. Raises OSError."""
-    try:
-        return read_role((directory / FILE).read_text(errors="replace").strip())
-    except (FileNotFoundError, BadValueError):
-        return ""
 
 
 def role_messages(directory: Path, facts: CertificateFacts) -> list[str]:

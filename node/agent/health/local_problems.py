@@ -71,6 +71,10 @@ def _agent(agent: Examined) -> Iterator[Problem]:
     node = agent.node
     if why := rejection_reason(agent):
         yield Problem(Event.REJECTED, node, f"the agent is rejected by the cluster: {why}", "spore restart")
+    for guest, rejection in agent.core.guests.rejected.items():
+        if not agent.core.members.is_alive(guest):
+            message = f"the agent's sessions are refused by {node}: {rejection.why}"
+            yield Problem(Event.REJECTED, guest, message, "spore restart", is_warning=True)
     for task in agent.not_running():
         yield Problem(Event.TASK_STOPPED, node, f"{task} stopped unexpectedly", "spore restart", task)
     for source, why in agent.health.notices().get("blind", {}).items():

@@ -7,6 +7,7 @@ import click
 
 from node.base.render.text import print_result
 from node.cli.options import ask, command
+from protocol.errors import SAME_TOKEN
 
 
 # JSON: Revocation
@@ -21,7 +22,7 @@ def revoke(node: str, directory: Path, as_json: bool) -> None:
     facts = ask(directory, "revoke", node=node)
     lines = [f"{facts['node']} is revoked, and needs a new token to rejoin"]
     if ended := ended_tokens(facts):
-        lines.append(f"{ended}; `spore token` makes a new one")
+        lines.append(f"{ended}; for the other machines, make {SAME_TOKEN}")
     print_result(facts, as_json, "; ".join(lines))
 
 

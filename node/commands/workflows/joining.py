@@ -18,7 +18,7 @@ from pathlib import Path
 from node.agent.enrollment.host_entry import Whereabouts
 from node.agent.enrollment.join import JoinError, install_grant, join_cluster, request_rejoin, second_node_of
 from node.agent.enrollment.rejoin import Rights
-from node.agent.enrollment.token_role import role_messages, stored_role
+from node.agent.enrollment.token_role import role_messages
 from node.base.host.atomic_files import make_node_folder
 from node.base.host.release import release_name
 from node.base.ipc.client import Client, patient
@@ -26,6 +26,7 @@ from node.base.ipc.errors import CommandError
 from node.commands.workflows.background import ANSWER_SECONDS, has_identity, is_locked, one_starter
 from node.commands.workflows.lifecycle import reload_agent, stop_agent
 from node.config import load_fleet
+from node.config.stored_role import stored_role
 from node.config.tunnel_routes import stored_tunnel, tunnel_routes
 from node.peers.pki.certificates import PERSISTENT_SECONDS, CertificateFacts, ca_pin, describe
 from node.peers.pki.identity import Identity, restore_modes

@@ -102,10 +102,7 @@ _THEY_REFUSED = {
     "SSLV3_ALERT_BAD_CERTIFICATE": ("foreign", "does not accept our certificate"),
     "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": ("foreign", "does not accept our certificate"),
     "TLSV1_ALERT_DECRYPT_ERROR": ("foreign", "cannot verify our certificate: it belongs to another cluster"),
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": (
-        "expired",
-        "says that our certificate has expired: run `spore join TOKEN --anew`",
-    ),
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": ("expired", "says that our certificate has expired: compare the clocks"),
     "SSLV3_ALERT_CERTIFICATE_REVOKED": ("revoked", "says that our certificate is revoked"),
     "TLSV1_ALERT_PROTOCOL_VERSION": ("protocol", "does not offer TLS 1.3: update it"),
     "SSLV3_ALERT_HANDSHAKE_FAILURE": ("protocol", "found no TLS parameters in common with us"),

@@ -39,8 +39,9 @@ from node.peers.pki.certificates import (
     key_matches,
     split_pem,
 )
+from node.peers.pki.rejoin_advice import rejoin_advice
 from protocol import shell
-from protocol.errors import Code, SporeError
+from protocol.errors import SAME_TOKEN, Code, SporeError
 from protocol.names import check_node
 from protocol.scope import GuestScope
 
@@ -99,8 +100,7 @@ class Identity:
         _check_folder(folder, directory)
         identity = _read(folder, directory)
         if now > identity.facts.not_after:
-            join = shell.command("spore", "join", "TOKEN", directory, "--anew")
-            rejoin = f"run `{join}` with a new token from `spore token` on an issuer"
+            rejoin = rejoin_advice(directory, identity.facts)
             restart = shell.command("spore", "restart", "--dir", directory)
             renew = f"run `{restart}`, because an issuer renews its own when it starts"
             raise IdentityError("expired", f"our {identity.facts} has expired: {renew if identity.issuer else rejoin}")
@@ -394,9 +394,9 @@ def _read_file(path: Path) -> bytes:
 
 def _repair(folder: Path) -> str:
     """Return the command that replaces a damaged identity. The only issuer could not join anywhere."""
-    is_issuer = (folder / CA_KEY).exists()
-    words = ("renew", "--dir", folder.parent) if is_issuer else ("join", "TOKEN", folder.parent, "--anew")
-    return f"`{shell.command('spore', *words)}`"
+    if (folder / CA_KEY).exists():
+        return f"`{shell.command('spore', 'renew', '--dir', folder.parent)}`"
+    return f"`{shell.command('spore', 'join', 'TOKEN', folder.parent, '--anew')}` with {SAME_TOKEN}"
 
 
 def _unreadable(path: Path, problem: OSError) -> IdentityError:

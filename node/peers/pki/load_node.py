@@ -9,7 +9,7 @@ from node.config import HOSTS_FILE_NAME, load_fleet
 from node.config.errors import StartupError
 from node.peers.pki.identity import Identity, IdentityError
 from node.peers.pki.issuer_revival import check_absence, expired_issuer, renew_own
-from protocol import shell
+from node.peers.pki.rejoin_advice import rejoin_advice
 from protocol.fleet import Fleet
 
 
@@ -25,10 +25,9 @@ def load_node(directory: Path) -> tuple[Identity, Fleet]:
         renew_own(expired, now)
     identity = Identity.load(directory, now=now, cluster=fleet.cluster)
     if identity.node not in fleet.hosts and not identity.facts.ephemeral:
-        join = shell.command("spore", "join", "TOKEN", directory, "--anew")
+        rejoin = rejoin_advice(directory, identity.facts)
         raise StartupError(
-            f"node {identity.node} is not in {directory / HOSTS_FILE_NAME}; add it under hosts, or run "
-            f"`{join}` with a token from `spore token` on an issuer"
+            f"node {identity.node} is not in {directory / HOSTS_FILE_NAME}; add it under hosts, or {rejoin}"
         )
     return identity, fleet
 

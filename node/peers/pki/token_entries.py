@@ -13,10 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple
 
-from protocol.errors import Code, SporeError
+from protocol.errors import SAME_TOKEN, Code, SporeError
 
 TTL_SECONDS_MAX = 30 * 24 * 3600  # a token that outlives its planned joins is a security risk
-_NEW_TOKEN = "make a new one with `spore token`"  # noqa: S105 - advice, not a secret
+_NEW_TOKEN = f"make {SAME_TOKEN}"
 _TYPES = {"salt": str, "check": str, "uses": int, "expires_at": int, "ephemeral": bool}
 _TYPES |= {"created_at": int, "issuer": str, "scope": str, "revoked": bool}
 

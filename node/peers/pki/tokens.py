@@ -33,7 +33,7 @@ from node.peers.pki.token_entries import (
     secret_check,
     with_facts,
 )
-from protocol.errors import Code, SporeError
+from protocol.errors import SAME_TOKEN, Code, SporeError
 from protocol.names import check_node
 
 TOKEN_PREFIX = "spore1-"  # noqa: S105 - a format version, not a secret
@@ -115,7 +115,7 @@ def parse_token(text: str) -> Token:
     """Parse a token, ignoring whitespace and surrounding quotes. Raises TokenError."""
     word = "".join(text.split()).strip(QUOTES)
     if not word.startswith(TOKEN_PREFIX):
-        raise TokenError(f"this is not a token: a token begins with {TOKEN_PREFIX!r}; make one with `spore token`")
+        raise TokenError(f"this is not a token: a token begins with {TOKEN_PREFIX!r}; copy the whole token again")
     if len(word) > TOKEN_CHARACTERS_MAX:
         raise TokenError(f"this is not a token: it has {len(word)} characters, above {TOKEN_CHARACTERS_MAX}")
     try:
@@ -277,7 +277,7 @@ class TokenStore:
         with self._locked():
             entries = self.entries()
             if (entry := entries.get(token_id)) is None:
-                why = "this issuer does not know the token: make a new one with `spore token` here"
+                why = f"this issuer does not know the token: on it, make {SAME_TOKEN}"
                 raise TokenRejectedError("unknown", why)
             repeated = entry.admit(secret, node, key_sha256, now, revocations if exposures is None else exposures)
             join = Join(node, key_sha256, max(int(now), revocations.get(node, 0) + 1))
@@ -337,7 +337,7 @@ class TokenStore:
             return {}
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise TokenStoreDamagedError(
-                f"{self._path} is damaged: remove it and make new tokens with `spore token`"
+                f"{self._path} is damaged: remove it and make new tokens with the same options"
             ) from error
 
     def _write(self, entries: dict[str, TokenEntry]) -> None:

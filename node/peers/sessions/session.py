@@ -94,6 +94,7 @@ class Session:
         self.address = address
         self.certificate = certificate
         self.why = ""  # why it ended; empty while it is up
+        self.hangup = ""  # the reason, if the peer has ended it on purpose
         self.faulty = False  # it ended because the peer sent something invalid
         self.over = asyncio.Event()
         self.closed = asyncio.Event()
@@ -230,6 +231,8 @@ class Session:
     def _ended_by(self, message: aiohttp.WSMessage) -> None:
         if message.type is aiohttp.WSMsgType.TEXT or isinstance(message.data, aiohttp.WebSocketError):
             self.faulty = True
+        if message.type is aiohttp.WSMsgType.CLOSE and message.data == CODE_HANGUP:
+            self.hangup = message.extra or ""
         self.end(ending(message))
 
     def end(self, why: str, code: int = CODE_HANGUP) -> None:

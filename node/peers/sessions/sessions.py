@@ -13,6 +13,7 @@ module's tasks and never from inside `send`, `dial` or `hangup`, so callers are 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -101,6 +102,7 @@ class Sessions:
         self._report = report
         self._refusals = refusals
         self.unreached = Unreached(report)
+        self.hangups: dict[NodeId, str] = {}  # why each peer has ended its last session before its first message
         self.black_holes = BlackHoles()
         self.releases: dict[NodeId, str] = {}  # the version that each peer reported in its last session
         self._limits = limits or SessionLimits()
@@ -218,6 +220,7 @@ class Sessions:
             self._report(Report("error", "dial-failed", f"{peer}: {why}"))
         if why and self._current(peer) is None:
             self.unreached.failed(peer, address, why, reason)
+            self.hangups.pop(peer, None)
             del self._dials[peer]  # before the event, whose handler may dial again at once
             self._on_event(DialFailed(peer, why))
 
@@ -380,7 +383,7 @@ class Sessions:
         session.ping()
         try:
             peer, hello, scope = session.peer, session.hello, describe(session.certificate or b"").scope
-            self._on_event(GuestUp(peer, hello, scope) if scope else SessionUp(peer, hello))
+            self._on_event(GuestUp(peer, hello, scope, int(time.time() * 1000)) if scope else SessionUp(peer, hello))
         except Exception as error:  # do not leave it without a reader and writer: `_live` closes it and emits the event
             session.end(f"internal error at session start: {type(error).__name__}: {error}")
             self._report(Report("error", "session-failed", f"session with {session.peer}: {session.why}"))
@@ -415,11 +418,14 @@ class Sessions:
     def _down(self, session: Session) -> None:
         if self._sessions.get(session.peer) is session:
             del self._sessions[session.peer]
+            if session.hangup and not session.received_bytes:
+                self.hangups[session.peer] = session.hangup
             self._on_event(SessionDown(session.peer, session.why))
 
     def _on_frame(self, session: Session, frame: bytes) -> None:
         if session.why:
             return  # nothing may be received after `SessionDown`
+        self.hangups.pop(session.peer, None)
         try:
             message = wire.decode(frame)
             if isinstance(message, Hello):

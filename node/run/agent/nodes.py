@@ -26,8 +26,8 @@ def join_if_needed(directory: Path, node: str | None, seconds: float, say: Calla
         return directory
     if not token:
         raise NoAgentError(
-            f"there is no node at {directory}; set ${TOKEN_VARIABLE} to a token from `spore token`, create a cluster "
-            "with `spore init`, or keep the run in a bucket with --to"
+            f"there is no node at {directory}; set ${TOKEN_VARIABLE} to a token (with --guest for a rented machine), "
+            "create a cluster with `spore init`, or keep the run in a bucket with --to"
         )
     from node.commands.workflows.joining import Joining, TokenNotAppliedError
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,11 +15,12 @@ from functools import partial
 
 import pytest
 
-from tests.support.clusters import released
+from tests.support.clusters import released, rental_faults
 from tests.support.clusters.agents import GENEROUS_SECONDS, signalled, started, written
 from tests.support.clusters.health_views import Finding, all_views_show, printed_remedies
 from tests.support.clusters.netns import machines, spread
 from tests.support.clusters.operated_fleet import HOME, PLAYER, TRAINER, OperatedFleet, operated_fleet
+from tests.support.clusters.rental_faults import RENTAL
 from tests.support.clusters.rental_fleet import GAMES, replica_path
 from tests.support.disks.folders import write_folder
 from tests.support.programs import self_play
@@ -38,6 +41,7 @@ class Row:
     findings: tuple[Finding, ...] = ()  # the operator pastes the remedies that have the code of the first one
     set_up: Step = nothing  # before the agents start
     by_hand: Step = nothing  # the step that the problem's message asks for, besides the command
+    rental: tuple[str, ...] = ()  # the options of its token; after the remedy, it must play with the same rights
 
 
 # --- set-ups ---
@@ -241,6 +245,39 @@ def drain(fleet: OperatedFleet) -> None:
     fleet.spore(TRAINER, "drain", "--copies", "1")
 
 
+def play_with_fast_clock(fleet: OperatedFleet) -> None:
+    """A player's games arrive while its clock is wrong, and so do those with its timestamps after the correction."""
+    path = f"{GAMES}/selfplay.db"
+    database = fleet.nodes[RENTAL].root / path
+    replica = fleet.nodes[TRAINER].root / replica_path(RENTAL, path)
+    self_play.create(database, 1)
+    for ahead_seconds in (7_200, 0):
+        rental_faults.restart_with_clock(fleet, ahead_seconds)
+        fleet.play(RENTAL)
+        with self_play.Workers(database, 1, 0.2) as workers:
+            fleet.until(lambda workers=workers: len(workers.games()) > 3, "games", GENEROUS_SECONDS)
+        fleet.await_games()
+        marks = self_play.marks_in(database)
+        fleet.until(
+            lambda marks=marks: replica.exists() and self_play.marks_in(replica) == marks, "all games", GENEROUS_SECONDS
+        )
+
+
+def train_with_fast_clock(fleet: OperatedFleet) -> None:
+    """The clock is so little beyond the limit that the wait after its correction is short."""
+    rental_faults.restart_with_clock(fleet, 3_600 + 20)
+    rental_faults.await_rejection(fleet)
+    fleet.play(RENTAL)
+    ready = rental_faults.script_line(fleet, "ready")
+    fleet.paste(RENTAL, f"{ready} 2>said; [ $? = 2 ] && grep 'rejected: .* correct the clock' said")
+
+    token = fleet.spore(HOME, "token", "--guest", "--write", "run7/*", "--ttl", "1d").stdout.strip()
+    join = f"-m node.cli join {token} other --node other"
+    fast = shlex.join([*fleet.nodes[RENTAL].prefix, sys.executable])
+    fleet.paste(RENTAL, f"{fast} {join} 2>&1 | grep 'the clock of other is 60 min ahead'")
+
+
+GUEST = ("--guest",)
 PLAYER_DOWN = Finding("node_down", PLAYER)
 TRAINER_DOWN = Finding("node_down", TRAINER)
 UNDELIVERED = Finding("not_delivered", TRAINER)
@@ -252,11 +289,19 @@ IN_CI = {
     "cleaned checkouts": Row(git_clean, set_up=checkouts),
     "full trainer": Row(fill_trainer, (Finding("holder_full", TRAINER), UNDELIVERED), small_trainer_and_old_games),
     "killed player": Row(partial(stop_player, number=signal.SIGKILL), (PLAYER_DOWN,)),
+    "expired guest": Row(rental_faults.rejoin_after_expiry, rental=GUEST),
     "failing backup": Row(
         nothing, (Finding("backup_failing", TRAINER),), blocked_backup, lambda fleet: (fleet.folder / "volume").unlink()
     ),
 }
 SLOW = {
+    "expired guest boots": Row(rental_faults.boot_after_expiry, rental=GUEST),
+    "expired ephemeral member": Row(rental_faults.rejoin_after_expiry, rental=("--ephemeral",)),
+    "refused guest": Row(rental_faults.rejoin_after_revocation, rental=(*GUEST, "--read", "code", "--quota", "1GB")),
+    "skewed player": Row(play_with_fast_clock, rental=GUEST),
+    "skewed guest of a run": Row(
+        train_with_fast_clock, (Finding("rejected", RENTAL, "warning"),), rental=(*GUEST, "--write", "run7/*")
+    ),
     "large packets never passed": Row(nothing, (BLACK_HOLE,), small_packets_only),
     "outdated rental": Row(outdate_rental, (DIFFERS,)),
     "games behind a symlink": Row(move_games_behind_symlink, (Finding("file_not_captured", PLAYER),)),
@@ -302,6 +347,9 @@ def test_all_views_agree_and_the_printed_remedy_works(row: Row) -> None:
         fleet.send_alerts(promptly=False)
         started(fleet)
         fleet.work()
+        if row.rental:
+            fleet.rent(RENTAL, *row.rental)
+            rights = rental_faults.rights(fleet)
 
         row.event(fleet)
         if row.findings:
@@ -314,6 +362,8 @@ def test_all_views_agree_and_the_printed_remedy_works(row: Row) -> None:
                 print(f"pasting `{line}` on {node}")
                 fleet.paste(node, line)
 
+        if row.rental:
+            rental_faults.check_plays_with(fleet, rights)
         all_views_show(fleet, (), fleet.hosts)
         fleet.work()
         assert row.findings or not fleet.alerts()

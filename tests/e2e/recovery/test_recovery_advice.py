@@ -105,7 +105,9 @@ def test_a_refused_join_succeeds_after_its_advice(fleet: LocalFleet) -> None:
     assert spore("join", word, new).exit_code == 0  # an ephemeral node may repeat its line
     follow(fleet, "new", refused("join", word, new, "--node", "other"))  # it has another identity
     assert load_node(new)[0].node == "new"
-    follow(fleet, "other", refused("join", word, fleet.folder / "other", "--node", "other"))  # it has no uses left
+    assert "no uses left: make a token with the same" in refused(
+        "join", word, fleet.folder / "other", "--node", "other"
+    )
 
 
 def test_an_issuer_that_was_off_for_months_renews_or_rejoins_and_keeps_its_key(fleet: LocalFleet) -> None:

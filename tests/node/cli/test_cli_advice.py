@@ -3,18 +3,24 @@
 import asyncio
 import math
 import shlex
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
 from node.agent.api.handlers.watch import WatchHandler
-from node.agent.enrollment.admission_status import rejection_reason
+from node.agent.enrollment.admission_status import connection_wait, rejection_reason
 from node.base.ipc.errors import ApiError
 from protocol.errors import Code
+from protocol.events import Received
+from protocol.fleet import Fleet, Host
+from protocol.messages import ScopePage
 from protocol.runs.reports import WHY_BYTES_MAX
+from protocol.scope import GuestScope
 from tests.support.components.command_line import spore
 from tests.support.core.cores import Bench
+from tests.support.core.guests import guest_bench
 
 
 @pytest.mark.costly
@@ -39,13 +45,27 @@ def test_only_a_pattern_without_snapshots_is_referred_to_follow(name, advice):
 
 @pytest.mark.parametrize("is_guest", [True, False])
 def test_a_rejected_guest_prints_advice_for_a_recreated_cluster(is_guest):
-    context = MagicMock(node="gpu", directory="/var/lib/spore", revocations={})
-    context.contexts.identity.facts = SimpleNamespace(joined_at=1, not_after=math.inf)
+    context = MagicMock(node="gpu", directory=Path("/no/lib/spore"), revocations={})
+    scope = GuestScope(write=("*/run7/*",)) if is_guest else None
+    context.contexts.identity.facts = SimpleNamespace(joined_at=1, not_after=math.inf, ephemeral=is_guest, scope=scope)
+    context.sessions.hangups = {}
     context.core.members.twin = None
-    context.core.ctx.scope = object() if is_guest else None
+    context.core.ctx.scope = scope
     context.sessions.peers.return_value = []
     context.sessions.unreached.refusing.return_value = ["home"]
     why = rejection_reason(context)
     assert ("If the cluster was recreated, stop the run" in why) is is_guest
     assert "gpu was revoked, or was offline while the cluster's CA was rotated. To rejoin" in why
     assert len(why) <= WHY_BYTES_MAX
+
+
+def test_a_guest_is_connecting_until_a_member_has_listed_its_scope():
+    guest = guest_bench(Fleet("test", hosts={"alpha": Host("alpha"), "gpu1": Host("gpu1", ephemeral=True)}))
+    context = MagicMock(core=guest.core)
+    context.contexts.identity.issuer = False
+    context.sessions.unreached.why = {"alpha": "10.0.0.1:7946: nothing listens there"}
+    assert "alpha at 10.0.0.1:7946: nothing listens there" in connection_wait(context)
+    guest.connect("alpha")
+    assert connection_wait(context)
+    guest.done(Received("alpha", ScopePage(more=False)))
+    assert not connection_wait(context)

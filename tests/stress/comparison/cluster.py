@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from node.agent.enrollment.token_role import store_role
 from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
+from node.config.stored_role import store_role
 from protocol.scope import GuestScope
 from tests.stress.comparison.layout import (
     GUEST_WRITES,

@@ -40,6 +40,7 @@ class OperatedFleet(LocalFleet):
     cleanups: ExitStack = field(default_factory=ExitStack)  # they run after the agents have ended
     network: Machines | None = None
     games: dict[str, bytes] = field(default_factory=dict)  # those that the trainers must have, by their path there
+    tokens: dict[str, str] = field(default_factory=dict)  # with which each rental has joined
 
     def play(self, node: str = PLAYER, size_bytes: int = 20_000) -> str:
         """Write a game, and return its path."""
@@ -62,11 +63,12 @@ class OperatedFleet(LocalFleet):
         holds(self, TRAINER, MODEL, model)
         holds(self, PLAYER, MODEL, model)
 
-    def rent(self, name: str, kind: str = "--ephemeral") -> None:
-        request = ("token", kind, "--role", "selfplay")
+    def rent(self, name: str, kind: str = "--ephemeral", *options: str) -> None:
+        request = ("token", kind, "--role", "selfplay", *options)
         token = self.until(lambda: self.spore(HOME, *request, check=False).stdout, "a token", GENEROUS_SECONDS)
         self.nodes[name] = Node(name, self.folder / name, 0)
-        self.spore(name, "join", token.strip(), "--node", name)
+        self.tokens[name] = token.strip()
+        self.spore(name, "join", self.tokens[name], "--node", name)
         self.start(name)
         holds(self, name, MODEL, (self.nodes[HOME].root / MODEL).read_bytes())
 

@@ -15,7 +15,7 @@ from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.handlers.progress import transfer_row
 from node.agent.api.handlers.transport import TransportHandler
 from node.agent.api.handlers.unprotected import NOT_SCANNED, UnprotectedHandler
-from node.agent.enrollment.admission_status import rejection_reason
+from node.agent.enrollment.admission_status import connection_wait, rejection_reason
 from node.agent.health.space_advice import space_advice
 from node.base.host.release import release_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
@@ -127,6 +127,7 @@ class StatusHandler:
             "issuers": self._issuers(),
             "ssh_tunnels": agent.ssh_tunnels.facts(),
             "shut_out": rejection_reason(agent),
+            "connecting": connection_wait(agent),
             "runs": [{"name": p["subject"], "attention": p["message"]} for p in problems if p["code"][:4] == "run_"],
             "config": agent.enrollment.configuration.facts(),
         }

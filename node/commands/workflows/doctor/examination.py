@@ -15,7 +15,6 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
 
-from node.agent.enrollment.token_role import stored_role
 from node.base.host.cloud_detection import detect
 from node.base.host.http_request import http_request
 from node.base.host.release import release_name
@@ -30,6 +29,7 @@ from node.commands.workflows.doctor.saves import running_saves
 from node.config import HOSTS_FILE_NAME, ConfigError, Inspection, inspect_file
 from node.config.errors import StartupError
 from node.config.local_host import on_this_machine
+from node.config.stored_role import stored_role
 from node.config.tunnel_routes import TunnelEnd, stored_tunnel, tunnel_routes
 from node.peers.pki.admission import explain_handshake_error
 from node.peers.pki.identity import Identity, IdentityError

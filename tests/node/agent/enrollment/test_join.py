@@ -124,7 +124,7 @@ def test_every_rejection_by_the_issuer_has_a_message_and_leaves_no_identity(a: I
             assert "node 'a' is alive" in await refused(issuer.token(), tmp_path / "e", "a")
             old = issuer.token(ttl_seconds=60)
             issuer.now = NOW + 61
-            assert "the token has expired: make a new one" in await refused(old, tmp_path / "f", "c")
+            assert "the token has expired: make a token" in await refused(old, tmp_path / "f", "c")
             elsewhere = TokenStore(tmp_path / "other.json").create(
                 ttl_seconds=60,
                 uses=1,

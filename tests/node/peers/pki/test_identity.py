@@ -236,7 +236,7 @@ def test_mismatched_identity_files_are_refused(tmp_path: Path, issuer: Identity,
 
 def test_an_expired_identity_is_refused_with_advice_to_rejoin(tmp_path: Path, issuer: Identity) -> None:
     member = join(tmp_path / "b", issuer, "b1")
-    with pytest.raises(IdentityError, match="has expired: run `spore join") as refused:
+    with pytest.raises(IdentityError, match=r"has expired: run `spore token` .*`spore join .* --anew`") as refused:
         Identity.load(member.folder.parent, now=NOW + 91 * DAY_SECONDS)
     assert refused.value.reason == "expired"
 
