@@ -7,13 +7,14 @@ pass that finds nothing. The state is not persisted, so a restarted agent accept
 Local puts are still accepted, replicated and waited for. Only very recent ones are left to the final flush, or a node
 with constant writes could never be drained.
 
-If the fleet has too few other nodes, the drain fails at once and the node accepts replicas again. On a shared root the
-other nodes keep the store's copies, so only this node's pending artifacts depend on it.
+If the fleet has too few other nodes, the drain fails at once and the node accepts replicas again. A first pass checks
+that for all records before any is enqueued. On a shared root the other nodes keep the store's copies, so only this
+node's pending artifacts depend on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from protocol import shell
 from protocol.context import Context
@@ -23,7 +24,7 @@ from protocol.events import Drain, Scanned
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.replication.pending import ReplicationBacklog
-from protocol.values import Holding, Record, RecordKey, State
+from protocol.values import Holding, NodeId, Record, RecordKey, State
 
 PAGE = 500  # records per event: 20 ms of work; also the most that the drain enqueues at a time
 START = ("", 0, "")
@@ -51,6 +52,8 @@ class NodeDrain:
         self._op = 0  # the current scan; negative, because the sweep uses positive numbers
         self._short: dict[RecordKey, Record] = {}  # the records of this page that still lack copies
         self._found_any = False  # in this pass
+        self._is_first_pass = False  # it only checks that the fleet has enough nodes
+        self._stopped: frozenset[NodeId] = frozenset()  # the nodes that had left at the time of the request
         self._upto: int | None = None  # the last commit started before the request; the scan waits for it
         self._asked_ms = 0  # the time of the request: everything accepted earlier is waited for
         self._began_ms = 0  # the start of this pass
@@ -70,6 +73,8 @@ class NodeDrain:
             self.ctx.emit(Answer(event.request))
             return
         self.drain, self._asked_ms, self._upto = event, self.ctx.now_ms, self.ctx.last_commit
+        self._is_first_pass = True
+        self._stopped = frozenset(filter(self.members.has_left, self.members.peers))
         self.backlog.without = b"" if self.members.has_root_peers() else self.ctx.store
         for pending in self.backlog.open.values():
             pending.receipts.pop(self.backlog.without, None)
@@ -90,6 +95,8 @@ class NodeDrain:
                 del self._short[record.key]
                 if not self.ctx.knows_record(record):  # it was dropped while its page was read
                     self.backlog.drop(record.key)
+        if self._fail_if_impossible(self._short.values()):  # the last rental may have disappeared
+            return
         if not self._short and not self._op and self._upto is None:
             self._advance()
         if self.drain.request and self.ctx.now_ms >= self.drain.deadline_ms:
@@ -100,16 +107,19 @@ class NodeDrain:
         if self.drain is None or event.op != self._op or self._upto is not None:
             return
         self._op = 0
-        for record, holdings in event.page:
-            if self._depends_on_us(record, holdings):
-                self._short[record.key] = record
-                self._found_any |= not self._is_recent(record)
-                self.enqueue(record)
+        is_first_page = self._after == START
         self._after = START if event.last or not event.page else event.page[-1][0].key
-        if self.drain.request and (impossible := self._impossible()):
-            self._answer(impossible)
-            self._end()
-        elif not self._short:
+        if is_first_page and self._after == START:  # the only page needs no pass of its own for the check
+            self._is_first_pass = False
+        dependent = [record for record, holdings in event.page if self._depends_on_us(record, holdings)]
+        if self._fail_if_impossible(dependent):
+            return
+        for record in dependent:
+            self._found_any |= self._is_first_pass or not self._is_recent(record)
+            if not self._is_first_pass:
+                self._short[record.key] = record
+                self.enqueue(record)
+        if not self._short:
             self._advance()
 
     def why(self) -> Reason:
@@ -136,11 +146,18 @@ class NodeDrain:
                     self.backlog.on_holding(holding)
         self.stop_accepting(False, True)
 
-    def _impossible(self) -> Reason:
-        """Return why the drain cannot succeed even if every node came back, or `NO_REASON`."""
-        too_few = [
-            (most, needed, r.name) for r in self._short.values() for most, needed in [self._most(r)] if most < needed
-        ]
+    def _fail_if_impossible(self, records: Iterable[Record]) -> bool:
+        """End the drain if a request awaits it and it cannot succeed. Returns whether it has ended."""
+        if self.drain is None or not self.drain.request:
+            return False
+        if why := self._impossible(records):
+            self._answer(why)
+            self._end()
+        return bool(why)
+
+    def _impossible(self, records: Iterable[Record]) -> Reason:
+        """Return why some records cannot get their copies even if every expected node came back, or `NO_REASON`."""
+        too_few = [(most, needed, r.name) for r in records for most, needed in [self._most(r)] if most < needed]
         if not too_few:
             return NO_REASON
         most, needed, name = min(too_few)
@@ -162,15 +179,23 @@ class NodeDrain:
             row = members.row(node)
             store = row.store if row else node.encode()  # a listed node that has never connected
             theirs = node == record.origin or store in (self.ctx.store, self.backlog.origin_store(record))
-            if not theirs and not members.has_left(node) and self.ctx.fleet.receives(node, record.kind):
+            if not theirs and self._is_expected(node) and self.ctx.fleet.receives(node, record.kind):
                 stores[store] = None
         return len(stores), needed
+
+    def _is_expected(self, node: NodeId) -> bool:
+        """Whether a node is up or worth waiting for. A persistent one that stops during the drain may be restarting."""
+        members = self.members
+        if members.is_ephemeral(node) or node in members.removed:
+            return members.is_around(node)
+        return not (node in self._stopped and members.has_left(node))
 
     def _advance(self) -> None:
         """Read the next page. After the last one, finish if the pass found nothing, else start another."""
         if self._after != START:
             self._read(self._after)
         elif self._found_any or self._left_behind():
+            self._is_first_pass = False
             self._begin_pass()
         else:
             self.safe = True
@@ -192,6 +217,7 @@ class NodeDrain:
     def _begin_pass(self) -> None:
         self._found_any = False
         self._began_ms = self.ctx.now_ms
+        self._after = START
         self._read(START)
 
     def _read(self, after: tuple[str, int, str]) -> None:

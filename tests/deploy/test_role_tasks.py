@@ -53,6 +53,19 @@ def test_a_stopped_agent_is_started_and_does_not_count_as_drained_if_that_fails(
     assert "cannot start" in done.stdout
 
 
+def test_a_failed_drain_is_undone_and_names_the_variable(prefix: Path) -> None:
+    (prefix / "current/bin").unlink()
+    (prefix / "current/bin").mkdir()
+    spore = prefix / "current/bin/spore"
+    spore.write_text('#!/bin/sh\necho "$1 $2" >> "$0.calls"\ncase $2 in --deadline*) echo too few >&2; exit 1; esac\n')
+    spore.chmod(0o755)
+    done = play(prefix, "drain")
+    assert done.returncode != 0
+    assert spore.with_suffix(".calls").read_text().splitlines()[-1] == "drain --undo"
+    assert "delta: too few (the playbook has undone the drain; " in done.stdout
+    assert "-e spore_agent_copies_left=K" in done.stdout
+
+
 @pytest.mark.soak
 def test_an_upgrade_needs_no_running_agent(prefix: Path) -> None:
     done = play(prefix, "drain", spore_agent_may_be_down=True)

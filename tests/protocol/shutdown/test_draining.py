@@ -5,6 +5,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
+from protocol.errors import Code
 from protocol.fleet import Fleet, Host
 from protocol.shutdown.drain import RECENT_MS
 from protocol.values import Record
@@ -183,6 +184,39 @@ def test_with_too_few_other_nodes_the_drain_fails_at_once_with_advice() -> None:
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
     assert alpha.core.members.own.accepting  # nothing was changed
     assert answers(drain(alpha, copies=1)) == [(9, "", True)]
+
+
+@pytest.mark.parametrize("is_lost_first", [True, False])
+def test_a_drain_does_not_wait_for_a_lost_rental(is_lost_first: bool) -> None:
+    alpha = three().connect("rental", ephemeral=True)
+    if not is_lost_first:
+        assert answers(drain(alpha, seconds=600)) == []
+    out = alpha.loses("rental")
+    ((_, error, safe),) = answers(drain(alpha, seconds=600) if is_lost_first else out)
+    assert (error.code, safe) == (Code.NOT_ENOUGH_NODES, False)
+    alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
+    assert alpha.core.members.own.accepting
+
+
+@pytest.mark.parametrize("has_left_before", [True, False])
+def test_a_host_that_stops_during_a_drain_is_waited_for(has_left_before: bool) -> None:
+    hosts = {name: Host(name, address=f"{name}:7946") for name in ("alpha", "beta", "gamma", "delta")}
+    alpha = Bench(of=Fleet("test", hosts=hosts)).boot().connect("beta", "gamma", "delta")
+    alpha.has(*held(5, "alpha", "beta", "gamma"), places=[place("checkpoints/a", 5)])
+    if not has_left_before:
+        drain(alpha)
+    alpha.core.members.goodbye("delta")
+    out = drain(alpha) if has_left_before else tick(alpha)
+    assert bool(answers(out)) == has_left_before
+
+
+def test_a_drain_that_cannot_succeed_moves_nothing_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.shutdown.drain.PAGE", 1)
+    own = record("checkpoint/checkpoints/0", 6, "alpha")
+    alpha = three().has(own, holding("alpha", 6), holding("beta", 6), places=[place("checkpoints/0", 6)])
+    out = drain(alpha)
+    ((_, error, _),) = answers(out)
+    assert (error.code, offered(out)) == (Code.NOT_ENOUGH_NODES, set())
 
 
 def test_one_of_two_nodes_may_stop_for_a_short_time() -> None:

@@ -30,6 +30,15 @@
       throttle: 1
 
   rescue:
+    - name: Accept replicas again, because a drain would continue after its deadline
+      ansible.builtin.command:
+        argv: ["{{ spore_agent_prefix }}/current/bin/spore", drain, --undo, "--dir={{ spore_agent_dir }}"]
+      register: spore_agent_undone
+      changed_when: spore_agent_undone.rc == 0
+      failed_when: false # the agent may be down, and then accepts replicas after its start
+
     - name: Report why the node is not safe to stop
       ansible.builtin.fail:
-        msg: "{{ inventory_hostname }}: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}"
+        msg: >-
+          {{ inventory_hostname }}: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}
+          ({{ 'the playbook has undone the drain; ' if spore_agent_undone.rc == 0 else '' }}in a playbook, `--copies K` is `-e spore_agent_copies_left=K`)
