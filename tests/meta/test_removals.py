@@ -60,6 +60,7 @@ ALLOWED = {
         storage/blobstore/staging.py:7 storage/blobstore/store.py:2 storage/portable/destination.py:2
         storage/portable/shares.py:1 storage/portable/sqlite_files.py:1 storage/snapshots/packs.py:1
         node/agent/api/handlers/get.py:1 node/external/backup/streams/downloads.py:1
+        node/external/backup/ssh_copy.py:1
         node/external/backup/streams/plain_files.py:2 node/external/backup/streams/targets.py:1
         node/base/host/atomic_files.py:2 node/capture/live/capture.py:1 node/capture/live/stored_pages.py:1
         node/capture/live/renamed.py:1 node/capture/live/replica_files.py:3 node/peers/transports/rsync_export.py:2

@@ -108,6 +108,8 @@ def test_an_ssh_backup_has_time_to_hash_a_file_of_ten_batches(tmp_path: Path, mo
 
     monkeypatch.setattr(ssh_copy.SshBackup, "_remote", remote)
     large = Record("model/large.pt", 1, "a", bytes(32), bytes(32), 10 * ssh_copy.BATCH_BYTES_MAX)
+    monkeypatch.setattr(ssh_copy, "configure", lambda *_, **__: None)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     ssh_copy.SshBackup(None, "/backup", Job(), None)._compare([ssh_copy.Item(large, tmp_path)])  # type: ignore[arg-type]
     assert allowed == [10 * ssh_copy.HASH_SECONDS]
 

@@ -133,22 +133,29 @@ class BackupScheduler:
         limit = self.context.core.ctx.egress_bytes_per_second
         try:
             ssh = reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
-            copy = SshBackup(ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
-            erasures = self.context.core.ctx.catalog.below(erasure.ERASED, EPOCH_RECORDS_MAX)
-            notes = await asyncio.to_thread(copy.notes, set(map(erasure.name_in, erasures)))
-            unerased = [each for each in notes.selected if not erasure.is_erased(self.context.core.streams, each)]
-            await self._delete_versions(copy, notes.selected, unerased)
-            records = await self._records()
-            gone = notes.names.difference((record.name for record in records), self.context.core.streams.names())
-            await asyncio.to_thread(copy.note_removed, await self._removed(gone))
-            wanted = [record for record in records if record.key not in notes.noted]
-            left = await self._copy(copy, wanted, outcome) + await self._copy_streams(copy, outcome)
-            left += await self._copy_plain_files(copy, notes.noted, outcome)
-            if storage.versions is not None:
-                await self._limit_versions(copy, storage.versions, notes.noted, wanted)
-            return NO_REASON, left
+            copy = await asyncio.to_thread(SshBackup, ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
+            try:
+                return NO_REASON, await self._copy_over_ssh(copy, storage.versions, outcome)
+            finally:
+                await asyncio.to_thread(copy.close)
         except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as error:
             return reason_for(error), 0
+
+    async def _copy_over_ssh(self, copy: SshBackup, versions: int | None, outcome: Outcome) -> int:
+        """Bring an SSH host up to date, and keep up to `versions` of each name there. Return the failure count."""
+        erasures = self.context.core.ctx.catalog.below(erasure.ERASED, EPOCH_RECORDS_MAX)
+        notes = await asyncio.to_thread(copy.notes, set(map(erasure.name_in, erasures)))
+        unerased = [each for each in notes.selected if not erasure.is_erased(self.context.core.streams, each)]
+        await self._delete_versions(copy, notes.selected, unerased)
+        records = await self._records()
+        gone = notes.names.difference((record.name for record in records), self.context.core.streams.names())
+        await asyncio.to_thread(copy.note_removed, await self._removed(gone))
+        wanted = [record for record in records if record.key not in notes.noted]
+        left = await self._copy(copy, wanted, outcome) + await self._copy_streams(copy, outcome)
+        left += await self._copy_plain_files(copy, notes.noted, outcome)
+        if versions is not None:
+            await self._limit_versions(copy, versions, notes.noted, wanted)
+        return left
 
     async def _limit_versions(
         self, copy: SshBackup, limit: int, earlier: Iterable[RecordKey], sent: Iterable[Record]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 import shlex
+import shutil
 import tempfile
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -19,7 +20,7 @@ from blake3 import blake3
 
 from node.peers.content.client import Job
 from node.peers.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, SshTarget, configure, remote
-from node.peers.transports.subprocesses import Program, ProgramFailedError
+from node.peers.transports.subprocesses import KILL_SECONDS, Program, ProgramFailedError
 from node.reader.backups.ssh_index import FILE, IndexSummary, note, remote_name, summed
 from protocol.values import Record
 
@@ -57,14 +58,25 @@ class Outcome:
 
 
 class SshBackup:
-    """Copies artifacts to one SSH backup host. Raises ProgramFailedError, TransferCancelledError and OSError."""
+    """Copies artifacts to one SSH backup host. Raises ProgramFailedError, TransferCancelledError and OSError.
+
+    All commands share one login, until `close`.
+    """
 
     def __init__(self, reach: SshTarget, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
-        self._reach = reach
         # SSH starts in the home directory, and quoting would keep the remote shell from expanding `~`.
         self._path = f".{path[1:]}" if path.partition("/")[0] == "~" else path
         self._job = job
         self._rate = rate_bytes_per_second
+        self._folder = Path(tempfile.mkdtemp(prefix="spore-external-"))  # in which ssh runs
+        configure(reach, self._folder, is_shared=True)
+
+    def close(self) -> None:
+        """End the shared connection, also after the job was cancelled."""
+        arguments = ["ssh", "-F", CONFIG, "-O", "exit", ALIAS]
+        with suppress(ProgramFailedError), Program(arguments, Job(), self._folder) as program:
+            program.wait(KILL_SECONDS)
+        shutil.rmtree(self._folder, ignore_errors=True)
 
     def notes(self, names: Container[str] = ()) -> IndexSummary:
         """Download the backup index with all versions of `names`, creating the remote directory if necessary."""
@@ -72,8 +84,8 @@ class SshBackup:
         ended = f'{{ [ -z "$(tail -c 1 {FILE})" ] || echo >> {FILE}; }}'  # the last line may be truncated
         self._remote(f"mkdir -p {quoted} && cd {quoted} && touch {FILE} && {ended}", STALL_SECONDS)
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
-            self._rsync(Path(folder), remote(f"{self._path}/{FILE}"), FILE)
-            with (Path(folder) / FILE).open(encoding="utf-8", errors="replace", newline="\n") as lines:
+            index = self.fetch(FILE, Path(folder))
+            with index.open(encoding="utf-8", errors="replace", newline="\n") as lines:
                 return summed(lines, names)
 
     def note_removed(self, removed: Sequence[Record]) -> None:
@@ -105,7 +117,7 @@ class SshBackup:
     def fetch(self, path: str, folder: Path, remove: bool = False) -> Path:
         """Download one file of the backup into an empty local directory."""
         options = ["--remove-source-files"] * remove
-        self._rsync(folder, remote(f"{self._path}/{path}"), "fetched", options=options)
+        self._rsync(remote(f"{self._path}/{path}"), str(folder.absolute() / "fetched"), options=options)
         return folder / "fetched"
 
     def _send_batch(self, batch: Sequence[Item], outcome: Outcome) -> None:
@@ -125,7 +137,7 @@ class SshBackup:
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.symlink_to(item.path)
             try:  # pass the entries, because the remote directory would otherwise get the mode of `tree`
-                self._rsync(Path(folder), *map(str, sorted(tree.iterdir())), remote(f"{self._path}/"))
+                self._rsync(*map(str, sorted(tree.iterdir())), remote(f"{self._path}/"))
             except ProgramFailedError:
                 # If a file has vanished, rsync sends the others and exits with 23 or 24 (rsync(1), EXIT VALUES).
                 if all(item.path.exists() for item in batch):
@@ -135,12 +147,11 @@ class SshBackup:
     def _note(self, records: Sequence[Record]) -> None:
         self.run_for(f"printf '%s\\n' {{words}} >> {FILE}", map(note, records))
 
-    def _rsync(self, folder: Path, *paths: str, options: Sequence[str] = ()) -> None:
+    def _rsync(self, *paths: str, options: Sequence[str] = ()) -> None:
         """Copy to the last path, following symlinks and comparing existing files by checksum."""
-        configure(self._reach, folder)
         limit = [f"--bwlimit={max(1, self._rate // 1024)}"] if self._rate else []
         arguments = ["rsync", "-rLpt", "--checksum", "--partial", "--sparse", *limit, "-e", f"ssh -F {CONFIG}"]
-        with Program([*arguments, *options, "--", *paths], self._job, folder, RSYNC_ENVIRONMENT) as program:
+        with Program([*arguments, *options, "--", *paths], self._job, self._folder, RSYNC_ENVIRONMENT) as program:
             program.wait(STALL_SECONDS, lambda: program.process.poll() is None)
 
     def _compare(self, batch: Sequence[Item]) -> frozenset[str]:
@@ -165,10 +176,8 @@ class SshBackup:
         )
 
     def _remote(self, command: str, seconds: float) -> bytes:
-        with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
-            configure(self._reach, Path(folder))
-            with Program(["ssh", "-F", CONFIG, ALIAS, "--", command], self._job, Path(folder)) as program:
-                return program.wait(seconds)
+        with Program(["ssh", "-F", CONFIG, ALIAS, "--", command], self._job, self._folder) as program:
+            return program.wait(seconds)
 
 
 def _sha256(item: Item) -> str:

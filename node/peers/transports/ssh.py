@@ -6,7 +6,9 @@ and known hosts are not used.
 
 from __future__ import annotations
 
+import os
 import re
+import stat
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +17,8 @@ from protocol.fleet import Host, Ssh, split_address
 ALIAS = "spore-peer"  # the host's name in the configuration file
 CONNECT_SECONDS = 10
 ALIVE_SECONDS = 10
+SHARED_IDLE_SECONDS = 120  # a shared connection then ends by itself, also if the agent was killed
+CONTROL_SOCKET = "control"  # a relative path, because that of a socket is limited to about 100 bytes
 CONFIG, KNOWN_HOSTS = "ssh_config", "known_hosts"
 # rsync escapes remote paths for the remote shell only since 3.2.4. These variables make every version leave that to
 # `remote` (rsync(1), "--old-args" and RSYNC_OLD_ARGS). `-s` is not used, because `rrsync` rejects it.
@@ -68,8 +72,11 @@ def remote(path: str) -> str:
     return f"{ALIAS}:" + re.sub(r"[^\w/.,:=@%+-]", r"\\\g<0>", path)
 
 
-def configure(target: SshTarget, folder: Path) -> None:
-    """Write the configuration and known-hosts files to `folder`. Run ssh there with `-F ssh_config`."""
+def configure(target: SshTarget, folder: Path, is_shared: bool = False) -> None:
+    """Write the configuration and known-hosts files to `folder`. Run ssh there with `-F ssh_config`.
+
+    With `is_shared`, the first ssh leaves its connection open for the next ones. `ssh -O exit` closes it.
+    """
     (folder / KNOWN_HOSTS).write_text(f"{ALIAS} {target.host_key}\n")
     user = [f"User {target.user}"] if target.user else []
     lines = [
@@ -95,4 +102,16 @@ def configure(target: SshTarget, folder: Path) -> None:
         "PermitLocalCommand no",
         "LogLevel ERROR",
     ]
+    if is_shared and _supports_control_socket(folder):
+        lines += ["ControlMaster auto", f"ControlPath {CONTROL_SOCKET}", f"ControlPersist {SHARED_IDLE_SECONDS}"]
     (folder / CONFIG).write_text("\n".join(lines) + "\n")
+
+
+def _supports_control_socket(folder: Path) -> bool:
+    """Whether a directory can have a socket with a hard link. ssh fails if it cannot create these."""
+    try:
+        os.mknod(folder / "probe", stat.S_IFSOCK | 0o600)
+        os.link(folder / "probe", folder / "probe-link")
+    except OSError:
+        return False
+    return True

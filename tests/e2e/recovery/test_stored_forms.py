@@ -303,7 +303,7 @@ def test_all_forms_are_treated_alike(way: Way, tmp_path: Path, monkeypatch: pyte
         env = {}
         if way.has_backups:
             store = stack.enter_context(s3_store())
-            # A backup logs in often. A user's .bashrc and the default key exchange can each take a second.
+            # A backup runs many commands. A user's .bashrc and the default key exchange can each take a second.
             cheap = f"SetEnv HOME={tmp_path}\nKexAlgorithms curve25519-sha256"
             sshd = stack.enter_context(sshd_in(tmp_path / "sshd", settings=cheap))
             backups["ssh"] = {"host": "127.0.0.1", "path": str(tmp_path / "backup"), "ssh": sshd.section()}

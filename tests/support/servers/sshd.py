@@ -39,6 +39,10 @@ class Sshd:
         found = {"user": getpass.getuser(), "port": self.port, "key": str(self.key), "host_key": self.host_key}
         return {**found, "host": "127.0.0.1", **more}
 
+    def logins(self) -> int:
+        """Return how often a client has logged in so far."""
+        return (self.folder / "log").read_text().count("Accepted publickey")
+
     def change_host_key(self, back: bool = False) -> None:
         """Replace the host key, as a reinstall does, or restore the first one if `back` is set. Open sessions
         continue.

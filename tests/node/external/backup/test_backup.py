@@ -4,8 +4,10 @@ import json
 import os
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from blake3 import blake3
@@ -150,8 +152,18 @@ def item(folder: Path, name: str, content: bytes) -> Item:
     return Item(Record(name, 5, "a", digest, plain, len(content)), path)
 
 
+OPEN_BACKUPS = ExitStack()
+
+
+@pytest.fixture(autouse=True)
+def _close_backups() -> Iterator[None]:
+    with OPEN_BACKUPS:
+        yield
+
+
 def copier(sshd: Sshd, there: Path) -> SshBackup:
-    return SshBackup(reach(Host("outside", ssh=sshd.entry()), there), str(there), Job(), None)
+    copy = SshBackup(reach(Host("outside", ssh=sshd.entry()), there), str(there), Job(), None)
+    return OPEN_BACKUPS.enter_context(closing(copy))
 
 
 def sent(copy: SshBackup, *items: Item) -> Outcome:
@@ -168,6 +180,23 @@ def test_a_copy_is_verified_and_indexed_and_keeps_the_older_version(sshd: Sshd, 
     assert sent(copy, two, item(tmp_path, "game/n1/x y'z.db", b"game")) == Outcome(2, 7)
     assert {path.read_bytes() for path in (there / "model/models").iterdir()} == {b"one" * 1000, b"two"}
     assert copy.notes().noted >= {one.record.key, two.record.key}
+
+
+@pytest.mark.parametrize("has_sockets", [True, False])
+def test_commands_share_one_login_if_the_temporary_directory_allows_it(
+    sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_sockets: bool
+) -> None:
+    temporary = tmp_path / ("long name " * 20)
+    temporary.mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    if not has_sockets:
+        monkeypatch.setattr(os, "mknod", Mock(side_effect=PermissionError))
+    before = sshd.logins()
+    copy = copier(sshd, tmp_path / "there")
+    assert copy.notes() == IndexSummary()
+    assert sshd.logins() - before == (1 if has_sockets else 2)
+    copy.close()
+    assert not list(temporary.iterdir())
 
 
 def test_a_corrupt_remote_file_is_detected_and_replaced(sshd: Sshd, tmp_path: Path) -> None:
