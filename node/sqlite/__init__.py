@@ -1,6 +1,6 @@
 """Reads consistent states of SQLite databases that other programs are writing.
 
 `snapshot` copies a whole database. `source` finds the changed pages in the `wal` or the `journal`, and `pages` reads
-them without a lock. `reset_detection` tells a continued database from a new one, and `copies` queries stored copies.
-`node.capture` decides when a database is read, and stores the result.
+them without a lock. `reset_detection` tells a continued database from a new one, and `page_sample` inserts from
+a rewrite. `copies` queries stored copies. `node.capture` decides when a database is read, and stores the result.
 """

@@ -10,6 +10,7 @@ from storage.segments.format import PAGE_SIZES
 HEADER_BYTES = 100
 PAGE_SIZE = slice(16, 18)
 FORMAT_VERSIONS = slice(18, 20)  # for writing and for reading: 1 with a rollback journal, 2 with a WAL
+RESERVED_BYTES = 20  # the number of bytes at the end of each page that an extension uses
 CHANGE_COUNTER = slice(24, 28)  # counts the commits through a rollback journal
 SIZE_IN_PAGES = slice(28, 32)
 FREE_PAGES = slice(36, 40)

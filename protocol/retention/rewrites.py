@@ -21,7 +21,7 @@ CELLS = "cells"
 REPLACED = "replaced"  # a new file has replaced the database
 REWRITTEN = "rewritten"
 THINNED = "thinned"  # rows were deleted, in any number of commits
-GROWN = "grown"  # inserts at random keys could explain the overwritten pages
+GROWN = "grown"  # inserts at random keys could explain the overwritten pages, but cells may have been lost too
 FULLEST = "fullest"  # the snapshot from which deletions are being measured
 FIELDS = (REPLACED, REWRITTEN, THINNED, GROWN, FULLEST)
 SHARE_MIN = 0.25  # the share of the data that must be lost; appending overwrites only a few pages
@@ -46,6 +46,7 @@ class Change(NamedTuple):
     cells: int
     page_bytes: int
     is_new_file: bool = False
+    has_kept_cells: bool = False  # the earlier cells were found again, so the overwritten pages have lost nothing
 
 
 def losses(head: Record, change: Change, now_ms: int) -> dict[str, Rewrite]:
@@ -58,7 +59,7 @@ def losses(head: Record, change: Change, now_ms: int) -> dict[str, Rewrite]:
     elif change.cells < fullest.amount:
         found[FULLEST] = fullest
     excess_bytes = change.lost_bytes - SHARE_MIN * data_bytes(head)
-    if excess_bytes >= 0:
+    if excess_bytes >= 0 and (change.is_new_file or not change.has_kept_cells):
         explained_bytes = (change.cells - cells_before) * PAGES_PER_INSERT * change.page_bytes
         in_place = GROWN if explained_bytes > excess_bytes else REWRITTEN
         rewrite = Rewrite(min(change.lost_bytes, data_bytes(head)), now_ms, head.hlc)

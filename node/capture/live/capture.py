@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import groupby
@@ -13,6 +13,7 @@ from typing import NamedTuple
 from node.capture.live import marks
 from node.capture.live.page_table import Layer, PageTable
 from node.sqlite.header import HEADER_BYTES, cells_in
+from node.sqlite.page_sample import PageSample
 from node.sqlite.pages import BLOCK_PAGES, Pages, Source, split
 from protocol.composites import Meta
 from protocol.streams.compaction import to_rewrite
@@ -20,7 +21,7 @@ from protocol.values import Digest, Record, text_in
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from storage.errors import StoreError
-from storage.segments.format import HASH_BYTES, Description, Segment, page_hash, trailer
+from storage.segments.format import HASH_BYTES, SQLITE, Description, Segment, page_hash, trailer
 
 PART_BYTES = 64 << 20  # a part is sent while the next one is read
 PARTS_PER_FILE = 128  # a larger file has larger parts, because every snapshot looks up all of them
@@ -74,7 +75,7 @@ class _SegmentWriter:
             return
         if self._path is None:
             self._path = self._blobstore.temp_file(len(content))
-            self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             self._write_to_file(self._buffer, 0)
             self._buffer = bytearray()
         self._write_to_file(content, offset)
@@ -84,6 +85,12 @@ class _SegmentWriter:
         done = os.pwrite(self._fd, content, offset)
         while done < len(content):
             done += os.pwrite(self._fd, content[done:], offset + done)
+
+    def pages(self) -> Iterator[bytes]:
+        """Yield the content of the pages that were added so far."""
+        size = self._page_bytes
+        for offset in range(0, len(self._slots) * size, size):
+            yield os.pread(self._fd, size, offset) if self._path else bytes(self._buffer[offset : offset + size])
 
     def store(self, description: Description) -> Accepted:
         """Append the page table and the description, and put the finished segment into the blob store.
@@ -117,6 +124,7 @@ class Capture:
         self._folder = folder
         self._on_part = on_part
         self._table = PageTable(folder)
+        self._sample = PageSample()
         self._page_bytes = 0
         self._file_bytes = 0
         self._sequence = 0  # of the newest segment
@@ -180,6 +188,14 @@ class Capture:
     def note_commit(self) -> None:
         self.changed_bytes = 0
         self.knows_old_pages = True
+        self._sample.note_commit()
+
+    def has_kept_cells(self) -> bool:
+        """Whether a sample shows that a database has lost no row since the last commit. Call it before `finish`.
+
+        Only the open segment is searched, which bounds the time. A row in an earlier part counts as lost.
+        """
+        return self._open_segment is not None and self._sample.has_kept_cells(self._open_segment.pages())
 
     def skip_state_of(self, index: Record) -> None:
         """Take no snapshot while the file equals this one, even if its segments are not here."""
@@ -237,6 +253,7 @@ class Capture:
         if page_bytes != self._page_bytes:
             self.close()
             self._table = PageTable(self._folder)
+            self._sample = PageSample()
             self._open_segment = None
             self._page_bytes = page_bytes
 
@@ -271,6 +288,8 @@ class Capture:
             self._table.set_cells(row, page, cells_in(content))
             hashed = page_hash(content)
             has_changed = hashed != row.hash_of(page)
+            if self._content == SQLITE:
+                self._sample.note(page, content, has_changed)
             if has_changed:
                 self.changed_bytes += len(content)
             if has_changed or row.owner_of(page) in self._rewriting:

@@ -131,7 +131,9 @@ class ResetGuard:
         if not tracker.capture.knows_old_pages:  # a possible rewrite ranks below the measured ones
             lost_bytes = min(lost_bytes, math.ceil(rewrites.SHARE_MIN * before_bytes))
         now_ms = self._context.now_ms()
-        change = rewrites.Change(lost_bytes, cells, tracker.source.page_bytes, self._is_new_file)
+        change = rewrites.Change(
+            lost_bytes, cells, tracker.source.page_bytes, self._is_new_file, tracker.has_kept_cells
+        )
         found = rewrites.losses(head, change, now_ms)
         self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
         return meta + rewrites.meta_after(head, found, now_ms)

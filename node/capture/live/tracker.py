@@ -26,6 +26,7 @@ from node.sqlite.offline_copy import (
     copy_in_use,
     copy_quiet,
 )
+from node.sqlite.page_sample import FREE_SHARE_MAX
 from node.sqlite.pages import Outcome, PageReader
 from node.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.sqlite.revalidation import revalidate_database
@@ -43,6 +44,7 @@ from node.sqlite.source import DatabaseSource
 from node.sqlite.unlocked_copy import ATTEMPT_SECONDS, copy_unlocked
 from protocol.composites import Meta
 from protocol.replication.lineage import SMALL_BYTES_MAX
+from protocol.retention.rewrites import SHARE_MIN
 from protocol.retention.shrinking import data_bytes
 from protocol.values import MODIFIED, Record
 from storage.blobstore.access import umask_meta
@@ -102,6 +104,7 @@ class Tracker:
         self.capture = Capture(self.source.content, services.blobstore, services.folder, services.on_part)
         self._reader = PageReader(self.source, self.capture)
         self.saved_bytes = 0  # the size of the file in the last snapshot
+        self.has_kept_cells = False  # that snapshot has changed many pages, but has lost no row
         self.scan_seconds: float | None = None  # the CPU time of the last attempt, if it had a full scan
         self._check_seconds = 0.0  # the CPU time of the last check for a reset, until a scan has counted it
         self._stored_bytes = 0  # for the last snapshot, with its failed attempts
@@ -170,6 +173,8 @@ class Tracker:
             if needed_scan or self._reader.gaps != gaps_before or self.needs_scan:
                 self._note_scan(began_at, time.thread_time() - cpu_before, self.capture.written_bytes - written_before)
         self._failing_since = None
+        may_count_as_rewrite = self.capture.changed_bytes >= SHARE_MIN * (1 - FREE_SHARE_MAX) * self.saved_bytes
+        self.has_kept_cells = may_count_as_rewrite and self.capture.has_kept_cells()
         self.saved_bytes = size
         self._stored_bytes = self.capture.written_bytes - self._all_stored_bytes
         self._all_stored_bytes = self.capture.written_bytes

@@ -18,7 +18,6 @@ from protocol.values import Record
 from protocol.wire.fields import as_meta
 from tests.support.components.live_files import MemoryStore, tracker_of
 from tests.support.core.cores import NOW
-from tests.support.known_faults import known_fault
 
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
 DAY_MS = 24 * HOUR_MS
@@ -142,13 +141,46 @@ def test_repeated_replacements_are_warnings_and_do_not_flood_the_log(history):
     assert ["not logged" in report.message for report in reports] == [False, False, False, True]
 
 
+SCHEMAS = {
+    "in order": CREATE,
+    "with a counter": CREATE.replace("KEY", "KEY AUTOINCREMENT"),
+    "with an index": f"{CREATE}; CREATE INDEX by_moves ON games(moves)",
+    "at random keys": "CREATE TABLE games(id PRIMARY KEY DEFAULT (randomblob(16)), moves) WITHOUT ROWID",
+}
+
+
 @pytest.mark.costly
-def test_growth_with_an_index_of_random_keys_is_no_rewrite(history):
-    history.run(f"{CREATE}; CREATE INDEX by_moves ON games(moves); {fill(1000)}")
-    history.run(fill(300))
+@pytest.mark.parametrize("row_bytes", [100, 5_000])
+@pytest.mark.parametrize("schema", SCHEMAS.values(), ids=SCHEMAS)
+def test_plain_inserts_are_no_rewrite(history, schema, row_bytes):
+    history.run(schema)
+    for rows in (1, 1, 1, 30, 5, 1000, 300, 300):
+        history.run(fill(rows).replace("(100)", f"({row_bytes})"))
     history.run(fill(1), 2 * DAY_MS)
-    with known_fault("Needless rewrite history"):
-        assert not history.snapshots[1:]
+    assert not history.snapshots[1:]
+    history.follower._context.report.assert_not_called()
+
+
+LOSSES = {
+    "all rows updated": f"UPDATE games SET moves = randomblob(length(moves)); {fill(3000)}",
+    "some rows updated": f"UPDATE games SET moves = zeroblob(length(moves)) WHERE id % 3 = 0; {fill(3000)}",
+    "the ends of rows updated": "UPDATE games SET moves = CAST(substr(moves, 1, length(moves) - 1) || x'00' AS BLOB); "
+    + fill(3000),
+    "deleted and refilled": f"DELETE FROM games WHERE id < 500; {fill(3000)}",
+    "filled and deleted": f"{fill(3000)}; DELETE FROM games WHERE id < 500",
+    "dropped": "CREATE TABLE new AS SELECT zeroblob(9) FROM games, (VALUES (1), (2), (3)); DROP TABLE games",
+}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("row_bytes", [100, 5_000])
+@pytest.mark.parametrize("loss", LOSSES.values(), ids=LOSSES)
+def test_inserts_do_not_hide_a_loss(history, loss, row_bytes):
+    before = history.run(f"{CREATE}; {fill(1000).replace('(100)', f'({row_bytes})')}")
+    history.run(f"PRAGMA secure_delete=0; {loss}")
+    history.run("PRAGMA user_version=1", 2 * DAY_MS)
+    assert before in history.snapshots
+    assert f"--version {before.digest.hex()[:12]}" in str(history.follower._context.report.call_args_list)
 
 
 def test_full_lists_fit_into_a_record_beside_any_number_of_parts(history):
