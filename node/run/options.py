@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.base.ipc.address import default_folder
+from node.external.objectstore.locations import directory_in
 from node.run.hosts.launcher import Launch
 from node.run.writer import directories
 
@@ -98,6 +99,12 @@ class Options:
     def folders(self) -> tuple[Path, ...]:
         """All directories that the run stores, the main one first."""
         return (self.folder, *self.other_folders)
+
+    @property
+    def own_paths(self) -> list[Path]:
+        """The real paths that spore itself writes while the command runs."""
+        paths = (self.data, self.events, directory_in(self.to))
+        return [Path(os.path.realpath(each)) for each in paths if each is not None]
 
     @property
     def unprotected(self) -> list[Path]:

@@ -1,4 +1,4 @@
-"""Warns if the run's directories do not receive the command's checkpoints."""
+"""Warns if the run's directories do not receive the command's checkpoints, and names its files outside them."""
 
 from __future__ import annotations
 
@@ -6,39 +6,44 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from node.base.render.text import in_bytes
 from node.run.checkpoint.inventory import NAMES_CHECKPOINTS, Scan
+from node.run.command.outside import OutsideWrites
 from node.run.events import Events
 from node.saves.names import may_be_save
 from protocol import shell
-from protocol.retention.regressions import is_input
 from protocol.steps import step_of
 from storage.portable.walk import ignore_error, walk
 
-EMPTY_SECONDS = 60.0  # between searches for saves elsewhere, while the run's directories are empty
 SLOW_START_NS = 1_800 * 10**9  # for downloads and compilation; after that, empty directories are worth a remark
-ELSEWHERE_NAMES_MAX = 2_000  # that one such search examines, nearest to the working directory first
+SEARCH_SECONDS = 5.0  # for files outside the run's directories; the working directory may be a slow mount
+STOPPED_SEARCH_SECONDS = 1.0  # a preemption notice leaves only a few seconds to record the run's end
+NAMED_MAX = 5  # of those files, so that the message stays short
 NAMES_MAX = 200  # that are examined behind one symlink, which may lead to a large data set
-
-_TRAINING_STATE = re.compile(r"(?:checkpoint|ckpt|step|epoch|iter)[-_=]?[0-9]|\b(?:checkpoint|ckpt|last|latest)\.")
 
 
 class Coverage:
     """Follows the scans of one attempt. Hosts other than the first need not save anything."""
 
     def __init__(
-        self, folders: Sequence[Path], is_first_host: bool, say: Callable[[str], None], events: Events
+        self,
+        folders: Sequence[Path],
+        is_first_host: bool,
+        say: Callable[[str], None],
+        events: Events,
+        own_paths: Sequence[Path] = (),
     ) -> None:
+        """`own_paths` are those that spore itself writes during the attempt."""
         self._folders = folders
         self._say = say
         self._events = events
         self._is_first_host = is_first_host
         self._started_ns = time.time_ns()
-        self._search_at = time.monotonic() + EMPTY_SECONDS
-        self._may_warn_if_empty = is_first_host
+        self._outside = OutsideWrites()
+        self._without = (*folders, *own_paths)
         self._has_noted_slow_start = False
         self._has_files = False  # in the last scan
         self.has_had_files = False  # at any time in this attempt
@@ -66,43 +71,37 @@ class Coverage:
         return f"{names} has" if len(self._folders) == 1 else f"{names} have"
 
     def check(self, scan: Scan) -> None:
-        """Warn of saves behind a symlink. While the directories are empty, also look for saves elsewhere.
-
-        In both cases the command probably saves where spore stores nothing, and a preemption would lose all its
-        progress.
-        """
+        """Warn of saves behind a symlink, which a preemption would lose. Remark once on a long time without files."""
         for link in scan.links:
             self._check_link(link)
         self._has_files = scan.has_files
         self.has_had_files |= scan.has_files
-        # `_unprotected` has the saves behind symlinks. Their warning already explains why the directories are empty.
-        if self._unprotected:
-            self._may_warn_if_empty = False
-        if time.monotonic() >= self._search_at:
-            self._search_at = time.monotonic() + EMPTY_SECONDS
-            self.check_empty(has_ended_by_itself=False)
-
-    def check_empty(self, has_ended_by_itself: bool) -> None:
-        """Warn once of empty directories if the command has ended or saved elsewhere. A slow start is no mistake."""
-        if self.has_had_files or not self._may_warn_if_empty:
-            return
-        if has_ended_by_itself or self._has_saved_elsewhere():
-            self._may_warn_if_empty = False
-            self._say(f"warning: {self._subject} no files to protect; check that --dir is where the command saves")
-            self._events.write("warning", kind="empty", path=str(self._folders[0]))
-        elif time.time_ns() > self._started_ns + SLOW_START_NS and not self._has_noted_slow_start:
+        is_slow = time.time_ns() > self._started_ns + SLOW_START_NS
+        if is_slow and self._is_empty and not self._has_noted_slow_start:
             self._has_noted_slow_start = True
             self._say(f"{self._subject} no files yet; spore stores only what the command writes there")
+            self._name_outside_files(SEARCH_SECONDS)
 
-    def _has_saved_elsewhere(self) -> bool:
-        """Whether the working directory has a new checkpoint. A downloaded model or a cache is none."""
-        for path, entry in islice(walk(Path(), ignore_error), ELSEWHERE_NAMES_MAX):
-            is_save = may_be_save(path) and _TRAINING_STATE.search(path) is not None
-            is_download = any(name.startswith(".") or is_input(name) for name in path.split("/"))
-            with suppress(OSError):
-                if is_save and not is_download and entry.stat().st_mtime_ns >= self._started_ns:
-                    return True
-        return False
+    def finish(self, was_stopped: bool) -> None:
+        """Name the files that the run does not store, and warn if the command has ended without writing any other."""
+        self._name_outside_files(STOPPED_SEARCH_SECONDS if was_stopped else SEARCH_SECONDS)
+        if self._is_empty and not was_stopped:
+            self._say(f"warning: {self._subject} no files to protect; check that --dir is where the command saves")
+            self._events.write("warning", kind="empty", path=str(self._folders[0]))
+
+    @property
+    def _is_empty(self) -> bool:
+        """Whether the directories should have had files, and no warning of a symlink explains why they had none."""
+        return self._is_first_host and not self.has_had_files and not self._unprotected
+
+    def _name_outside_files(self, seconds: float) -> None:
+        """Name the largest files that have changed in the working directory."""
+        sizes = self._outside.files(self._without, seconds)
+        named = [f"{os.path.relpath(path)} ({in_bytes(size)})" for path, size in islice(sizes.items(), NAMED_MAX)]
+        if len(sizes) > NAMED_MAX:
+            named.append(f"and {len(sizes) - NAMED_MAX:,} more")
+        if named:
+            self._say(f"changed outside --dir, and not stored with this run: {', '.join(named)}")
 
     def _check_link(self, link: Path) -> None:
         """Warn once if a symlink leads to saves outside the run's directories. A snapshot stores only the link.

@@ -53,7 +53,7 @@ class Observer:
         self._changed_at: Callable[[], float]
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._scan_until_ended, name="observer", daemon=True)
-        self.coverage = Coverage(options.folders, is_first_host, say, events)
+        self.coverage = Coverage(options.folders, is_first_host, say, events, options.own_paths)
         self.report = ResumptionReport(options.name, say)
         self.files = CommandFiles()
         self.restored: Checkpoint | None = None
@@ -166,7 +166,7 @@ class Observer:
         if self._inventory.needs_two_scans:
             self._try_scan()
         self._try_scan(is_last=True)
-        self.coverage.check_empty(has_ended_by_itself=not was_stopped)
+        self.coverage.finish(was_stopped)
 
     def close(self) -> None:
         """Let the thread end, and delete the temporary files that were made for the command."""

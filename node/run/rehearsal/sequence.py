@@ -16,6 +16,7 @@ from node.base.ipc import runs
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import plain
 from node.commands.workflows.errors import row_code, usage_errors
+from node.run.command.outside import OutsideWrites
 from node.run.command.supervisor import KILL_SHARE
 from node.run.events import Events
 from node.run.messages import say
@@ -27,7 +28,6 @@ from node.run.rehearsal.fit import fit_in_cluster
 from node.run.rehearsal.folders import Folders
 from node.run.rehearsal.guard import Guard, Interrupted, kill_descendants
 from node.run.rehearsal.nodes import HOLDER, MACHINES, NOTICE_SECONDS, Nodes
-from node.run.rehearsal.outside import OutsideWrites
 from protocol.errors import Code
 
 INTERVAL_SECONDS = 60.0  # to wait for one more save, only to measure how often the command saves

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import os
 import stat
+import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 from node.base.files.exclusions import ENVIRONMENT_MARKS, NODE_MARKS, OWN_FOLDERS
+from protocol.names import OWN_FOLDER
 
 ENTRIES_MAX = 200_000  # that the search visits, nearest first; a project may contain a dataset
 FILES_MAX = 10_000  # that are remembered
@@ -25,7 +28,7 @@ CLOCK_SECONDS = 0.01  # a file's time comes from a clock that is up to one tick 
 class OutsideWrites:
     """Collects the writes from now on. `command` may name directories that are worth searching."""
 
-    def __init__(self, command: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str] = ()) -> None:
         self._command = command
         self._since = time.time() - CLOCK_SECONDS
         self._inherited = set(_open_for_writing(os.getpid()))  # such as a file that receives the output
@@ -37,23 +40,27 @@ class OutsideWrites:
             if len(self._opened) < FILES_MAX:
                 self._opened.update(_open_for_writing(pid))
 
-    def files(self, without: Sequence[Path]) -> dict[str, int]:
-        """Return the size of each file by its path, the largest first. Files below `without` are left out.
+    def files(self, without: Sequence[Path], seconds: float | None = None) -> dict[str, int]:
+        """Return the size of each changed file by its path, the largest first. Files below `without` are left out.
 
-        These are the files that the command has changed and that a new machine would lack, so the report names them. A
-        rehearsal on one machine cannot show their loss.
+        After `seconds`, it returns those that it has found so far, even if a mount hangs.
         """
-        skipped = (*without, *VIRTUAL)
-        candidates = {*self._opened, *self._search(skipped)} - self._inherited
-        sizes = {}
-        for path in candidates:
-            with suppress(OSError):
-                if self._has_changed(status := path.lstat()) and not _is_skipped(path, skipped):
-                    sizes[str(path)] = status.st_size
-        return dict(sorted(sizes.items(), key=lambda item: (-item[1], item[0]))[:FILES_MAX])
+        sizes: dict[str, int] = {}
+        search = threading.Thread(target=self._measure, args=((*without, *VIRTUAL), sizes), daemon=True)
+        search.start()
+        search.join(seconds)
+        return dict(sorted(sizes.copy().items(), key=lambda item: (-item[1], item[0]))[:FILES_MAX])
+
+    def _measure(self, skipped: Sequence[Path], sizes: dict[str, int]) -> None:
+        with suppress(OSError):  # the command may have deleted the working directory
+            for path in chain(self._opened, self._search(skipped)):
+                with suppress(OSError):
+                    is_new = self._has_changed(status := path.lstat()) and path not in self._inherited
+                    if is_new and not _is_skipped(path, skipped):
+                        sizes[str(path)] = status.st_size
 
     def _has_changed(self, status: os.stat_result) -> bool:
-        """Whether this is a regular file that was modified during the rehearsal. A future time does not count."""
+        """Whether this is a regular file that was modified since the start. A future time does not count."""
         return stat.S_ISREG(status.st_mode) and self._since <= status.st_mtime <= time.time()
 
     def _search(self, skipped: Sequence[Path]) -> Iterator[Path]:
@@ -88,8 +95,8 @@ def _is_skipped(path: Path, skipped: Sequence[Path]) -> bool:
 
 
 def _is_installation(folder: Path) -> bool:
-    """Whether a directory is a virtual environment or a node's data directory."""
-    is_node = all((folder / mark).exists() for mark in NODE_MARKS)
+    """Whether a directory is a virtual environment, or a node's data directory or root."""
+    is_node = all((folder / mark).exists() for mark in NODE_MARKS) or (folder / OWN_FOLDER / "store").exists()
     return is_node or any((folder / mark).exists() for mark in ENVIRONMENT_MARKS)
 
 
