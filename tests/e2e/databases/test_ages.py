@@ -101,7 +101,7 @@ def test_only_old_databases_expire_in_a_half_upgraded_fleet(tmp_path, older):
 
 
 @pytest.mark.slow
-def test_expired_databases_stay_expired_and_are_not_safe():
+def test_expired_databases_stay_expired_and_are_safe_until_they_change():
     kinds = {name: {**kind, "expire_after": 60} for name, kind in KINDS["kinds"].items()}
     databases = {"games/snapshot.db", "out/plain.db"}
     with running(sections={"kinds": kinds}) as fleet:
@@ -110,10 +110,15 @@ def test_expired_databases_stay_expired_and_are_not_safe():
                 play(fleet.nodes["c"].root / path).close()
         wait_for(fleet, {"snapshot.db", "plain.db"})
         wait_for(fleet, set(), 60 + GENEROUS_SECONDS)
-        assert unprotected(fleet) == databases
+        assert not unprotected(fleet)
         with down(fleet, "c"):
             pass
-        assert unprotected(fleet) == databases
+        assert not unprotected(fleet)
+        assert not listed(fleet, "c")
+        for path in databases:
+            play(fleet.nodes["c"].root / path).close()
+        assert not unprotected(fleet)
+        assert listed(fleet, "c") == {"snapshot.db", "plain.db"}
 
 
 @pytest.mark.slow
