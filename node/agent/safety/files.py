@@ -15,6 +15,7 @@ from functools import partial
 from stat import S_ISREG
 from typing import TYPE_CHECKING
 
+from node.agent.safety.checkouts import unpushed_work
 from node.agent.safety.repair import DIFFERS, verify_watch
 from node.agent.safety.unknown_content import unadopted
 from node.agent.verifier import root
@@ -81,6 +82,7 @@ class FileCheck:
         self.directories: list[str] = []  # the directories that the check covers
         self.compared: list[str] = []  # those of them that are compared with snapshots
         self._databases: dict[str, Record | None] = {}  # by path: a live record with the content
+        self._checkouts: dict[str, list[str]] = {}  # by place outside the root
         self._failed: dict[str, Reason] = {}  # files whose ingestion failed during this check
         self._watched: list[Group] = []  # what cannot be read in watched directories
 
@@ -163,6 +165,7 @@ class FileCheck:
             raise
         self.outside += places.groups
         self.stored = places.stored
+        self._checkouts = places.checkouts
         self.inputs = places.inputs
         self.compared += places.compared
         self.directories += dict.fromkeys([*places.compared, *places.mirrors])
@@ -247,6 +250,7 @@ class FileCheck:
         if everywhere and EVERYTHING not in self._ignore:
             try:
                 found += await in_thread(partial(watcher.unprotected.among_exempt, self._ignore, until))
+                found += await in_thread(partial(unpushed_work, self._checkouts, until))
             except TimeoutError:
                 is_fresh = False
         if everywhere:

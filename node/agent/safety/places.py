@@ -22,7 +22,7 @@ from node.agent.safety.earlier_runs import earlier_mirrors
 from node.agent.safety.nodes import outermost
 from node.agent.safety.shares import not_in_shares
 from node.agent.verifier.directory import Comparison
-from node.base.files.exclusions import Scope, included_entries
+from node.base.files.exclusions import Scope, has_rule, included_entries
 from node.capture.context.context import DISK_ERRORS
 from node.capture.root.unprotected import Group
 from node.capture.watch.input_files import STATE, InputFiles
@@ -95,6 +95,7 @@ class Places:
         self.stored: list[StoredDirectory] = []  # the snapshots whose copies must be confirmed
         self.inputs: list[Digest] = []  # likewise the artifacts
         self.groups: list[Group] = []
+        self.checkouts: dict[str, list[str]] = {top: [] for top in (*self._watched, *self._unwatched)}  # by place
 
     def _note_snapshot(self, registration: Registration) -> None:
         """Choose the snapshot that a directory wrote last, else the one restored into it, else the current one."""
@@ -150,6 +151,7 @@ class Places:
             full = os.path.normpath(os.path.join(top, folder))
             if full in self._own or full in but:
                 continue
+            scope = outer
             try:
                 for path, entry, scope in included_entries(top, folder, outer, lambda path, entry: True):
                     file = os.path.join(top, path)
@@ -165,6 +167,9 @@ class Places:
                     yield full
             except OSError:
                 yield full
+            has_git = top in self.checkouts and os.path.lexists(f"{full}/.git")
+            if has_git and not has_rule(scope, os.path.join(folder, ".git"), is_folder=True):
+                self.checkouts[top].append(full)
 
     def _account_for_inputs(self) -> None:
         """Account for the unchanged files of each artifact that a run got as an input, if the cluster still has it."""

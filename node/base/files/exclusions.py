@@ -93,6 +93,11 @@ def exclusion(scope: Scope, path: str, is_folder: bool, folder_fd: int) -> Exclu
     return "ignored" if is_environment else ""
 
 
+def has_rule(scope: Scope, path: str, is_folder: bool) -> bool:
+    """Whether a line of an ignore file includes or excludes an entry, so that no default applies to it."""
+    return any(patterns.ignores(path[prefix_length:], is_folder) is not None for prefix_length, patterns in scope)
+
+
 def is_regenerated(root: str, path: str, is_folder: bool) -> bool:
     """Whether a tool recreates an entry below a node's root. The root's own `bin` and `lib` may be the user's."""
     if _REGENERATED_IN_ROOT.ignores(path, is_folder):

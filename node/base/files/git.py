@@ -19,7 +19,6 @@ from storage.mounts import RCLONE, network_file_system
 
 GIT_SECONDS_MAX = 60
 TEXT_BYTES_MAX = 16 << 20  # larger files are not read into memory to convert their line ends
-LFS_POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{}\nsize {}\n"  # git-lfs, docs/spec.md
 
 # Shallow and single-branch clones have fetched commits that no remote branch reaches: gitrepository-layout(5).
 _FETCHED = {  # a commit and its source
@@ -126,7 +125,10 @@ def _ids(listing: str, column: int) -> dict[str, str]:
 
 
 def has_content(path: str, blob_id: str) -> bool:
-    """Whether a file or symlink is a checkout of this blob: verbatim, by Git LFS, or with CRLF. Raises OSError."""
+    """Whether a file or symlink is a checkout of this blob: verbatim, or with CRLF. Raises OSError.
+
+    A pointer of Git LFS does not count, because it can be pushed without the content.
+    """
     algorithm = "sha1" if len(blob_id) == 40 else "sha256"
 
     def is_blob(content: bytes) -> bool:
@@ -136,9 +138,6 @@ def has_content(path: str, blob_id: str) -> bool:
         return is_blob(os.fsencode(os.readlink(path)))
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
-        if is_blob(LFS_POINTER.format(hashlib.file_digest(file, "sha256").hexdigest(), size).encode()):
-            return True
-        file.seek(0)
         if hashlib.file_digest(file, lambda: hashlib.new(algorithm, b"blob %d\0" % size)).hexdigest() == blob_id:
             return True
         file.seek(0)

@@ -19,7 +19,9 @@ from protocol.errors import Code, Reason
 from protocol.verdict import ignores_directory, ignores_file
 from storage.blobstore.mappings import COARSE_TICK_NS
 
-UNCOMMITTED = Reason(Code.NO_MATCHING_KIND, "has uncommitted changes; commit and push them")
+UNCOMMITTED = Reason(
+    Code.NO_MATCHING_KIND, "has uncommitted changes; commit and push them (content in Git LFS counts as uncommitted)"
+)
 REFS_NAMED_MAX = 5  # keeps the message on one line
 
 
@@ -113,16 +115,17 @@ class Exemptions:
             elif checkout.refresh():
                 self.changed_ns = time.time_ns()
         for outer in Path(self._root).parents:
-            self._discover(str(outer))
+            self.discover(str(outer))
 
     def enter(self, folder: str) -> bool:
         """Prepare for listing a directory, and return whether all of it is exempt."""
         if self.covers(folder, is_folder=True):
             return True
-        self._discover(str(Path(self._root, folder)))
+        self.discover(str(Path(self._root, folder)))
         return False
 
-    def _discover(self, top: str) -> None:
+    def discover(self, top: str) -> None:
+        """Note the checkout in a directory, if it has one. The path is absolute."""
         if top not in self._checkouts and _is_checkout(top):
             checkout = Checkout(self._root, top)
             checkout.refresh()

@@ -79,6 +79,11 @@ class Group:
     sizes: dict[str, int] = field(default_factory=dict)  # by path; it may lack some or all of the files
 
 
+def repository_group(path: str, why: Reason) -> Group:
+    """Return the group that reports a `.git`."""
+    return Group(path, "no kind", why, f"{path}/", 1, ignore=f"{glob.escape(path)}/*")
+
+
 def without_ignored(groups: Iterable[Group], patterns: Sequence[str]) -> list[Group]:
     """Remove the files that an ignore pattern matches. A group stays whole unless all of its paths are known."""
     remaining = []
@@ -232,7 +237,7 @@ class Unprotected:
     def _git_groups(self, found: Iterable[tuple[str, Reason]]) -> Iterator[Group]:
         for path, why in found:
             if os.path.basename(path) == ".git":
-                yield Group(path, "no kind", why, f"{path}/", 1, ignore=f"{glob.escape(path)}/*")
+                yield repository_group(path, why)
                 continue
             group = Group(os.path.dirname(path), "no kind", why, path, 1)
             with suppress(OSError):

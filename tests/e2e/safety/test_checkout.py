@@ -45,3 +45,34 @@ def test_safe_names_only_unsaved_work_and_hidden_files():
         fleet.spore("a", *shlex.split(remedy)[1:])
         fleet.until(lambda: not remedies(), "the file is ignored", GENEROUS_SECONDS)
         assert not unprotected()
+
+
+@pytest.mark.ci
+def test_safe_names_unpushed_work_in_every_place(tmp_path):
+    project = tmp_path / "project"
+    nested = tmp_path / "former/deep/code"
+    outer = tmp_path / "other/outer"
+    for top in (project, nested, outer):
+        top.mkdir(parents=True)
+        check_out(top)
+    with running({"a": {}, "b": {}}, min_copies=1) as fleet:
+
+        def unprotected(*ignore):
+            answer = fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS, ignore=ignore)
+            paths = [group["example"] for group in answer["unprotected"]]
+            assert answer["safe"] == (not paths), answer
+            return sorted(paths)
+
+        for top in (project, tmp_path / "former", outer / "src"):
+            fleet.ask("a", "watch", path=str(top), name=top.name)
+        run_in(project, "echo edit > play.py")
+        assert not unprotected()  # the snapshot has the edit
+        fleet.ask("a", "unwatch", name="former")
+        run_in(project, "git stash -q")
+        run_in(nested, "git commit -qm more --allow-empty")
+        run_in(outer, "git commit -qm more --allow-empty")
+        assert unprotected() == [f"{top}/.git/" for top in (nested, outer, project)]
+        assert not unprotected("*/.git/*")
+        run_in(project, "echo .git > .sporeignore")
+        run_in(outer, "git push -q")
+        assert unprotected() == [f"{nested}/.git/"]
