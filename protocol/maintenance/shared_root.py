@@ -12,11 +12,12 @@ private files are indexed only while it is down (takeover.py).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random
 
 from protocol.context import Context
-from protocol.effects import ClaimFiles, Index, LookForMark, Mark
+from protocol.effects import CheckHeld, ClaimFiles, Index, LookForMark, Mark
 from protocol.errors import Code, Reason
 from protocol.events import Indexed, MarkSeen
 from protocol.gossip.members import Membership
@@ -24,7 +25,7 @@ from protocol.maintenance.takeover import Takeover
 from protocol.messages import RootPeerHello
 from protocol.names import OWN_FOLDER
 from protocol.transfers.publication import Publications
-from protocol.values import Batch, Holding, NodeId, Rows, State
+from protocol.values import Batch, Digest, Holding, NodeId, Rows, State
 
 CHECK_MS = 5_000  # between checks for a marker file
 CACHED_MS_MAX = 90_000  # an NFS client caches a directory's attributes and listing for 60 s (acdirmax)
@@ -146,6 +147,7 @@ class SharedRootPeers:
         """Index the files that shared-root peers hold in our store. A record may arrive after its holdings."""
         theirs = list(filter(self._is_root_peers, rows.holdings))
         self.takeover.on_holdings(theirs)
+        self._check_own_files(holding.digest for holding in theirs if not holding.present)
         if self.ctx.host.nfs_group or self.root_peers:
             for record in rows.records:
                 theirs += filter(self._is_root_peers, self.ctx.catalog.holdings(record.digest))
@@ -155,6 +157,12 @@ class SharedRootPeers:
             for record in self.ctx.catalog.sharers(digest):
                 for path in self.policy.paths(record) if record.state is State.LIVE else ():
                     self.ctx.emit(Index(record, path))
+
+    def _check_own_files(self, retracted: Iterable[Digest]) -> None:
+        """Check the copies that we announce and a root peer has lost. No event reports a deletion on its host."""
+        digests = tuple(filter(self.ctx.states, dict.fromkeys(retracted)))
+        if digests:
+            self.ctx.emit(CheckHeld(self.ctx.node, digests, digests))
 
     def _is_root_peers(self, holding: Holding) -> bool:
         return holding.store == self.ctx.store and holding.node != self.ctx.node

@@ -169,6 +169,14 @@ def test_a_peers_file_is_indexed_although_its_holding_arrives_before_its_record(
     assert f.Index(version, "x") in alpha.told("beta", version)
 
 
+def test_our_copy_is_checked_when_a_root_peer_retracts_the_same_content() -> None:
+    """Until we retract it too, the store counts as a holder, and nobody fetches the file again."""
+    alpha = ready(*GROUP).has(record("npz/x", 5, "gamma"), holding("alpha", 5), places=[place("x", 5)])
+    retractions = [holding("beta", number, store=OURS, present=False) for number in (5, 6)]
+    (check,) = only(alpha.told("beta", *retractions), f.CheckHeld)
+    assert check.stays == (digest(5),)
+
+
 def test_a_peers_original_that_blocks_a_newer_version_is_indexed() -> None:
     original = record("net/x", 5, meta=(IN_ROOT_MARK,))
     beside = replace(place("peers/net/x", 6), published=True)
