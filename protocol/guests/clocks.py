@@ -5,29 +5,25 @@ A hybrid clock never goes back, so a guest's timestamps stay ahead after its wal
 
 from __future__ import annotations
 
-from protocol.scope import Access
+from protocol.values import NodeId
 
 MINUTE_MS = 60_000
-SHARED_LEAD_MS_MAX = 3_600_000  # a timestamp further ahead would rank above the later versions of every other writer
-# Nobody else writes a player's names. An agent whose clock is further ahead finds its certificate expired at its start.
-PLAYER_LEAD_MS_MAX = 7 * 86_400_000
+# A timestamp further ahead would rank above the later versions of every other writer. That holds for a player too: a
+# member that deletes its file writes a timestamp above it, and the member's clock starts there after a restart.
+LEAD_MS_MAX = 3_600_000
 
 
-def lead_ms_max(access: Access) -> int:
-    return PLAYER_LEAD_MS_MAX if access.is_player else SHARED_LEAD_MS_MAX
-
-
-def join_refusal(access: Access, lead_ms: int) -> str:
+def join_refusal(node: NodeId, lead_ms: int) -> str:
     """Return why a machine whose wall clock is this far ahead of the issuer's may not join, or ""."""
-    if lead_ms <= lead_ms_max(access):
+    if lead_ms <= LEAD_MS_MAX:
         return ""
-    lead = f"the clock of {access.node} is {lead_ms // MINUTE_MS} min ahead of the issuer's"
+    lead = f"the clock of {node} is {lead_ms // MINUTE_MS} min ahead of the issuer's"
     return f"{lead}: correct it before an agent starts there, and join again"
 
 
-def session_refusal(access: Access, lead_ms: int) -> str:
+def session_refusal(lead_ms: int) -> str:
     """Return why a guest whose timestamps are this far ahead gets no session, or "". It fits a close frame."""
-    excess_ms = lead_ms - lead_ms_max(access)
+    excess_ms = lead_ms - LEAD_MS_MAX
     if excess_ms <= 0:
         return ""
     lead = f"its clock is or was {lead_ms // MINUTE_MS} min ahead"

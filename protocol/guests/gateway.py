@@ -201,8 +201,7 @@ class Gateway:
             return "guests do not serve each other"
         if self.is_member(event.peer):
             return f"the name {event.peer} belongs to a member: join again under another name"
-        access = Access(event.peer, event.scope, self.ctx.fleet)
-        return clocks.session_refusal(access, self._lead_ms(event.hello.member.seq))
+        return clocks.session_refusal(self._lead_ms(event.hello.member.seq))
 
     def _lead_ms(self, stamp: Hlc) -> int:
         return stamp_ms(stamp) - self.ctx.now_ms - self._wall_lead_ms
@@ -233,7 +232,7 @@ class Gateway:
     def _row(self, guest: Guest, stated: Member) -> Member:
         """Return a guest's row with everything replaced that placement, counting or dialling would act on."""
         seq = stated.seq
-        if self._lead_ms(seq) > clocks.SHARED_LEAD_MS_MAX:  # the row's age shows whether the guest is alive
+        if self._lead_ms(seq) > clocks.LEAD_MS_MAX:  # the row's age shows whether the guest is alive
             known = self.members.guests.get(guest.node)
             seq = max(self.ctx.now_ms << COUNTER_BITS, known.seq + 1 if known else 0)
         return replace(
@@ -293,7 +292,7 @@ class Gateway:
             return f"{access.node} is a guest and may not remove versions of {called(record.name)}"
         if kind is not None and text_in(record.meta, SEEN) and not is_shared(self.ctx, record.name):
             return f"{access.node} is a guest and may not replace other writers' versions of {called(record.name)}"
-        if self._lead_ms(record.hlc) > clocks.lead_ms_max(access):
+        if self._lead_ms(record.hlc) > clocks.LEAD_MS_MAX:
             current = self.ctx.current(record.name)
             if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:
                 return f"the timestamp of {called(record.name)} is in the future: set the clock of {access.node}"

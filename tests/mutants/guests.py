@@ -93,8 +93,8 @@ GUEST_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "accepts timestamps that outrank other writers for days",
         "protocol/guests/clocks.py",
-        "PLAYER_LEAD_MS_MAX if access.is_player else SHARED_LEAD_MS_MAX",
-        "PLAYER_LEAD_MS_MAX",
+        "LEAD_MS_MAX = 3_600_000",
+        "LEAD_MS_MAX = 7 * 86_400_000",
         "tests/protocol/guests/test_guest_clocks.py",
     ),
     Mutant(

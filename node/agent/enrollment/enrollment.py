@@ -22,7 +22,6 @@ from protocol.gossip.capabilities import declared
 from protocol.gossip.documents import CONFIGS
 from protocol.gossip.removed_nodes import removed_name
 from protocol.guests import clocks
-from protocol.scope import Access, parse_scope
 
 if TYPE_CHECKING:
     from node.base.host.cloud_detection import Machine
@@ -94,10 +93,8 @@ class Enrollment:
         earlier = former.rights.scope.token_id if former and former.rights.scope else request.token_id
         if grant.scope and (refusal := context.core.guests.refusal(claimed, request.token_id, earlier)):
             raise JoinRejectedError("guest", refusal)
-        if grant.scope:
-            access = Access(request.node, parse_scope(grant.scope), context.fleet)
-            if why := clocks.join_refusal(access, request.clock_ms - int(time.time() * 1000)):
-                raise JoinRejectedError("clock", why)
+        if grant.scope and (why := clocks.join_refusal(request.node, request.clock_ms - int(time.time() * 1000))):
+            raise JoinRejectedError("clock", why)
         if request.features and not grant.scope:  # or guests would be refused until the new member's agent has started
             context.post(declared(request.node, request.features))
         if grant.ephemeral or request.node in context.fleet.hosts:

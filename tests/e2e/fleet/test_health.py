@@ -251,7 +251,7 @@ def play_with_fast_clock(fleet: OperatedFleet) -> None:
     database = fleet.nodes[RENTAL].root / path
     replica = fleet.nodes[TRAINER].root / replica_path(RENTAL, path)
     self_play.create(database, 1)
-    for ahead_seconds in (7_200, 0):
+    for ahead_seconds in (3_000, 0):
         rental_faults.restart_with_clock(fleet, ahead_seconds)
         fleet.play(RENTAL)
         with self_play.Workers(database, 1, 0.2) as workers:
