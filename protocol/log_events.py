@@ -89,7 +89,7 @@ LogEvent = Literal[
     "deleted",  # An artifact was deleted.
     "expired",  # An artifact was deleted because of its age.
     "made_room",  # A full cluster deleted an old checkpoint.
-    # A guest tried to write outside its scope or above its quota. Logged at most once a minute for each guest.
+    # A guest was refused a session, or a write outside its scope or quota. Repeated at most once a minute per guest.
     "guest_refused",
     "administration_refused",  # A revocation or removal by an ephemeral node was ignored.
     "delete_refused",  # A deletion by an ephemeral node, or of everything in the root, was ignored.
