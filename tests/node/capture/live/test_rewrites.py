@@ -183,6 +183,13 @@ def test_inserts_do_not_hide_a_loss(history, loss, row_bytes):
     assert f"--version {before.digest.hex()[:12]}" in str(history.follower._context.report.call_args_list)
 
 
+def test_an_update_of_a_few_bytes_is_a_rewrite_if_the_database_has_no_more(history):
+    before = history.run(f"{CREATE}; INSERT INTO games(moves) VALUES ('e4')")
+    history.run("UPDATE games SET moves = 'd4'")
+    history.run(fill(1), 2 * DAY_MS)
+    assert before in history.snapshots
+
+
 def test_full_lists_fit_into_a_record_beside_any_number_of_parts(history):
     head = history.run(CREATE)
     found = dict.fromkeys(rewrites.FIELDS, rewrites.Rewrite(1 << 35, NOW, head.hlc))
