@@ -20,7 +20,8 @@ from protocol.names import OWN_FOLDER
 
 ENTRIES_MAX = 200_000  # that the search visits, nearest first; a project may contain a dataset
 FILES_MAX = 10_000  # that are remembered
-REGENERATED = frozenset({".git", "__pycache__", ".cache", ".triton", ".nv", "node_modules", *OWN_FOLDERS})
+CACHES = ("__pycache__", ".cache", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".triton", ".nv")
+REGENERATED = frozenset({".git", "node_modules", *CACHES, *OWN_FOLDERS})
 VIRTUAL = (Path("/proc"), Path("/sys"), Path("/dev"))
 CLOCK_SECONDS = 0.01  # a file's time comes from a clock that is up to one tick behind
 
