@@ -119,6 +119,7 @@ def test_a_read_during_a_long_scan_of_the_agent_is_not_denied(tmp_path: Path, mo
 
 
 def test_an_error_in_a_scan_is_only_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # other tests write files in the checkout, which the observer would name
     said: list[str] = []
     observer = observing(tmp_path, runs.UNREAD, said)
     monkeypatch.setattr(Inventory, "scan", lambda self: 1 / 0)
