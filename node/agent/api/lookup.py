@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import cache, partial
 from glob import escape
-from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from node.agent.api import responses as r
-from node.agent.api.resumable import FILE, NEVER, suitability
+from node.agent.api.resumable import DIRECTORY, FILE, NEVER, step_directory_of, suitability
 from node.agent.api.snapshots import (
     as_file,
     described,
@@ -172,14 +171,27 @@ async def newest_matching(agent: Agent, glob: str) -> str:
     `resumable` ranks the matches, and a trailing "/" excludes files. Conflict copies and incomplete checkpoints never
     match. An artifact that no live node has is returned only if no other match is reachable.
     """
+    matches = await best_matches(agent, glob)
+    return artifact_name(next(filter(partial(is_within_reach, agent), matches), matches[0]).name)
+
+
+async def best_matches(agent: Agent, glob: str, with_steps: bool = False) -> list[Record]:
+    """Return the matches to try, best first. Raises ApiError if there is none.
+
+    With `with_steps`, the newest shard of a step directory stands for that directory, and ranks as one.
+    """
+
+    def step_of(record: Record) -> str:
+        return step_directory_of(agent.fleet, record, glob) if with_steps else ""
+
+    rank = partial(_rank, agent, glob, cache(agent.core.streams.saves_below), step_of)
     newest: list[Record] = []
-    rank = partial(_rank, agent, glob, cache(agent.core.streams.saves_below))
-    async for page in visible_artifacts(agent, glob.rstrip("/")):
-        fit = (listed.record for listed in page if _is_whole(agent, listed.record))
-        among = (
-            record for record in fit if is_folder(record.name) or is_folder_snapshot(record) or not glob.endswith("/")
-        )
-        newest = nlargest(NEWEST_TRIED, [*newest, *among], key=rank)
+    async for page in _candidates(agent, glob, step_of):
+        whole = [record for record in page if is_whole(agent, record)]
+        best_by_name: dict[str, Record] = {}
+        for record in sorted([*newest, *whole], key=rank, reverse=True):
+            best_by_name.setdefault(step_of(record) or record.name, record)
+        newest = [*best_by_name.values()][:NEWEST_TRIED]
     if not newest:
         raise ApiError(f"no artifact matches {glob}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
     best = rank(newest[0])[0]
@@ -189,13 +201,23 @@ async def newest_matching(agent: Agent, glob: str) -> str:
             "the glob in its extension",
             code=Code.NOT_FOUND,
         )
-    usable = (
-        record for record in newest if rank(record)[0] >= min(best, FILE)
-    )  # an unreachable checkpoint beats a log
-    return artifact_name(next(filter(partial(_is_within_reach, agent), usable), newest[0]).name)
+    return [record for record in newest if rank(record)[0] >= min(best, FILE)]  # an unreachable checkpoint beats a log
 
 
-def _is_within_reach(agent: Agent, record: Record) -> bool:
+async def _candidates(agent: Agent, glob: str, step_of: Callable[[Record], str]) -> AsyncIterator[list[Record]]:
+    """Yield pages of the artifacts that match a glob, and of the shards in the step directories that match it."""
+    pattern = glob.rstrip("/")
+    async for page in visible_artifacts(agent, pattern):
+        records = [listed.record for listed in page]
+        if glob.endswith("/"):
+            records = [each for each in records if is_folder(each.name) or is_folder_snapshot(each) or step_of(each)]
+        yield records
+    if not pattern.endswith("*"):  # a final star has matched the shards too
+        async for page in visible_artifacts(agent, f"{pattern}/*"):
+            yield [listed.record for listed in page if step_of(listed.record)]
+
+
+def is_within_reach(agent: Agent, record: Record) -> bool:
     """Whether a node that is up stores this version or originally wrote it."""
     if is_folder_snapshot(record):  # `get` falls back to an earlier save of the name
         return any(map(agent.core.streams.is_available, agent.core.streams.snapshots(called(record.name))))
@@ -206,16 +228,18 @@ def _is_within_reach(agent: Agent, record: Record) -> bool:
 
 
 def _rank(
-    agent: Agent, glob: str, saves_of_run: Callable[[str], list[Save]], record: Record
+    agent: Agent, glob: str, saves_of_run: Callable[[str], list[Save]], step_of: Callable[[Record], str], record: Record
 ) -> tuple[int, object, object]:
     kind = agent.fleet.kind_of(record.name)
     order, save = save_order(record), agent.core.streams.save_of(record)
     if save is not None:
         order = (ranked_time_ms(save, saves_of_run(run_of(save.name))) << COUNTER_BITS, *order[1:])
-    return suitability(record, glob, bool(kind and kind.newest_kept)), order, record.order
+    suitable = DIRECTORY if step_of(record) else suitability(record, glob, bool(kind and kind.newest_kept))
+    return suitable, order, record.order
 
 
-def _is_whole(agent: Agent, record: Record) -> bool:
+def is_whole(agent: Agent, record: Record) -> bool:
+    """Whether a version is neither a conflict copy nor an incomplete checkpoint."""
     if is_shared(record):
         return agent.core.streams.whole(record) is not None
     return not (original_of(record) or is_incomplete(record.name))

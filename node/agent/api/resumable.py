@@ -6,9 +6,13 @@ Logs, metrics and results are written after the checkpoint beside them, so the s
 from __future__ import annotations
 
 import re
+from fnmatch import fnmatchcase
 
 from node.agent.api.snapshots import is_folder_snapshot
-from protocol.names import called, is_folder
+from node.capture.root.checkpoints.matcher import ANY_FILE, is_named_like_a_save
+from protocol.fleet import Fleet
+from protocol.names import called, is_composite, is_folder
+from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import SNAPSHOT_MARK, Record
 
 NEVER, SIDE_FILE, DATABASE, FILE, DIRECTORY = range(5)
@@ -40,3 +44,27 @@ def suitability(record: Record, glob: str, holds_checkpoints: bool) -> int:
     if _SIDE_FILE.fullmatch(last):
         return SIDE_FILE if is_asked or not (holds_checkpoints or "checkpoint" in glob) else NEVER
     return DATABASE if SNAPSHOT_MARK in record.meta or last.endswith(_DATABASE_ENDINGS) else FILE
+
+
+def may_be_shard(record: Record) -> bool:
+    """Whether a version is a plain file, and not a log, a side file or a database."""
+    return suitability(record, "*", holds_checkpoints=False) == FILE and not is_composite(record.name)
+
+
+def step_directory_of(fleet: Fleet, record: Record, glob: str) -> str:
+    """Return the name of the step directory in which a file is a shard of a save, if the glob matches that directory.
+
+    Returns "" for any other version, and if the kind selects only some of the directory's files.
+    """
+    kind = fleet.kind(record.kind)
+    if kind is None or kind.usual_folders or IN_ROOT_MARK not in record.meta or not may_be_shard(record):
+        return ""
+    parts = record.name.split("/")
+    path_start = 2 if kind.namespace == "node" else 1
+    while len(parts) > path_start + 1:
+        parts.pop()
+        if is_named_like_a_save(parts[-1]):
+            name = "/".join(parts)
+            has_all_files = kind.matches("/".join([*parts[path_start:], ANY_FILE]))
+            return name if has_all_files and fnmatchcase(name, glob.rstrip("/")) else ""
+    return ""

@@ -193,6 +193,17 @@ def archive_of(
     """Return the metadata and the tar archive of a save, or of `only` some of its paths. Raises ApiError."""
     if only is not None:
         files = {str(path): _file_in(save, files, str(path)) for path in only}
+    facts, blocks = directory_of(reader, save.name, save.digest.hex(), files)
+    if apart := [path for path, file in files.items() if path.rstrip("~").endswith(f"~host{file.host}")]:
+        facts["warning"] = f"the hosts of {save.name} wrote different files under one name; see {min(apart)}"
+    _require_reachable(view, save, files.values())
+    return facts, blocks
+
+
+def directory_of(
+    reader: ReadExtents, name: str, digest: str, files: dict[str, SharedFile]
+) -> tuple[r.Get, AsyncIterator[Block]]:
+    """Return the metadata and the tar archive of a directory whose files are stored separately. Raises ApiError."""
     ordered = [files[path] for path in sorted(files, key=lambda path: path.encode(errors="surrogateescape"))]
     members = tuple(_member_of(file.entry) for file in ordered)
     try:
@@ -201,16 +212,13 @@ def archive_of(
         raise ApiError(reason_of(error)) from error
     layout = Layout(ArchiveListing(members))
     facts: r.Get = {
-        "name": save.name,
-        "digest": save.digest.hex(),
+        "name": name,
+        "digest": digest,
         "size": layout.size,
         "blake3": "",  # no node has ever read the whole; every chunk is verified instead
         "mode": 0o755,
         "folder": True,
     }
-    if apart := [file.entry.path for file in ordered if file.entry.path.rstrip("~").endswith(f"~host{file.host}")]:
-        facts["warning"] = f"the hosts of {save.name} wrote different files under one name; see {apart[0]}"
-    _require_reachable(view, save, ordered)
     return facts, _archive(reader, layout, ordered)
 
 

@@ -19,11 +19,12 @@ from node.agent.api.artifacts import ArtifactReader, hash_or_close, open_directo
 from node.agent.api.directory_reader import DirectoryCopy
 from node.agent.api.downloads import Downloads, spans_without
 from node.agent.api.live_reader import is_skipped, skipped_warning, versions_to_try, versions_until
-from node.agent.api.lookup import newest_matching, newest_of, newest_version, require_plain, version_by_digest
+from node.agent.api.lookup import newest_of, newest_version, require_plain, version_by_digest
 from node.agent.api.permissions import require_readable
 from node.agent.api.reader import open_copy, other_holders
 from node.agent.api.saves import meant_save, members_of, read_shared
 from node.agent.api.snapshots import newest_record
+from node.agent.api.step_directories import digest_of, files_of_step, newest_artifact_or_step, read_step
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.directories.marks import is_directory
 from node.capture.live import marks
@@ -108,6 +109,9 @@ class GetHandler:
             shared = None if at else await read_shared(self.agent, reader, name, version, user, host, only)
             if shared is not None:
                 return shared
+            files = await files_of_step(self.agent, name)
+            if files and not at and digest_of(files).startswith(version):
+                return await read_step(self.agent, reader.stream, called(name), files, user)
             if version:
                 return await self._read(await version_by_digest(self.agent, name, version), caller)
             if at:
@@ -116,7 +120,7 @@ class GetHandler:
 
         if is_chosen:
             glob = name if newest else f"{escape(name.rpartition('/')[0])}/*"
-            return await read_chosen(partial(newest_matching, self.agent, glob), read)
+            return await read_chosen(partial(newest_artifact_or_step, self.agent, glob), read)
         try:
             return await read(name)
         except ApiError as error:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, cast
 
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.handlers.transport import TransportHandler
-from node.agent.api.lookup import conflict_copies, kept_versions, live_versions, newest_matching, newest_of, not_found
+from node.agent.api.lookup import conflict_copies, kept_versions, live_versions, newest_of, not_found
 from node.agent.api.snapshots import (
     as_file,
     copies_of,
@@ -25,6 +26,7 @@ from node.agent.api.snapshots import (
     stream_names,
     visible_artifacts,
 )
+from node.agent.api.step_directories import digest_of, files_of_step, newest_artifact_or_step
 from node.capture.directories.marks import original_of, written_on
 from protocol.clock import modified_ns
 from protocol.composites import artifact_name
@@ -63,8 +65,18 @@ class ListingHandler:
         return [self._row(listed) for listed in _first_names(found, limit)]
 
     async def latest(self, glob: str) -> r.ListRow:
-        record = newest_of(self.agent, await newest_matching(self.agent, glob))
-        return self._row(Listed(record, copies_of(self.agent, record)))
+        name = await newest_artifact_or_step(self.agent, glob)
+        files = await files_of_step(self.agent, name)
+        records = files.values() or [newest_of(self.agent, name)]
+        rows = [self._row(Listed(record, copies_of(self.agent, record))) for record in records]
+        row = max(rows, key=itemgetter("modified_at"))
+        if files:
+            row["name"] = name
+            row["digest"] = digest_of(files)
+            row["folder"] = True
+            row["size"] = sum(each["size"] for each in rows)
+            row["copies"] = min(each["copies"] for each in rows)
+        return row
 
     async def versions(self, name: str) -> list[r.KeptRow]:
         rows: list[r.KeptRow] = []

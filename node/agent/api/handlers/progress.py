@@ -13,6 +13,7 @@ from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.lookup import newest_of
 from node.agent.api.snapshots import records_of
+from node.agent.api.step_directories import files_of_step
 from node.capture.watch.shares.registry import incompleteness
 from node.peers.content.progress import Progress
 from protocol.composites import count_artifacts
@@ -56,7 +57,9 @@ class ProgressHandler:
         """
         backlog = self.agent.core.backlog
         if name:
-            records = records_of(self.agent, newest_of(self.agent, name))
+            files = await files_of_step(self.agent, name.rstrip("/"))
+            versions = files.values() or [newest_of(self.agent, name)]
+            records = [record for version in versions for record in records_of(self.agent, version)]
             waiting = [backlog.open[record.key] for record in records if record.key in backlog.open]
         else:
             waiting = [*backlog.own_open(), *(pending for pending in backlog.open.values() if not pending.own)]

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from node.agent.agent import Agent
 from node.agent.api import responses as r
@@ -20,6 +20,7 @@ from node.agent.api.handlers.progress import ProgressHandler
 from node.agent.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
 from node.agent.api.lookup import deadline_ms, newest_of, refresh
 from node.agent.api.responses import totals
+from node.agent.api.step_directories import digest_of, files_of_step, may_be_step_directory, written_files
 from node.agent.api.wait_monitor import WaitMonitor
 from node.agent.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_holders
 from node.agent.safety.files import FileCheck
@@ -56,6 +57,8 @@ PATTERNS_MAX = 1_000  # each is matched against every node or group of files
 INGESTING = Reason(Code.QUEUED, "the agent is checking its file for later writes")
 CONFIRMING = Reason(Code.IN_PROGRESS, "its holders have not confirmed their copies")
 
+Answer = TypeVar("Answer", r.Wait, r.BackedUp)
+
 
 @dataclass(frozen=True)
 class SafetyHandler:
@@ -67,6 +70,39 @@ class SafetyHandler:
     progress: ProgressHandler
 
     async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float, give_up: bool = False) -> r.Wait:
+        def wait_for(name: str, seconds: float) -> Awaitable[r.Wait]:
+            return self._wait(name, copies, domains, seconds, give_up)
+
+        answers = await self._for_each_artifact(name, timeout_seconds, wait_for)
+        return min(answers, key=lambda answer: (answer["copies"], "warning" not in answer))
+
+    async def _for_each_artifact(
+        self, name: str, seconds: float, wait_for: Callable[[str, float], Awaitable[Answer]]
+    ) -> list[Answer]:
+        """Wait for an artifact, or for each file of a step directory. All answers are in the name that was asked."""
+        until = time.monotonic() + seconds
+        step = called(name).rstrip("/")
+        try:
+            return [await wait_for(name, seconds)]
+        except ApiError as error:
+            kind = self.agent.fleet.kind_of(step)
+            if error.code is not Code.NOT_FOUND or kind is None or not may_be_step_directory(self.agent, step):
+                raise
+            written = await written_files(self.agent, self._path_of(step), kind.name)
+            paths = {*written, *await files_of_step(self.agent, step)}
+            if not paths:
+                raise
+        answers = []
+        for path in sorted(paths):
+            left_seconds = seconds and max(SURVEY_SECONDS_MIN, until - time.monotonic())
+            answers.append(await wait_for(record_name(self.agent.manifest, f"{step}/{path}"), left_seconds))
+        digest = digest_of(await files_of_step(self.agent, step))
+        for answer in answers:
+            answer["name"] = step
+            answer["digest"] = digest
+        return answers
+
+    async def _wait(self, name: str, copies: int, domains: int, timeout_seconds: float, give_up: bool) -> r.Wait:
         monitor = WaitMonitor(self.agent, self.policy, self.progress, name, Demand(copies, domains))
         record, late = await monitor.run(INGESTING, self._just_written(name, timeout_seconds))
         asked = max(copies, domains)
@@ -96,6 +132,11 @@ class SafetyHandler:
         return answer
 
     async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
+        first, *others = await self._for_each_artifact(name, timeout_seconds, self._outside)
+        first["outside"] += [url for answer in others for url in answer["outside"]]
+        return first
+
+    async def _outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
         began = time.monotonic()
         record, late = await self._just_written(name, timeout_seconds)
         _require_ingested(record, late)

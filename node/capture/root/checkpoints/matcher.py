@@ -138,7 +138,7 @@ class CheckpointMatcher:
 
     def _needs_state(self, folder: str) -> bool:
         """Return whether a directory is named like a checkpoint, and a user's kind would also take its files alone."""
-        if not _is_named_like_a_save(folder.rpartition("/")[2]):
+        if not is_named_like_a_save(folder.rpartition("/")[2]):
             return False
         return not self.is_stated(folder) and self._files.kind_of(f"{folder}/{ANY_FILE}") is not None
 
@@ -158,6 +158,7 @@ class CheckpointMatcher:
 
 
 @lru_cache(maxsize=1024)  # the event loop asks for each directory above each new file
-def _is_named_like_a_save(name: str) -> bool:
+def is_named_like_a_save(name: str) -> bool:
+    """Return whether a directory has a name such as `step_5` or `checkpoint-5`."""
     framework = framework_of(name, ())
     return framework is not None and not framework.still_running  # a run's name has its id, so it has one writer
