@@ -2,25 +2,36 @@
 groups:
   - name: spore
     rules:
-      # Every member lists the problems of all nodes. These rules only choose a name, a delay and a severity.
+      # Every member lists the problems of all nodes. Keep each problem once, under the node that has it.
+      - record: node:spore_problem:max
+        expr: label_replace(max by (cluster, code, about, severity) (spore_problem), "node", "$1", "about", "(.*)")
+
+      # Add that node's target labels, which routes and silences match. A node without an address has no target.
+      - record: node:spore_problem:labelled
+        expr: >-
+          node:spore_problem:max * on (cluster, node) group_left (job, instance, role, domain, ephemeral)
+          topk by (cluster, node) (1, up{job=~"spore/.+"} ^ 0)
+          or on (cluster, node) node:spore_problem:max
+
+      # These rules only choose a name, a delay and a severity.
       # The second line of an expression is for agents up to 0.6.0, which lack spore_well.
       - alert: SporeProblem
-        expr: label_replace(max by (cluster, code, about) (spore_problem{severity="error", code!~"run_.*|task_stopped|at_risk|node_down|holder_full|file_unreadable|not_delivered|drained|certificate_expiring"}), "node", "$1", "about", "(.*)")
+        expr: max without (severity) (node:spore_problem:labelled{severity="error", code!~"run_.*|task_stopped|at_risk|node_down|holder_full|file_unreadable|not_delivered|drained|certificate_expiring"})
         for: 2m
         labels: {severity: page}
         annotations: &problem
-          summary: "{{ $labels.node }} has a problem {{ $labels.code }}"
+          summary: "{{ $labels.node }} has a problem {{ $labels.code }}{{ with $labels.name }} with {{ . }}{{ end }}"
           action: "run spore status on any node for the cause and the remedy"
 
       - alert: SporeWarning
-        expr: label_replace(max by (cluster, code, about) (spore_problem{severity="warning", code!~"holder_full|not_delivered|drained|certificate_expiring"}), "node", "$1", "about", "(.*)")
+        expr: max without (severity) (node:spore_problem:labelled{severity="warning", code!~"holder_full|not_delivered|drained|certificate_expiring"})
         for: 30m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeWorkEnded
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="task_stopped"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="task_stopped"})
           or (spore_not_running > 0) unless on (cluster, node) spore_well
         for: 1m
         labels: {severity: page}
@@ -28,7 +39,7 @@ groups:
 
       - alert: SporeAtRiskForLong
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="at_risk"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="at_risk"})
           or (spore_at_risk_oldest_seconds > 60 unless spore_only_copy == 1) unless on (cluster, node) spore_well
         for: 14m
         labels: {severity: page}
@@ -36,7 +47,7 @@ groups:
 
       - alert: SporeMembersMissing
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="node_down"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="node_down"})
           or (spore_members_known - spore_members_alive > 0) unless on (cluster, node) spore_well
         for: 30m
         labels: {severity: warn}
@@ -44,7 +55,7 @@ groups:
 
       - alert: SporeDiskAtCap
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="holder_full"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="holder_full"})
           or (spore_accepting == 0 and spore_draining == 0) unless on (cluster, node) spore_well
         for: 30m
         labels: {severity: warn}
@@ -52,23 +63,24 @@ groups:
 
       - alert: SporeFileUnreadable
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="file_unreadable"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="file_unreadable"})
           or (spore_unreadable_paths > 0) unless on (cluster, node) spore_well
         for: 1m
         labels: {severity: page}
         annotations: *problem
 
       - alert: SporeNotDelivered
+        # One alert for the node, and one for each file if the node is scraped. A large download is no fault.
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="not_delivered"}), "node", "$1", "about", "(.*)")
-          or (spore_undelivered_seconds{code!~"in_progress|queued"} or spore_undelivered_seconds > 3600) unless on (cluster, node) spore_well
+          max without (severity) (node:spore_problem:labelled{code="not_delivered"})
+          or spore_undelivered_seconds{code!~"in_progress|queued"} or spore_undelivered_seconds > 3600
         for: 2m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeDrainingForLong
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="drained"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="drained"})
           or (spore_draining == 1) unless on (cluster, node) spore_well
         for: 6h
         labels: {severity: warn}
@@ -76,7 +88,7 @@ groups:
 
       - alert: SporeCertificateExpiring
         expr: >-
-          label_replace(max by (cluster, code, about) (spore_problem{code="certificate_expiring"}), "node", "$1", "about", "(.*)")
+          max without (severity) (node:spore_problem:labelled{code="certificate_expiring"})
           or (spore_certificate_seconds{ephemeral="false"} < 20 * 86400 or spore_certificate_seconds{ephemeral="true"} < 1.5 * 86400) unless on (cluster, node) spore_well
         for: 1h
         labels: {severity: page}

@@ -84,3 +84,20 @@ tests:
           - {labels: '{alertname="SporeNotDelivered", node="full"}', value: 1}
           - {labels: '{alertname="SporeFileUnreadable", node="private"}', value: 1}
           - {labels: '{alertname="SporeFileUnreadable", node="older"}', value: 1}
+  # An alert has the labels of the node that has the problem, also if observers disagree or a node is scraped twice.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="spore/a", node="a", role="training"}', values: "1x40"}
+      - {series: 'up{job="spore/b", node="b", role="selfplay", instance="old"}', values: "0x40"}
+      - {series: 'up{job="spore/b", node="b", role="selfplay", instance="new"}', values: "0x40"}
+      - {series: 'spore_problem{node="a", role="training", about="b", code="holder_full", severity="error"}', values: "1x40"}
+      - {series: 'spore_problem{node="c", about="b", code="holder_full", severity="warning"}', values: "1x40"}
+      - {series: 'spore_problem{node="a", role="training", about="b", code="wal_full", severity="error"}', values: "1x40"}
+      - {series: 'spore_problem{node="a", role="training", about="nat", code="wal_full", severity="error"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, node, role) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="SporeDiskAtCap", node="b", role="selfplay"}', value: 1}
+          - {labels: '{alertname="SporeProblem", node="b", role="selfplay"}', value: 1}
+          - {labels: '{alertname="SporeProblem", node="nat"}', value: 1}

@@ -73,10 +73,14 @@ def test_targets_of_removed_hosts_are_deleted(tmp_path: Path) -> None:
 @pytest.mark.ci
 def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -> None:
     (group,) = yaml.safe_load(files(tmp_path)["spore-alerts.yml"])["groups"]
+    known = {*GAUGES, *RUN_GAUGES, PROBLEM[0], UNDELIVERED[0]}
     for rule in group["rules"]:
-        named = set(re.findall(r"spore_[a-z_]+", rule["expr"]))
-        assert named <= {*GAUGES, *RUN_GAUGES, PROBLEM[0], UNDELIVERED[0]}, rule["alert"]
+        named = set(re.findall(r"[a-z:]*spore_[a-z_:]+", rule["expr"]))
+        assert named <= known, rule
         assert named or rule["expr"].startswith("up{")
+        if "record" in rule:
+            known.add(rule["record"])
+            continue
         assert rule["labels"]["severity"] in ("page", "warn")
         assert rule["annotations"]["summary"]
         assert rule["annotations"]["action"]
@@ -106,4 +110,4 @@ def test_prometheus_alerts_on_a_failing_node_and_not_on_a_healthy_one() -> None:
 def test_every_alert_fires_in_a_rule_test() -> None:
     rules = yaml.safe_load((ROOT / "deploy/monitoring/spore-alerts.yml").read_text())["groups"][0]["rules"]
     told = set(re.findall(r'alertname="(\w+)"', (ROOT / "tests/deploy/alerts_test.yml").read_text()))
-    assert told == {rule["alert"] for rule in rules}
+    assert told == {rule["alert"] for rule in rules if "alert" in rule}
