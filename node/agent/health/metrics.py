@@ -58,6 +58,8 @@ GAUGES = {
     "spore_members_alive": "nodes that this one believes alive, itself included",
     # Investigate if it differs from the size of the cluster. Ephemeral nodes that left or lost nothing do not count.
     "spore_members_known": "nodes that should be up, this one included",
+    # Investigate if it often exceeds `spore_members_known`, so rentals vanish without a final flush.
+    "spore_members_expected": "those nodes, and the rentals that vanished with any data at risk",
     # Investigate if it is near `wal_bytes_max`, where puts start to wait.
     "spore_wal_bytes": "bytes of the write-ahead log on disk",
     # Investigate if it stays far above `spore_at_risk_artifacts`.
@@ -168,6 +170,7 @@ class Metrics:
             "spore_draining": float(context.core.drain.active),
             "spore_certificate_seconds": context.contexts.identity.facts.not_after - time.time(),
             "spore_members_alive": 1 + len(members.alive),
+            "spore_members_expected": 1 + len(members.alive) + members.down(),
             "spore_wal_bytes": usage.bytes,
             "spore_wal_entries": usage.live_entries,
             "spore_wal_waits_seconds": context.committer.waits_seconds(),

@@ -167,7 +167,8 @@ class StatusHandler:
     def _member_counts(self) -> MemberCounts:
         members = self.agent.core.members
         suspects = sum(members.standing(node) is Standing.SUSPECT for node in members.alive)
-        return {"alive": 1 + len(members.alive), "suspect": suspects, "down": len(self.agent.health.missing())}
+        missing = self.agent.health.missing()
+        return {"alive": 1 + len(members.alive), "suspect": suspects, "down": len(missing), "absent": members.down()}
 
     async def _survival(self) -> Survival:
         """Report what would be lost if this node died now, and how much could be uploaded after a preemption notice."""

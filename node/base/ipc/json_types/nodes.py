@@ -72,7 +72,8 @@ class WalStatus(TypedDict):
 class MemberCounts(TypedDict):
     alive: int
     suspect: int
-    down: int
+    down: int  # the absent nodes that have a problem: persistent ones, and rentals whose data is missed
+    absent: NotRequired[int]  # also the rentals that vanished with any data at risk; `down` of 0.6.0
 
 
 class RepairStatus(TypedDict):
