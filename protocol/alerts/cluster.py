@@ -105,7 +105,7 @@ class Survey:
             self.undecided.update(self.sent)  # every node seems down to it, and the remedies would remove them
             return
         for node in (view.ctx.node, *self._members.current()):
-            if self._is_rented(node):
+            if self.is_rented(node):
                 self._check_rental(node)
             elif node not in self._members.removed:
                 self._check_host(node)
@@ -132,13 +132,14 @@ class Survey:
         last = self.sent.get((code, node))
         return last is not None and last.is_open
 
-    def _is_rented(self, node: NodeId) -> bool:
+    def is_rented(self, node: NodeId) -> bool:
+        """Whether a node is ephemeral or a guest."""
         return self._members.is_ephemeral(node) or node in self._members.guests
 
     def _add_stated(self, stated: Stated) -> None:
         members = self._members
         node = stated.node
-        is_trusted = node in members.ctx.fleet.hosts and not self._is_rented(node)
+        is_trusted = node in members.ctx.fleet.hosts and not self.is_rented(node)
         for problem in stated.problems:
             if problem.code is Event.NO_LIVE_COPY:  # the result of that node's search; the subject had the data
                 if is_trusted and members.is_alive(node) and not self._has_scanned:
@@ -164,7 +165,7 @@ class Survey:
         node = stated.node
         if stated.expires_seconds is None:
             return
-        if self._is_rented(node) and not self._members.is_alive(node):  # it is gone, or its certificate has expired
+        if self.is_rented(node) and not self._members.is_alive(node):  # it is gone, or its certificate has expired
             self.undecided.add((Event.CERTIFICATE_EXPIRING, node))
             return
         when = _expiry(stated.expires_seconds * 1000 - self._view.ctx.now_ms)

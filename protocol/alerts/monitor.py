@@ -39,7 +39,7 @@ class Monitor:
         found = self._observe()
         found.undecided |= survey.undecided
         for first, *_ in survey.problems.values():
-            is_stray_file_of_rental = first.code is Event.FILES_UNPROTECTED and first.is_warning
+            is_stray_file_of_rental = first.code is Event.FILES_UNPROTECTED and survey.is_rented(first.node)
             if not is_stray_file_of_rental:
                 found.alerts.append(self._alert_of(first))
         self.seen = Observation([], found.undecided, found.past)

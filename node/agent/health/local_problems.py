@@ -204,9 +204,12 @@ def _not_captured(agent: Examined) -> Iterator[Problem]:
 
 
 def _unprotected(agent: Examined) -> Iterator[Problem]:
-    """Find the files of no kind. A directory of them may mean a mistyped kind, so only single files are dismissed."""
+    """Find the files of no kind. A directory of them may mean a mistyped kind, so only single files are dismissed.
+
+    They are a warning, because any stray file would otherwise fail every node's check. `spore safe` still says no.
+    """
     watcher = agent.ingestor.watcher
-    problem = partial(Problem, Event.FILES_UNPROTECTED, agent.node, is_warning=agent.core.ctx.host.ephemeral)
+    problem = partial(Problem, Event.FILES_UNPROTECTED, agent.node, is_warning=True)
     single = []
     for group in watcher.unprotected.groups if watcher else ():
         path = group.example

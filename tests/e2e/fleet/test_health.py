@@ -324,7 +324,8 @@ SLOW = {
     ),
     "unreadable game": Row(play_unreadable_game, (Finding("file_unreadable", PLAYER),), with_permissions),
     "file of no kind": Row(
-        lambda fleet: written(fleet, PLAYER, "results/elo.csv", b"1500"), (Finding("files_unprotected", PLAYER),)
+        lambda fleet: written(fleet, PLAYER, "results/elo.csv", b"1500"),
+        (Finding("files_unprotected", PLAYER, "warning"),),
     ),
     "player behind NAT": Row(partial(stays_well, seconds=5), set_up=player_behind_nat),
     "busy database": Row(busy_database),

@@ -68,6 +68,13 @@ class Lone:
         return [(notice.alert.event, notice.is_recovery) for notice in notices]
 
 
+def test_a_stray_file_is_announced_only_on_a_persistent_node() -> None:
+    for is_ephemeral, notices in ((False, [(Event.FILES_UNPROTECTED, False)]), (True, [])):
+        lone = Lone(Host("alpha", ephemeral=is_ephemeral))
+        lone.inputs.own = [Problem(Event.FILES_UNPROTECTED, "alpha", "nohup.out", "spore risk", is_warning=True)]
+        assert lone.sends(200) == notices
+
+
 def test_a_run_that_finished_before_alerts_were_set_up_or_on_another_lone_machine_is_not_announced() -> None:
     assert Lone(runs=[health(FINISHED, NOW - 1)]).sends() == []
     assert Lone(runs=[health(FINISHED, node="earlier")]).sends() == []
