@@ -38,8 +38,8 @@ HOLDERS = ("spore-0", "spore-1")
 Spec = dict[str, Any]
 
 
-def helm(*words: str, values: Spec = VALUES) -> subprocess.CompletedProcess[str]:
-    command = [validator("bin/helm"), *words, CHART, "--kube-version", OLDEST, "--values", "-"]
+def helm(*words: str, values: Spec = VALUES, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
+    command = [validator("bin/helm"), *words, chart, "--kube-version", OLDEST, "--values", "-"]
     return subprocess.run(command, input=yaml.safe_dump(values), capture_output=True, text=True, check=False)
 
 
@@ -98,7 +98,7 @@ def test_a_pod_waits_until_its_files_are_safe(manifests: str) -> None:
 
 
 @pytest.mark.ci
-def test_a_value_reaches_the_trainer_as_it_was_written_or_is_refused() -> None:
+def test_a_value_reaches_the_trainer_as_it_was_written() -> None:
     def render(*options: str, **run: Any) -> subprocess.CompletedProcess[str]:
         return helm("template", "spore", *options, values=VALUES | {"runs": {"run7": RUN | run}})
 
@@ -106,8 +106,18 @@ def test_a_value_reaches_the_trainer_as_it_was_written_or_is_refused() -> None:
     (trainer,) = pod_of(done.stdout, "Job")["containers"]
     assert trainer["args"] == ["train", "1000000", "0.5", "1.0", "true"]
     assert {"name": "SEED", "value": "20261231"} in trainer["env"]
-    assert "runs.run7.command[1] in quotes" in render(command=["train", 1.0]).stderr
-    assert "runs.run7.env[SHARE] in quotes" in render(command="train", env={"SHARE": 1.0}).stderr
+
+
+@pytest.mark.ci
+def test_an_unquoted_one_is_installed_with_a_warning(tmp_path: Path) -> None:
+    """`helm template` omits the notes, and `helm install` needs a cluster. So a ConfigMap renders them."""
+    chart = shutil.copytree(CHART, tmp_path / "spore")
+    (chart / "templates/NOTES.txt").rename(chart / "notes")
+    (chart / "templates/notes.yaml").write_text('kind: ConfigMap\ndata: {{ tpl (.Files.Get "notes") . | toJson }}\n')
+    run = RUN | {"command": ["train", 1.0, "1", 2], "env": {"SHARE": 1.0}}
+    done = helm("template", "spore", values=VALUES | {"runs": {"run7": run}}, chart=chart)
+    (notes,) = [each["data"] for each in yaml.safe_load_all(done.stdout) if each["kind"] == "ConfigMap"]
+    assert re.findall(r"^WARNING: (\S+)", notes, re.MULTILINE) == ["runs.run7.command[1]", "runs.run7.env[SHARE]"]
 
 
 @pytest.mark.ci

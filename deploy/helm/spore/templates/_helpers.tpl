@@ -38,12 +38,12 @@ capabilities: {drop: [ALL]}
 
 {{/*
 A template cannot tell 1.0 from 1 (https://github.com/helm/helm/issues/8978), and trainers read one as "all" and the
-other as a count. Other unquoted values keep working, as in 0.6.0.
+other as a count. An unquoted 1 is common and right, so this only warns.
 */}}
-{{- define "spore.requireQuoted" -}}
+{{- define "spore.warnOfUnquoted" -}}
 {{- range $key, $value := .values }}
 {{- if and (kindIs "float64" $value) (eq (toString $value) "1") }}
-{{- fail (printf "put %s[%v] in quotes, or use --set-string: Helm turns 1.0 into 1" $.path $key) }}
+WARNING: {{ $.path }}[{{ $key }}] is passed as 1. If you wrote 1.0, put it in quotes.
 {{- end }}
 {{- end }}
 {{- end }}

@@ -39,11 +39,8 @@ containers:
     image: {{ required (printf "set runs.%s.image" $name) $run.image | quote }}
     command: [spore, run, --name, {{ quote $name }}, --dir, {{ quote $dir }}, --]
     {{- $command := required (printf "set runs.%s.command" $name) $run.command }}
-    {{- $words := kindIs "slice" $command | ternary $command (list $command) }}
-    {{- include "spore.requireQuoted" (dict "path" (printf "runs.%s.command" $name) "values" $words) }}
-    {{- include "spore.requireQuoted" (dict "path" (printf "runs.%s.env" $name) "values" $run.env) }}
     {{- $args := list }}
-    {{- range $words }}
+    {{- range kindIs "slice" $command | ternary $command (list $command) }}
     {{- $args = append $args (include "spore.text" .) }}
     {{- end }}
     args: {{ toJson $args }}
