@@ -47,7 +47,10 @@ def have_same_rows(first: sqlite3.Connection, second: sqlite3.Connection) -> boo
 
 
 def _rows(database: sqlite3.Connection) -> Iterator[object]:
-    """Yield the settings and the schema, and then each table's name and rows. A row includes its values' types."""
+    """Yield the settings and the schema, and then each table's name and rows. A row includes its values' types.
+
+    A stub function makes a virtual generated column NULL. The schema and the other columns determine its real value.
+    """
     load_schema(database)
     yield from database.execute("PRAGMA user_version")
     yield from database.execute("PRAGMA application_id")
@@ -56,7 +59,7 @@ def _rows(database: sqlite3.Connection) -> Iterator[object]:
     for (table,) in tables:
         yield table
         quoted = table.replace('"', '""')
-        for row in database.execute(f'SELECT * FROM "{quoted}" NOT INDEXED'):  # noqa: S608 - the name is quoted
+        for row in execute(database, f'SELECT * FROM "{quoted}" NOT INDEXED'):  # noqa: S608 - the name is quoted
             yield row, list(map(type, row))
 
 

@@ -205,6 +205,18 @@ def test_a_replica_equals_an_open_database_while_it_has_the_same_rows(tmp_path: 
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("storage", ["VIRTUAL", "STORED"])
+def test_a_generated_column_may_use_its_programs_own_function(tmp_path: Path, storage: str) -> None:
+    for name, moves in (("source", "e4"), ("same", "e4"), ("other", "d4")):
+        with closing(sqlite3.connect(tmp_path / name)) as games, games:
+            games.create_function("opening", 1, len, deterministic=True)
+            games.execute(f"CREATE TABLE games (moves, kind AS (opening(moves)) {storage})")
+            games.execute("INSERT INTO games VALUES (?)", [moves])
+    assert spore.compare(tmp_path / "source", tmp_path / "same").problems == ()
+    assert spore.compare(tmp_path / "source", tmp_path / "other").problems[0].startswith("the rows of")
+
+
+@pytest.mark.costly
 def test_a_corrupt_database_fails_the_check_and_the_comparison_with_itself(tmp_path: Path) -> None:
     path = tmp_path / "games.db"
     database(path, "DELETE").close()
