@@ -10,7 +10,6 @@ import inspect
 import json
 import re
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,7 @@ import pytest
 import yaml
 
 from tests.support.clusters.agents import GENEROUS_SECONDS, running, started, written
-from tests.support.clusters.released import BEFORE_HOLDS, RELEASES, keep_released, python, released_spore
+from tests.support.clusters.released import BEFORE_HOLDS, RELEASES, checked_out, keep_released, python, released_spore
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -153,11 +152,8 @@ for name, module in list(sys.modules.items()):
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A checkout of a release. The client's symlinks need `tar`."""
     folder = tmp_path_factory.mktemp(request.param, numbered=False)
-    archive = subprocess.check_output(["git", "archive", request.param, "--", ".", ":!tests"], cwd=ROOT)
-    subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)
-    yield folder
+    yield checked_out(folder, request.param)
     shutil.rmtree(folder)
 
 

@@ -46,17 +46,20 @@ def running(
     sections: Mapping[str, Any] | None = None,
     only: tuple[str, ...] = (),
     env: Mapping[str, str] | None = None,
+    prefix: tuple[str, ...] = (),
     **routing: Any,
 ) -> Iterator[LocalFleet]:
     """Yield a connected cluster in a temporary directory, with all agents running or `only` these.
 
-    Settings that are None are omitted from the hosts file.
+    Settings that are None are omitted from the hosts file. `prefix` precedes each agent's command.
     """
     stated = {name: value for name, value in {**ROUTING, **routing}.items() if value is not None}
     folder = Path(tempfile.mkdtemp(prefix="spore-agents-"))
     try:
         with LocalFleet(folder, hosts, stated, sections or {}, env or {}) as fleet:
             CLUSTERS.append(fleet)
+            for node in fleet.nodes.values():
+                node.prefix = prefix
             try:
                 started(fleet, *only)
                 yield fleet

@@ -13,6 +13,7 @@ from pathlib import Path
 from node.cli.demo.local_fleet import LocalFleet
 from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
+from tests.support.paths import ROOT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
 WITH_DIRECTORIES = "4df170a"  # the last build of 0.1.0
@@ -33,6 +34,13 @@ def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
+    return folder
+
+
+def checked_out(folder: Path, commit: str) -> Path:
+    """Extract all of a release except its tests into this directory. The client's symlinks need `tar`."""
+    archive = subprocess.check_output(["git", "archive", commit, "--", ".", ":!tests"], cwd=ROOT)
+    subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)
     return folder
 
 
