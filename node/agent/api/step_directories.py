@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from glob import escape
-from itertools import zip_longest
 from posixpath import dirname
 from typing import TYPE_CHECKING
 
@@ -83,24 +82,26 @@ async def newest_artifact_or_step(agent: Agent, glob: str) -> str:
     steps = [step_directory_of(agent.fleet, record, glob) for record in matches]
     folders = [record for record in matches if is_folder(record.name) or is_folder_snapshot(record)]
     saves_folders = {dirname(called(record.name)) for record in folders}
-    for record, step, previous in zip_longest(matches, steps, steps[1:]):
-        if not step and is_within_reach(agent, record):
-            return artifact_name(record.name)
-        if step and await _is_usable(agent, step, previous or "", saves_folders):
-            return step
-    return steps[0] or artifact_name(matches[0].name)
+    unreachable = []
+    for at, (record, step) in enumerate(zip(matches, steps, strict=True)):
+        files = await files_of_step(agent, step)
+        if step and not await _is_usable(agent, step, files, steps[at + 1 :], saves_folders):
+            continue
+        name = step or artifact_name(record.name)
+        if all(is_within_reach(agent, each) for each in files.values() or [record]):
+            return name
+        unreachable.append(name)
+    return unreachable[0] if unreachable else steps[0]
 
 
-async def _is_usable(agent: Agent, step: str, previous: str, saves_folders: set[str]) -> bool:
+async def _is_usable(agent: Agent, step: str, files: Files, older: list[str], saves_folders: set[str]) -> bool:
     """Whether to prefer a step directory to older matches. `saves_folders` contain the matching directory artifacts."""
-    files = await files_of_step(agent, step)
     is_apart_from_saves = bool(saves_folders) and dirname(step) not in saves_folders
     if is_apart_from_saves and not any(map(may_be_save, files)):
         return False  # such as rollouts
-    is_same_run = dirname(previous) == dirname(step)
-    if is_same_run and _shards(files) < _shards(await files_of_step(agent, previous)):
-        return False  # the others may not be written yet
-    return all(is_within_reach(agent, record) for record in files.values())
+    previous = next((each for each in older if dirname(each) == dirname(step)), "")
+    lacks_shards = _shards(files) < _shards(await files_of_step(agent, previous))
+    return not lacks_shards  # they may not be written yet
 
 
 def _shards(files: Files) -> set[str]:

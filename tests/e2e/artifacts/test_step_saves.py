@@ -128,3 +128,10 @@ def test_wait_fails_while_a_shard_is_open_or_the_directory_is_missing(fleet: Loc
             assert raised.value.code is Code.NOT_FOUND
         shard.write(STATE[10:])
     assert spore.wait("save/saves/open/step_1/", 1, timeout=GENEROUS_SECONDS, directory=fleet.nodes["a"].folder) == 1
+
+
+def test_a_step_is_compared_with_its_own_run_although_another_saved_in_between(fleet: LocalFleet) -> None:
+    save(fleet, "save/saves/two/a/step_1", shards(0, 1))
+    save(fleet, "save/saves/two/b/step_1", shards(0, 1))
+    save(fleet, "save/saves/two/a/step_2", shards(0))
+    assert newest(fleet, "save/saves/two/*") == "save/saves/two/b/step_1"
