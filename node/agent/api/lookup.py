@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import cache, partial
 from glob import escape
+from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from node.agent.api import responses as r
@@ -22,6 +23,7 @@ from node.agent.api.snapshots import (
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.directories.marks import is_directory, original_of, written_on
 from node.capture.live import marks
+from node.saves.names import may_be_save
 from protocol import effects as f
 from protocol import events as e
 from protocol import shell
@@ -186,12 +188,16 @@ async def best_matches(agent: Agent, glob: str, with_steps: bool = False) -> lis
 
     rank = partial(_rank, agent, glob, cache(agent.core.streams.saves_below), step_of)
     newest: list[Record] = []
+    steps: dict[str, Record] = {}
     async for page in _candidates(agent, glob, step_of):
-        whole = [record for record in page if is_whole(agent, record)]
-        best_by_name: dict[str, Record] = {}
-        for record in sorted([*newest, *whole], key=rank, reverse=True):
-            best_by_name.setdefault(step_of(record) or record.name, record)
-        newest = [*best_by_name.values()][:NEWEST_TRIED]
+        for record in filter(partial(is_whole, agent), page):
+            if step := step_of(record):
+                steps[step] = max(steps.get(step, record), record, key=_shard_order)
+            else:
+                newest.append(record)
+        newest = nlargest(NEWEST_TRIED, newest, key=rank)
+    newest += nlargest(NEWEST_TRIED, steps.values(), key=rank)  # apart, because rollouts may outnumber the saves
+    newest.sort(key=rank, reverse=True)
     if not newest:
         raise ApiError(f"no artifact matches {glob}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
     best = rank(newest[0])[0]
@@ -202,6 +208,11 @@ async def best_matches(agent: Agent, glob: str, with_steps: bool = False) -> lis
             code=Code.NOT_FOUND,
         )
     return [record for record in newest if rank(record)[0] >= min(best, FILE)]  # an unreachable checkpoint beats a log
+
+
+def _shard_order(record: Record) -> tuple[bool, object, object]:
+    """Prefer files named like saves, so that an evaluator's later output does not make an old step the newest."""
+    return may_be_save(record.name), save_order(record), record.order
 
 
 async def _candidates(agent: Agent, glob: str, step_of: Callable[[Record], str]) -> AsyncIterator[list[Record]]:

@@ -135,3 +135,10 @@ def test_a_step_is_compared_with_its_own_run_although_another_saved_in_between(f
     save(fleet, "save/saves/two/b/step_1", shards(0, 1))
     save(fleet, "save/saves/two/a/step_2", shards(0))
     assert newest(fleet, "save/saves/two/*") == "save/saves/two/b/step_1"
+
+
+def test_an_evaluators_output_does_not_make_an_old_step_the_newest(fleet: LocalFleet) -> None:
+    save(fleet, "save/saves/scored/step_1", shards(0, 1))
+    save(fleet, "save/saves/scored/step_2", shards(0, 1))
+    save(fleet, "save/saves/scored/step_1", {"samples.raw": os.urandom(8)})
+    assert newest(fleet, "save/saves/scored/*") == "save/saves/scored/step_2"
