@@ -57,7 +57,7 @@ def step_directory_of(fleet: Fleet, record: Record, glob: str) -> str:
     Returns "" for any other version, and if the kind selects only some of the directory's files.
     """
     kind = fleet.kind(record.kind)
-    if kind is None or kind.usual_folders or IN_ROOT_MARK not in record.meta or not may_be_shard(record):
+    if kind is None or kind.usual_folders or IN_ROOT_MARK not in record.meta:
         return ""
     parts = record.name.split("/")
     path_start = 2 if kind.namespace == "node" else 1
@@ -66,5 +66,5 @@ def step_directory_of(fleet: Fleet, record: Record, glob: str) -> str:
         if is_named_like_a_save(parts[-1]):
             name = "/".join(parts)
             has_all_files = kind.matches("/".join([*parts[path_start:], ANY_FILE]))
-            return name if has_all_files and fnmatchcase(name, glob.rstrip("/")) else ""
+            return name if has_all_files and fnmatchcase(name, glob.rstrip("/")) and may_be_shard(record) else ""
     return ""
