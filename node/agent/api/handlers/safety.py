@@ -81,14 +81,14 @@ class SafetyHandler:
     ) -> list[Answer]:
         """Wait for an artifact, or for each file of a step directory. All answers are in the name that was asked."""
         until = time.monotonic() + seconds
-        step = called(name).rstrip("/")
+        step: str = called(name).rstrip("/")
         try:
             return [await wait_for(name, seconds)]
         except ApiError as error:
             kind = self.agent.fleet.kind_of(step)
             if error.code is not Code.NOT_FOUND or kind is None or not may_be_step_directory(self.agent, step):
                 raise
-            written = await written_files(self.agent, self._path_of(step), kind.name)
+            written: list[str] = await written_files(self.agent, self._path_of(step), kind.name)
             paths = {*written, *await files_of_step(self.agent, step)}
             if not paths:
                 raise
