@@ -68,8 +68,8 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "takes a changed row for another processor's rounding",
         INJECTED + "floats.py",
-        "max(errors) <= worst and ",
-        "",
+        "max(errors) <= bounds.worst_error",
+        "True",
         "-x tests/e2e/runs/test_auto_resume.py -k another_machine",
     ),
     Mutant(

@@ -9,7 +9,8 @@ from unittest.mock import MagicMock
 import numpy
 import pytest
 
-from node.run.checkpoint.injected.spore_auto_resume import data, description, floats
+from node.run.checkpoint.injected.spore_auto_resume import data, description, floats, sketches
+from node.run.checkpoint.injected.spore_auto_resume.floats import Match, Mismatch
 from node.run.checkpoint.injected.spore_auto_resume.labels import Label
 from tests.support.known_faults import known_fault
 
@@ -87,3 +88,25 @@ def test_computed_data_is_recognized_in_memory_and_in_a_file(tmp_path: Path) -> 
     assert is_recognized(numpy.array)
     with known_fault("Resume on other hardware"):
         assert is_recognized(in_file)
+
+
+WAVE = numpy.sin(numpy.arange(1.0, 1025))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "outcome"),
+    [
+        (WAVE, WAVE * (1 + 1e-7), Match.ROUNDING),
+        (WAVE, WAVE * (1 + 2e-5), Mismatch.MANY_ERRORS),
+        (WAVE, numpy.append(WAVE[:-1], 7), Mismatch.LARGE_ERROR),
+        (WAVE, WAVE[:-1], Mismatch.EXACT_PART),
+        ([1e9, 2e9], [1e9, 2e9 + 1], Mismatch.INTEGERS),
+    ],
+)
+def test_a_comparison_of_tensors_names_its_reason(before, after, outcome: Match | Mismatch) -> None:
+    saved, call = (
+        Label(sketches={name: sketches.Sketch(sketches.TENSOR_SUMS).of_tensor(values, sketches.USUAL_ERROR)})
+        for name, values in (("before", before), ("now", after))
+    )
+    assert floats.compare(saved, "before", call, "now") is outcome
+    assert floats.compare(Label(), "before", call, "now") is Mismatch.NO_SKETCH

@@ -5,6 +5,7 @@ This module loads at the start of every Python process of the command, so it imp
     attempt                 the run's directories, and messages to the user
     description             describes a training call, with `identity` (its place in the script), `weights` and `data`
     floats, initializers    recognize the values that other hardware has computed or drawn
+    sketches                sums up the floats of a tensor or a dataset, for that comparison
     sources                 finds the user's source files that were edited since a checkpoint
     labels                  reads that description from checkpoints, and `records` from the files of 0.4.0
     claims                  lists the calls of this attempt

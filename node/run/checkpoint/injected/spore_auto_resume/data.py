@@ -21,7 +21,7 @@ from pathlib import Path, PurePath
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
-from . import floats
+from . import floats, sketches
 from .attempt import run_directories
 from .identity import digest, is_incidental, is_limit, portable
 from .sources import is_users
@@ -70,7 +70,7 @@ class _Digest:
 
     def __init__(self) -> None:
         self.hash = sha256()
-        self.sketch = floats.Sketch(floats.DATA_SUMS)
+        self.sketch = sketches.Sketch(sketches.DATA_SUMS)
         self._values = 0
         self._large_parts: Counter[int] = Counter()  # by depth
         self._is_split = False  # by position, so the order of files decides which of them are used

@@ -149,7 +149,7 @@ def draw_of(sample: list[float]) -> Draw | None:
         if numpy.count_nonzero(drawn) <= len(drawn) // 2:
             continue
         factor = values @ drawn / (drawn @ drawn) if len(drawn) >= SCALED_VALUES_MIN else 1
-        error = import_module(f"{__package__}.floats").half_epsilon(values) or 1e-6
+        error = import_module(f"{__package__}.sketches").half_epsilon(values) or 1e-6
         if numpy.allclose(values, factor * drawn, rtol=error, atol=error * 1e-4):
             return draw._replace(distribution=f"{draw.distribution} {factor:.2g}")
     return None

@@ -9,7 +9,7 @@ from binascii import crc32
 from contextlib import suppress
 from typing import Any
 
-from . import floats, initializers
+from . import floats, initializers, sketches
 from .identity import digest
 
 VALUES = 1024  # that are hashed of each tensor; training changes nearly all of them
@@ -76,10 +76,10 @@ def _sketch(tensor: Any, draw: initializers.Draw | None) -> dict[str, Any]:
         values = [part for each in values for part in (each.real, each.imag)]
     if not (values and isinstance(values[0], float)):
         return {}
-    sketch = floats.Sketch(floats.TENSOR_SUMS)
+    sketch = sketches.Sketch(sketches.TENSOR_SUMS)
     sketch.exact.update(f"{len(values)} {tensor.requires_grad}".encode())
     is_parameter = isinstance(tensor, sys.modules["torch"].nn.Parameter)
-    stored = sketch.of_tensor(values, floats.USUAL_ERROR if is_parameter else floats.ERROR_MAX)
+    stored = sketch.of_tensor(values, sketches.USUAL_ERROR if is_parameter else sketches.ERROR_MAX)
     if draw:
         stored["seed"] = str(draw.seed)
         stored["draw"] = digest(tuple(draw)) if draw.is_on_gpu else ""
