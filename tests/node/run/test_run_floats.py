@@ -31,25 +31,23 @@ def label_of(value: object) -> Label:
         (240101.4, 240101.5, False),
         (2401.12345, 2401.12346, False),
         (206855.8125, 206855.828125, True),
+        (240101.25, 240101.5, False),
+        (0.1 ** (1 / 30_000), 0.01 ** (1 / 30_000), False),
+        (0.5 ** (1 / 1e7), 0.5 ** (1 / 1e8), False),
+        (1 / 30_000, 1 / 30_001, False),
+        (0.9812345504760742, 0.981234610080719, True),
+        (1700000000.125, 1700000060.125, False),
         (1700000000.125, 1700086400.125, False),
         (2460000.5, 2460030.5, False),
         ("20240101.1", "20240101.2", False),
         ("2401.12345", "2401.12346", False),
     ],
 )
-def test_times_and_versions_are_not_rounding_errors(before: object, after: object, is_same: bool) -> None:
+def test_times_versions_and_decays_are_not_rounding_errors(before: object, after: object, is_same: bool) -> None:
     for wrap in (lambda value: value, lambda value: [value, 1 / 3], lambda value: {"data": value}):
         saved = label_of(wrap(before))
         call = label_of(wrap(after))
         assert (floats.aligned(saved, call).essentials == call.essentials) == is_same
-
-
-def test_a_typed_number_that_is_exact_in_float32_is_no_rounding_error() -> None:
-    saved = label_of(240101.25)
-    call = label_of(240101.5)
-    essentials = floats.aligned(saved, call).essentials
-    with known_fault("Close settings"):
-        assert essentials != call.essentials
 
 
 @pytest.mark.parametrize(("values", "is_same"), [(["20240101.1", "20240101.2"], False), ([1 / 3, 1 - 2 / 3], True)])

@@ -7,7 +7,6 @@ dataset has sums (see `sketches`). `compare` judges one value, and `aligned` app
 
 from __future__ import annotations
 
-import math
 import re
 import struct
 from dataclasses import replace
@@ -16,7 +15,10 @@ from typing import Any
 
 from .identity import computed_numbers, digest
 from .labels import Label
-from .sketches import ERROR_MAX, Bounds, sums_of
+from .sketches import Bounds, sums_of
+
+SETTING_ERROR_MAX = 4 * 2.0**-23  # four times the precision of float32, in which a script may compute a setting
+DECAY_ERROR_MAX = 1e-4  # as a fraction of a setting's distance from 1
 
 _DECIMAL = re.compile(r"(?<![^\s'=\[])-?[0-9]+\.[0-9]+(?:e[-+][0-9]+)?(?![^\s'\]\\])")  # a whole word, such as 0.25
 _SEVEN_DIGITS = re.compile(r"[1-9](\.?[0-9]){6}")  # more than people type
@@ -118,8 +120,11 @@ def _compare_settings(saved_decimals: list[str], current_decimals: list[str]) ->
 
 
 def _is_rounding_error(before: float, now: float) -> bool:
-    is_close = math.isclose(before, now, rel_tol=ERROR_MAX)
-    return is_close and abs(before - now) < 1  # the times of one day share their first five digits
+    """Whether two computed settings differ by no more than the smallest of three limits."""
+    last_digits = SETTING_ERROR_MAX * abs(now)
+    share_of_decay = DECAY_ERROR_MAX * abs(1 - now)  # 0.9999999 decays ten times slower than 0.999999
+    one_second = 1  # times that are minutes apart share their first seven digits
+    return before == now or abs(before - now) < min(last_digits, share_of_decay, one_second)
 
 
 def _compare_sums(saved: dict[str, Any], current: dict[str, Any]) -> Match | Mismatch:
