@@ -42,6 +42,14 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
+        "ends a training early on more GPUs",
+        INJECTED + "choice.py",
+        "batches.objections(saved, call)",
+        "[]",
+        QUICK,
+    ),
+    Mutant(
+        CORRUPTING,
         "lets a fold load another fold's best model",
         INJECTED + "choice.py",
         " or _missing(saved, limit, checkpoints)",

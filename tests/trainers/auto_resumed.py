@@ -109,14 +109,14 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=self.lr)
 
 
-def fit(output="out", die=None, term=None, resume=None, savers=({},), tune=False, **options):
+def fit(output="out", die=None, term=None, resume=None, savers=({},), tune=False, batch_size=1, **options):
     """Train for 20 steps with Lightning, and save every fourth, in a new version_N at each start."""
     quiet = {"enable_progress_bar": False, "enable_model_summary": False, "accelerator": "cpu"}
     callbacks = [ModelCheckpoint(**each) for each in savers]
     trainer = lightning.Trainer(
         default_root_dir=output, max_epochs=5, limit_train_batches=4, callbacks=callbacks, **quiet, **options
     )
-    model, batches = Module(die, term), torch.utils.data.DataLoader(torch.ones(16, 4))
+    model, batches = Module(die, term), torch.utils.data.DataLoader(torch.ones(16, 4), batch_size)
     if tune:
         Tuner(trainer).lr_find(model, batches, num_training=2, update_attr=False)
     trainer.fit(model, batches, ckpt_path=resume)
@@ -184,7 +184,7 @@ def two_ranks(call):
         assert begins(lambda: fit(die=9, devices=2, strategy="ddp"), ranks=2) == [0]
         assert attempt(lambda: fit(term=9, devices=2, strategy="ddp"), ranks=2) == ([8], [0, 0])
         assert begins(lambda: fit(die=13, devices=2, strategy="ddp"), ranks=2) == [10]
-        assert begins(fit) == [12]
+        assert begins(lambda: fit(batch_size=2)) == [12]
     else:
         assert attempt(lambda: train(term=5), ranks=2) == ([0], [-signal.SIGTERM] * 2)
         assert attempt(train, ranks=2) == ([6], [0, 0])

@@ -280,6 +280,48 @@ def changed_settings(call):
     check("(step 6) to the trainer", epochs=4, logging_steps=1)
 
 
+def other_devices(call):
+    """A call resumes on another number of devices only if the model sees as many rows as on the first machine."""
+
+    class Counting(Net):
+        def forward(self, x, labels):
+            see(len(x))
+            return super().forward(x, labels)
+
+    class Sized(Module):
+        def train_dataloader(self):
+            return DataLoader(self.rows, self.hparams.batch_size)
+
+    def script(size, **limits):
+        torch.manual_seed(0)
+        if call is train:
+            train(Counting(), rows(3), epochs=2, per_device_train_batch_size=size, **limits)
+            return
+        module = Sized(Counting(), rows(3), 0.02, 0)
+        module.hparams.batch_size = size
+        options = {"devices": 2, "strategy": "ddp"} if "RANK" in os.environ else {}
+        options |= {"enable_progress_bar": False, "accelerator": "cpu", "logger": False, "limit_val_batches": 0}
+        lightning.Trainer(max_epochs=2, default_root_dir="out", **options, **limits).fit(module)
+
+    def attempt(size, ranks, term=None, **limits):
+        result = run(partial(script, size, **limits), ranks=ranks, term=term, SPORE_REQUIRE_RESUME="1")
+        return sum(each[0] for each in result.seen if len(each) == 1), result.said
+
+    assert attempt(4, 1, term=2)[0] == 8
+    seen, said = attempt(4, 2)
+    assert (seen, "batch_size=2 on each device" in said) == (0, True), said
+    assert attempt(2, 2)[0] == 24
+    for size in (4, 2):  # the call has finished
+        if call is train or size == 4:  # Lightning's module declares its size, which must then fit the devices
+            seen, said = attempt(size, 1)
+            assert (seen, "warning" in said) == (0, False), said
+    if call is fit:  # at the end of an epoch, only a limit in steps depends on the batch
+        for limits, remaining in (({}, 16), ({"max_steps": 8}, 0)):
+            shutil.rmtree("out")
+            assert attempt(4, 1, term=4, **limits)[0] == 16
+            assert attempt(4, 2, **limits)[0] == remaining
+
+
 def required_and_anyway(call):
     run(partial(one_model, call), term=6)
     changed = partial(one_model, call, target=4)

@@ -58,7 +58,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     [
         pytest.param(
             "directory_listing loader_workers sweep folds stages early_stopping changed_settings"
-            " renamed_tensors unseeded_split reseeded_model changed_model unfrozen_backbone games",
+            " renamed_tensors unseeded_split reseeded_model changed_model unfrozen_backbone games other_devices",
             id="short",
         ),
         pytest.param(

@@ -25,6 +25,7 @@ from node.run.checkpoint.injected.spore_auto_resume import (
     records,
     resumption,
 )
+from node.run.checkpoint.injected.spore_auto_resume.batches import Batch
 from node.run.checkpoint.injected.spore_auto_resume.choice import Limit, choose
 from node.run.checkpoint.injected.spore_auto_resume.identity import Identity, identify
 from node.run.checkpoint.injected.spore_auto_resume.ranks import Ranks
@@ -86,10 +87,22 @@ class Attempts:
         self._number += 1
         self._monkeypatch.setenv("SPORE_ATTEMPT", f"run7/{self._number}{os.urandom(8).hex()}")
 
-    def call(self, rate: str = "1", command: str = "train", saves: int = 0, steps: int = 20) -> int:
+    def call(
+        self,
+        rate: str = "1",
+        command: str = "train",
+        saves: int = 0,
+        steps: int = 20,
+        batch: Batch | None = None,
+        script_choice: object = None,
+    ) -> int:
         """Make a call that saves at one step, and return the step at which it began."""
         label = labels.Label(essentials={"rate": rate}, details={"command": command})
-        call = resumption.Call(str(self._directory), label, Limit(steps, math.inf), Identity("model", rate))
+        if batch:
+            label.batch.update(batch._asdict())
+            label.details.update(size=str(batch.size), accumulation=str(batch.accumulation))
+        limit = Limit(steps, math.inf)
+        call = resumption.Call(str(self._directory), label, limit, Identity("model", rate), script_choice)
         begun = resumption.begin("library", lambda: call, Ranks())
         if saves:
             self.save(f"{begun.label.trainer}.ckpt", replace(begun.label, step=saves).text())
@@ -123,6 +136,50 @@ def test_another_detail_continues_a_call_only_if_steps_remain(attempts: Attempts
     attempts.call(saves=step)
     attempts.next()
     assert attempts.call(command="train --alpha 2") == beginning
+
+
+def batch_of(size: int, accumulation: int, devices: int, counts: str = "steps", name: str = "size") -> Batch:
+    return Batch(size, accumulation, devices, "steps" in counts, "batches" in counts, name, "accumulation")
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "remedy"),
+    [
+        (batch_of(8, 1, 1), batch_of(8, 1, 2), "size=4 on each device"),
+        (batch_of(8, 1, 2), batch_of(8, 1, 1), "size=16 on each device, or accumulation=2"),
+        (batch_of(8, 1, 1), batch_of(16, 2, 1), "size=8 on each device and accumulation=1"),
+        (batch_of(8, 1, 1), batch_of(8, 1, 3), "one device"),
+        (batch_of(8, 4, 1, name=""), batch_of(8, 4, 2, name=""), "accumulation=2"),
+        (batch_of(8, 1, 2, "batches"), batch_of(8, 2, 1, ""), "size=16 on each device and accumulation=1"),
+        (batch_of(8, 1, 2, ""), batch_of(8, 1, 3), "2 devices"),
+        (batch_of(8, 1, 2), batch_of(8, 2, 1), None),
+        (batch_of(8, 1, 2, ""), batch_of(8, 1, 1, ""), None),
+        (None, batch_of(8, 1, 2), None),
+    ],
+)
+def test_another_global_batch_is_declined_with_the_settings_that_restore_it(
+    attempts: Attempts, capsys: pytest.CaptureFixture[str], before: Batch | None, now: Batch, remedy: str | None
+) -> None:
+    attempts.call(batch=before, saves=6)
+    attempts.next()
+    assert attempts.call(batch=now) == (0 if remedy else 6)
+    assert (f"; use {remedy}\n" in capsys.readouterr().err) == bool(remedy)
+
+
+def test_a_finished_call_stays_finished_on_other_devices(attempts: Attempts) -> None:
+    attempts.call(batch=batch_of(8, 1, 1), saves=20)
+    for size in (8, 4):
+        attempts.next()
+        assert attempts.call(batch=batch_of(size, 1, 2)) == 20
+
+
+def test_a_script_that_resumes_itself_is_warned_of_another_batch(
+    attempts: Attempts, capsys: pytest.CaptureFixture[str]
+) -> None:
+    attempts.call(batch=batch_of(8, 1, 1), saves=6)
+    attempts.next()
+    attempts.call(batch=batch_of(8, 1, 2), script_choice=True)
+    assert "warning: the script chooses its own checkpoint, but the global batch" in capsys.readouterr().err
 
 
 def test_again_repeats_each_finished_call_once_although_it_is_preempted(

@@ -10,6 +10,7 @@ This module loads at the start of every Python process of the command, so it imp
     labels                  reads that description from checkpoints, and `records` from the files of 0.4.0
     claims                  lists the calls of this attempt
     choice                  decides whether a checkpoint is a call's own
+    batches                 decides whether another global batch changes the amount of training
     ranks                   lets the processes of a distributed job decide together
     resumption              begins and ends a call, whatever the library
     check, rejections       compare the loaded model with the saved one, and remember a failure

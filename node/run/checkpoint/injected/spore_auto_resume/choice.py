@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from . import sources
+from . import batches, sources
 from .description import LIMIT, NUMBER, differences, essential_differences
 from .labels import Checkpoint, Label
 
@@ -42,6 +42,8 @@ def choose(call: Label, limit: Limit, checkpoints: list[Checkpoint]) -> Verdict 
     for checkpoint in newest.values():
         saved = checkpoint.label
         objections = essential_differences(saved, call) or _doubts(saved, call, limit, matching)
+        if not (objections or limit.is_reached(saved)):
+            objections = batches.objections(saved, call)
         verdicts.append(Verdict(checkpoint, objections or _missing(saved, limit, checkpoints)))
 
     def distance(verdict: Verdict) -> tuple[int, ...]:

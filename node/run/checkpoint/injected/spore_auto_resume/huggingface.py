@@ -24,6 +24,7 @@ from typing import Any
 
 from . import data, description, identity, randomness, weights, workers
 from .attempt import say, warn_unresumable, warn_unsupported
+from .batches import Batch
 from .check import Check
 from .choice import Limit
 from .labels import KEY, Label
@@ -148,8 +149,11 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     arguments = {name: getattr(args, name, None) for name in args.__dataclass_fields__}
     for name, value in description.settings(arguments).items():
         (label.essentials if _OVERRIDDEN.search(name) else label.details)[name] = value
+    batch = _batch(trainer)
     if not hasattr(trainer, "_run_epoch"):  # version 4 takes the batch size from the checkpoint
-        label.essentials["per_device_train_batch_size"] = str(args.per_device_train_batch_size)
+        label.essentials[batch.size_name] = str(batch.size)
+        batch = batch._replace(size_name="")
+    label.batch.update(batch._asdict())
     configuration = getattr(getattr(model, "config", None), "__dict__", {})
     public = {name: value for name, value in configuration.items() if not name.startswith("_")}
     objects = {
@@ -171,6 +175,26 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     old_identity = identity.identify(LIBRARY, model, args.output_dir, old_settings)
     limit = Limit(args.max_steps, math.inf) if args.max_steps > 0 else Limit(math.inf, args.num_train_epochs)
     return Call(args.output_dir, label, limit, old_identity, script_choice, _own_resume_logic(trainer))
+
+
+def _batch(trainer: Any) -> Batch:
+    """Describe the global batch as `get_total_train_batch_size` does. The trainer's position is always a step."""
+    args = trainer.args
+    processes = args.world_size
+    for name in ("get_tp_size", "get_cp_size", "get_sp_size"):  # these processes share their rows
+        if hasattr(trainer, name):
+            processes //= getattr(trainer, name)()
+    if getattr(trainer.accelerator, "split_batches", False):
+        processes = 1
+    return Batch(
+        size=int(args.per_device_train_batch_size),
+        accumulation=int(args.gradient_accumulation_steps),
+        devices=processes * max(1, args.n_gpu),
+        counts_steps=True,
+        counts_batches=False,
+        size_name="per_device_train_batch_size",
+        accumulation_name="gradient_accumulation_steps",
+    )
 
 
 def _describe_additions(trainer: Any, label: Label) -> None:
@@ -234,6 +258,8 @@ class _Callback:
 
     def _is_complete(self) -> bool:
         """Whether the trainer was resumed at its step limit, or where early stopping had ended the call."""
+        if self.resumption.is_complete:  # with fewer GPUs, the trainer computes a higher limit for the same epochs
+            return True
         return self._loaded.has_stopped or 0 < self._trainer.state.max_steps <= self._loaded.step
 
     def unless_complete(self, original: Any, *positional: Any, **named: Any) -> Any:

@@ -38,6 +38,7 @@ class Label:
     weights: list[str] = field(default_factory=list)  # with which the call began
     details: dict[str, str] = field(default_factory=dict)  # may change, if the change can still take effect
     sketches: dict[str, dict[str, Any]] = field(default_factory=dict)  # of the floats behind those three
+    batch: dict[str, Any] = field(default_factory=dict)  # the fields of a `Batch`
     sources: dict[str, int | None] = field(default_factory=dict)  # the checksums of the user's files
     old_details: dict[str, str] = field(default_factory=dict)  # that 0.5.0 compared instead of those
     seeds: dict[str, str] = field(default_factory=dict)  # each rank's seed, under the names of its process

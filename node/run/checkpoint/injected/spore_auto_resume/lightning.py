@@ -20,6 +20,7 @@ from typing import Any
 
 from . import data, description, identity, randomness, replay, weights, workers
 from .attempt import say, warn_unresumable, warn_unsupported
+from .batches import Batch
 from .check import Check
 from .choice import Limit
 from .labels import KEY, Label
@@ -117,8 +118,26 @@ def _describe(trainer: Any, library: str, script_choice: object) -> Call:
     details = {name: getattr(trainer, name) for name in names}
     details["batch_size"] = getattr(source.instance, "batch_size", None)
     label.details.update(description.settings(details) | description.settings(data_settings or {}, "the data's "))
+    label.batch.update(_batch(trainer)._asdict())
     old_settings = {"model": model.hparams, "data": data_settings, "seed": os.environ.get("PL_GLOBAL_SEED")}
     return Call(directory, label, _limit(trainer), identity.identify(library, model, root, old_settings), script_choice)
+
+
+def _batch(trainer: Any) -> Batch:
+    """Describe the global batch. A module has no loader yet, so read its size as Lightning's `Tuner` does."""
+    source = trainer.fit_loop._data_source.instance
+    owners = (source, getattr(source, "hparams", None))
+    sizes = [each.batch_size for each in owners if isinstance(getattr(each, "batch_size", None), int)]
+    sampling = getattr(trainer, "distributed_sampler_kwargs", None) or {}  # leaves out tensor parallelism
+    return Batch(
+        size=sizes[0] if sizes else 1,
+        accumulation=int(trainer.accumulate_grad_batches),
+        devices=sampling.get("num_replicas", trainer.world_size),
+        counts_steps=math.isfinite(_limit(trainer).steps),
+        counts_batches=isinstance(trainer.limit_train_batches, int),  # and not a fraction of the epoch
+        size_name="batch_size" if sizes else "",
+        accumulation_name="accumulate_grad_batches",
+    )
 
 
 def _limit(trainer: Any) -> Limit:
@@ -318,6 +337,8 @@ class _Fit:
                 state={"stoppers": self._stoppers.state(), "is_step_open": replay.is_step_open(trainer)},
             )
             label.state["modes"] = replay.modes(trainer)
+            if not progress.is_last_batch:  # the position in the epoch is a number of batches
+                label = replace(label, batch=label.batch | {"counts_batches": True})
             checkpoint[METRICS] = self._metrics | _scalar_metrics(trainer)
             checkpoint[GENERATORS] = self._generators()
             self._saved_step = trainer.global_step

@@ -20,6 +20,7 @@ from . import (
     REQUIRED_VARIABLE,
     UNRESUMABLE,
     attempt,
+    batches,
     claims,
     floats,
     labels,
@@ -62,6 +63,7 @@ class Resumption:
     is_declined: bool = False  # there is a checkpoint that the user may have expected it to resume from
     is_expected: bool = False  # but it is another model's, or `--again` repeats it
     earlier_failure: str = ""  # why the checkpoint has failed its check before
+    is_complete: bool = False  # the call has reached its limit in that checkpoint
 
     def own_path(self, path: str) -> str:
         """Return where a checkpoint of an earlier attempt is now, as the run's directory may have moved."""
@@ -148,7 +150,7 @@ def _decide(call: Call, rejected: Mapping[str, Rejection]) -> Resumption | None:
         warn_unresumable(f"the trainer saves in {call.output}, which is outside --dir, so spore does not resume it")
         return None
     call.label.sketches.update(floats.take(call.label))
-    found = [Checkpoint(path, floats.aligned(saved, call.label)) for path, saved in labels.find()]
+    found = [Checkpoint(path, _aligned(saved, call.label)) for path, saved in labels.find()]
     earlier_calls = [floats.aligned(each, call.label) for each in claims.earlier_calls()]
     label = _new_label(call, [each.label for each in found], earlier_calls)
     if call.script_choice is False or (call.script_choice is None and (call.objection or label.has_twin)):
@@ -159,6 +161,11 @@ def _decide(call: Call, rejected: Mapping[str, Rejection]) -> Resumption | None:
     resumption = _resumption(call, label, found, rejected)
     claims.claim(resumption.label)
     return resumption
+
+
+def _aligned(saved: Label, call: Label) -> Label:
+    """Remove from an earlier label the differences that only other hardware has caused."""
+    return batches.aligned(floats.aligned(saved, call), call)
 
 
 def _new_label(call: Call, saved: list[Label], earlier_calls: list[Label]) -> Label:
@@ -189,7 +196,11 @@ def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Map
     own = tuple(each for each in found if each.label.trainer == saved.trainer)
     continued = replace(label, trainer=saved.trainer, has_sibling=label.has_sibling or saved.has_sibling)
     if call.script_choice is not None:
-        return Resumption(label) if verdict.objections else Resumption(continued, None, own)
+        if verdict.objections and verdict.objections != batches.objections(saved, label):
+            return Resumption(label)
+        for objection in verdict.objections:
+            say(f"warning: the script chooses its own checkpoint, but {objection}")
+        return Resumption(continued, None, own)
     if call.objection:
         say(f"warning: spore does not pass {path} to the trainer, because {call.objection}; {REMEDY}")
         return Resumption(label, is_declined=True)
@@ -204,7 +215,8 @@ def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Map
         verdict.objections.append("an earlier call could not resume the same kind of model")
     if verdict.objections and path != os.environ.get(ANYWAY_VARIABLE):
         return _decline(call, label, verdict)
-    return Resumption(continued, verdict.checkpoint, own, earlier_failure=rejection.reason)
+    is_complete = call.limit.is_reached(saved) and not verdict.objections
+    return Resumption(continued, verdict.checkpoint, own, earlier_failure=rejection.reason, is_complete=is_complete)
 
 
 def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
