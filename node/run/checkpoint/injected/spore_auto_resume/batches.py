@@ -20,7 +20,7 @@ class Batch(NamedTuple):
     devices: int
     counts_steps: bool
     counts_batches: bool
-    size_name: str  # of the library's setting; empty if the size is unknown, or if the checkpoint overrides it
+    size_name: str  # the library's setting; empty if the size is unknown, or if the checkpoint overrides it
     accumulation_name: str
 
     @property
@@ -56,10 +56,15 @@ def aligned(saved: Label, call: Label) -> Label:
     now = _batch_of(call)
     if before.devices == now.devices or before.rows_per_step != now.rows_per_step:
         return saved
-    names = (now.size_name or now.accumulation_name, now.accumulation_name)
+    factors = {now.size_name: (before.size, now.size), now.accumulation_name: (before.accumulation, now.accumulation)}
 
     def align(earlier: dict[str, str], current: dict[str, str]) -> dict[str, str]:
-        return earlier | {name: current[name] for name in current if name.endswith(names)}
+        result = dict(earlier)
+        for setting, (old, new) in factors.items():
+            for name, value in current.items():  # such as "the model's batch_size"
+                if setting and name.endswith(setting) and (earlier.get(name), value) == (str(old), str(new)):
+                    result[name] = value
+        return result
 
     essentials = align(saved.essentials, call.essentials)
     return replace(saved, essentials=essentials, details=align(saved.details, call.details))
