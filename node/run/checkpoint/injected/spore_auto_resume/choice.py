@@ -42,7 +42,7 @@ def choose(call: Label, limit: Limit, checkpoints: list[Checkpoint]) -> Verdict 
     for checkpoint in newest.values():
         saved = checkpoint.label
         objections = essential_differences(saved, call) or _doubts(saved, call, limit, matching)
-        if not (objections or limit.is_reached(saved)):
+        if not objections and not limit.is_reached(saved):
             objections = batches.objections(saved, call)
         verdicts.append(Verdict(checkpoint, objections or _missing(saved, limit, checkpoints)))
 

@@ -127,7 +127,8 @@ def _batch(trainer: Any) -> Batch:
     """Describe the global batch. A module has no loader yet, so read its size as Lightning's `Tuner` does."""
     source = trainer.fit_loop._data_source.instance
     owners = (source, getattr(source, "hparams", None))
-    sizes = [each.batch_size for each in owners if isinstance(getattr(each, "batch_size", None), int)]
+    declared = [getattr(each, "batch_size", None) for each in owners]
+    sizes = [each for each in declared if isinstance(each, int)]
     sampling = getattr(trainer, "distributed_sampler_kwargs", None) or {}  # leaves out tensor parallelism
     return Batch(
         size=sizes[0] if sizes else 1,
