@@ -17,7 +17,7 @@ from .identity import computed_numbers, digest
 from .labels import Label
 from .sketches import Bounds, sums_of
 
-SETTING_ERROR_MAX = 4 * 2.0**-23  # four times the precision of float32, in which a script may compute a setting
+SETTING_ERROR_MAX = 8 * 2.0**-23  # eight float32 epsilons; another order of summation alone can cause more than three
 DECAY_ERROR_MAX = 1e-4  # as a fraction of a setting's distance from 1
 
 _DECIMAL = re.compile(r"(?<![^\s'=\[])-?[0-9]+\.[0-9]+(?:e[-+][0-9]+)?(?![^\s'\]\\])")  # a whole word, such as 0.25
