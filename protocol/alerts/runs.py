@@ -14,7 +14,7 @@ from protocol.alerts.values import (
     printable,
 )
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, PREEMPTED, RUNNING, UNSAFE
-from protocol.runs.health import STARTED_OVER, Protection, RunHealth
+from protocol.runs.health import STARTED_OVER, UNSEEDED, Protection, RunHealth
 from protocol.values import NodeId
 
 _ENDINGS = {FINISHED: Event.RUN_FINISHED, FAILED: Event.RUN_FAILED, UNSAFE: Event.RUN_UNSAFE}
@@ -27,6 +27,7 @@ _PROBLEMS = (
     Event.RUN_NOT_DURABLE,
     Event.RUN_NOT_SAVING,
     Event.RUN_WENT_BACKWARDS,
+    Event.RUN_UNSEEDED,
 )
 
 
@@ -48,6 +49,8 @@ def observe(run: RunHealth, thresholds: Thresholds, since_ms: int, now_ms: int, 
         found.add(Event.RUN_WENT_BACKWARDS, name, f"{name} went backwards, because {run.went_backwards}", run.token)
     elif run.is_durable_behind:
         found.undecided.add((Event.RUN_WENT_BACKWARDS, name))
+    if run.unseeded:
+        found.add(Event.RUN_UNSEEDED, name, f"{name} {UNSEEDED}")
     if run.state == PREEMPTED:
         message = f"{name} was preempted on {run.node}, and no machine has continued it; {_restorable(run)}"
         found.add(Event.RUN_NOT_CONTINUED, name, message, run.token, thresholds.not_continued_ms)
@@ -89,7 +92,7 @@ def _observe_saves(run: RunHealth, thresholds: Thresholds, now_ms: int, found: O
     if attempt is None:
         return  # an older release runs it, or its first report has not arrived
     if not attempt.saves:  # the attempts of a crash loop start, but do not save
-        found.undecided |= {(Event.RUN_FAILED, name), (Event.RUN_NOT_SAVING, name)}
+        found.undecided |= {(Event.RUN_FAILED, name), (Event.RUN_NOT_SAVING, name), (Event.RUN_UNSEEDED, name)}
     silent_ms = now_ms - (attempt.saves[-1].saved_ms if attempt.saves else attempt.started_ms)
     if silent_ms >= thresholds.not_saving_ms if thresholds.not_saving_ms else run.stopped_saving:
         message = f"{name} has not saved for {duration(silent_ms)}, although it is running on {run.node}"

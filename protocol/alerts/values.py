@@ -24,6 +24,7 @@ class Event(StrEnum):
     RUN_NOT_DURABLE = "run_not_durable"
     RUN_NOT_SAVING = "run_not_saving"
     RUN_WENT_BACKWARDS = "run_went_backwards"
+    RUN_UNSEEDED = "run_unseeded"
     REJECTED = "rejected"
     NODE_DOWN = "node_down"
     LINK_BROKEN = "link_broken"
@@ -54,7 +55,9 @@ class Event(StrEnum):
 HAPPENINGS = frozenset({Event.RUN_FINISHED, Event.RUN_FAILED, Event.RUN_UNSAFE, Event.RUN_WENT_BACKWARDS})
 WITHOUT_RECOVERY = frozenset({Event.RUN_FINISHED, Event.TEST})
 _INFORMATIVE = frozenset({Event.RUN_FINISHED, Event.TEST})
-_WARNINGS = frozenset({Event.RUN_NOT_SAVING, Event.RUN_NOT_CONTINUED, Event.HOLDER_FULL, Event.CERTIFICATE_EXPIRING})
+_WARNINGS = frozenset(
+    {Event.RUN_NOT_SAVING, Event.RUN_NOT_CONTINUED, Event.RUN_UNSEEDED, Event.HOLDER_FULL, Event.CERTIFICATE_EXPIRING}
+)
 _URGENT = frozenset({Event.DATABASE_LAGGING, Event.FILE_UNREADABLE, Event.ROOT_CHANGED, Event.CERTIFICATE_EXPIRING})
 _RANKS = {event: rank for rank, event in enumerate(Event)}
 

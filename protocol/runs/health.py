@@ -28,6 +28,10 @@ UPLOAD_MS_MAX = 3_600_000  # no change should wait longer, however rarely the ru
 STALL_MS_MIN, STALL_INTERVALS = 600_000, 3  # an evaluation may delay a save
 RECENT_MS = 24 * 3600 * 1000  # an ended run counts in `status` for this long
 STARTED_OVER = "its training started over; `spore logs` has the reason"
+UNSEEDED = (
+    "will start over in a later attempt, unless its model and data have a fixed seed; "
+    "set a seed at the start of the script (`spore logs` has the reason)"
+)
 LOST_COPIES = Reason(Code.UNDER_REPLICATED, "a node that stores it is down; see `spore risk --cluster`")
 LOST_PARTS = Reason(
     Code.LOST, "some of its files are damaged, or on a disk that is gone; `spore restore` returns the intact ones"
@@ -80,6 +84,7 @@ class RunHealth:
     hosts: int  # that write each save
     attempts: tuple[Attempt, ...]  # oldest first; empty if an older release ran it
     is_durable_behind: bool = False  # no durable save has reached the step from which the run went backwards
+    unseeded: bool = False  # it runs, and a later attempt will start over for lack of a seed
 
 
 def is_recent(view: StreamView, run: str) -> bool:
@@ -129,6 +134,7 @@ def health_of(view: StreamView, run: str, state: str = "", is_durable: IsDurable
         hosts=progress.hosts,
         attempts=_attempts(reports, lease, state, durable),
         is_durable_behind=durable is None or bool(_regression(view, run, durable, report)),
+        unseeded=state == RUNNING and report is not None and report.unseeded,
     )
 
 

@@ -131,9 +131,11 @@ class Tracker:
             return self._obstacle
         return why if why.code in MOVING else Reason(Code.IN_PROGRESS, str(why))
 
-    def note_resumption(self, edited: str, started_over: bool) -> None:
+    def note_resumption(self, edited: str, started_over: bool, unseeded: bool = False) -> None:
         """Note how the command has continued. A run's first attempt loses nothing by passing over a checkpoint."""
-        self.report = replace(self.report, edited=edited, started_over=started_over and self.report.number > 1)
+        started_over = started_over and self.report.number > 1
+        unseeded = unseeded or self.report.unseeded
+        self.report = replace(self.report, edited=edited, started_over=started_over, unseeded=unseeded)
 
     def end(self, state: str, exit_code: int | None, now_ms: int) -> None:
         self.report = replace(self.report, state=state, exit_code=exit_code, seen_ms=now_ms)

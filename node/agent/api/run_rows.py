@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from node.agent.runs.messages import attention_of
-from protocol.runs.health import Attempt, RunHealth
+from protocol.runs.health import UNSEEDED, Attempt, RunHealth
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.runs import AttemptRow, RunHealthFields
@@ -25,6 +25,7 @@ def health_facts(health: RunHealth, is_recent: bool, now_ms: int) -> RunHealthFi
         "why": health.why,
         "stopped_saving": health.stopped_saving,
         "went_backwards": health.went_backwards,
+        "unseeded": UNSEEDED if health.unseeded else "",
         "recent": is_recent,
         "attention": attention_of(health, now_ms) if is_recent else "",
     }

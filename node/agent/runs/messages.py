@@ -6,7 +6,7 @@ from node.base.render.text import in_time
 from protocol import shell
 from protocol.alerts.values import Event, Problem
 from protocol.run_states import RUNNING
-from protocol.runs.health import Protection, RunHealth
+from protocol.runs.health import UNSEEDED, Protection, RunHealth
 
 
 def alerts_about(health: RunHealth, before: dict[str, str], now_ms: int) -> dict[str, str]:
@@ -43,9 +43,12 @@ def problem_of(health: RunHealth, now_ms: int) -> Problem | None:
         code, message = Event.RUN_NOT_SAVING, stopped_saving_text(health, now_ms)
     elif health.went_backwards and health.state == RUNNING:
         code, message = Event.RUN_WENT_BACKWARDS, f"{health.name} went backwards, because {health.went_backwards}"
+    elif health.unseeded:
+        code, message = Event.RUN_UNSEEDED, f"{health.name} {UNSEEDED}"
     else:
         return None
-    return Problem(code, health.node, message, shell.command("spore", "runs", health.name), health.name)
+    remedy = shell.command("spore", "runs", health.name)
+    return Problem(code, health.node, message, remedy, health.name, is_warning=code is Event.RUN_UNSEEDED)
 
 
 def attention_of(health: RunHealth, now_ms: int) -> str:

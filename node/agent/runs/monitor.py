@@ -108,11 +108,11 @@ class RunMonitor:
         self._followed[run] = _Followed(tracker, now_ms)
         await self._publish(tracker)
 
-    def note_resumption(self, run: str, token: str, edited: str, started_over: bool) -> None:
+    def note_resumption(self, run: str, token: str, edited: str, started_over: bool, unseeded: bool) -> None:
         self._recover(run)
         followed = self._followed.get(run)
         if followed is not None and followed.tracker.report.token == token:
-            followed.tracker.note_resumption(edited, started_over)
+            followed.tracker.note_resumption(edited, started_over, unseeded)
 
     async def end(self, run: str, token: str, state: str, exit_code: int) -> None:
         """Report an attempt's end now, because its `spore run` may stop this agent next."""

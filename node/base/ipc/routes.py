@@ -694,6 +694,7 @@ ROUTES: Mapping[str, Route] = {
             "token": _TEXT,  # as given to `run_begin`
             "edited": _WORD,  # the names of the source files that have changed since its checkpoint
             "started_over": _FLAG,  # it repeats the work of a checkpoint
+            "unseeded": _FLAG,  # a later attempt will start over for lack of a seed; this stays set
         },
     ),
     # Compares a run's saves with the uplink, the holders' space and the quota.

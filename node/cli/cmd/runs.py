@@ -96,6 +96,8 @@ def _remarks(row: Row) -> list[str]:
     if row.get("went_backwards"):
         listing = shell.command("spore", "restore", row["name"], "--list")
         remarks.append(f"it went backwards, because {row['went_backwards']}; see `{listing}`")
+    if row.get("unseeded"):
+        remarks.append(f"it {row['unseeded']}")
     return remarks
 
 

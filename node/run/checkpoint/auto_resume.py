@@ -17,6 +17,7 @@ from node.run.checkpoint.injected.spore_auto_resume import (
     RESUMING,
     UNCHECKED,
     UNRESUMABLE,
+    UNSEEDED,
 )
 
 SWITCH_VARIABLE = "SPORE_AUTO_RESUME"
@@ -55,6 +56,11 @@ def has_lost_progress(command_files: Path | None) -> bool:
 def is_unresumable(command_files: Path | None) -> bool:
     """Whether a training call has found a reason why the next attempt may not resume it."""
     return command_files is not None and (command_files / UNRESUMABLE).exists()
+
+
+def is_unseeded(command_files: Path | None) -> bool:
+    """Whether the script has drawn unseeded random numbers that spore will not repeat in the next attempt."""
+    return command_files is not None and (command_files / UNSEEDED).exists()
 
 
 def edited_files(command_files: Path | None) -> list[str]:

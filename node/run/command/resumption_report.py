@@ -1,4 +1,4 @@
-"""Tells the user and the agent that a command has resumed with edited source files, or has started over."""
+"""Tells the user and the agent that a command has resumed with edited source files, has started over, or will."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class ResumptionReport:
         self._run = run
         self._say = say
         self._edited = ""
-        self._sent = ("", False)
+        self._sent = ("", False, False)
         self.may_start_over = False  # in the next attempt
         self.send: Callable[..., object] = lambda **facts: None
 
@@ -40,7 +40,10 @@ class ResumptionReport:
         self._edited = edited
         started_over = has_ignored_checkpoint or auto_resume.has_lost_progress(command_files)
         self.may_start_over = started_over or auto_resume.is_unresumable(command_files)
-        if (edited, started_over) != self._sent:
+        unseeded = auto_resume.is_unseeded(command_files)
+        if (edited, started_over, unseeded) != self._sent:
             with suppress(CommandError, TimeoutError):
                 self.send(edited=edited, started_over=started_over)
-                self._sent = (edited, started_over)
+                if unseeded:  # in a second request, because an older agent refuses one with this argument
+                    self.send(edited=edited, started_over=started_over, unseeded=True)
+                self._sent = (edited, started_over, unseeded)

@@ -17,6 +17,7 @@ from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.injected.spore_auto_resume import rejections
 from node.run.checkpoint.injected.spore_auto_resume.labels import Label
 from node.run.checkpoint.seeds import write_seeds
+from node.run.command.resumption_report import ResumptionReport
 from tests.support.known_faults import known_fault
 
 SCRIPT = """
@@ -61,7 +62,7 @@ if __name__ == "__main__":
 """
 
 
-def attempt(project: Path, *command: str) -> tuple[list[str], list[str]]:
+def attempt(project: Path, *command: str, report: ResumptionReport | None = None) -> tuple[list[str], list[str]]:
     """Run a command, and return the first numbers that its trainers and its players have drawn."""
     (project / "out").mkdir(exist_ok=True)
     (project / "main.py").write_text(SCRIPT)
@@ -71,6 +72,8 @@ def attempt(project: Path, *command: str) -> tuple[list[str], list[str]]:
         env = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "SPORE_RUN_DIRS": str(project / "out")}
         env |= auto_resume.environment(env, "run7") | files.variables
         lines = subprocess.check_output(command, env=env, cwd=project, text=True).splitlines()
+        if report is not None:
+            report.check(files.folder, has_ignored_checkpoint=False)
     return [each[6:] for each in lines if "split" in each], [each[5:] for each in lines if "game" in each]
 
 
@@ -150,6 +153,31 @@ def test_numbers_are_not_repeated_after_data_workers_or_an_earlier_call(
     first, _ = attempt(tmp_path, *command)
     assert "the next attempt gets new random numbers" in capfd.readouterr().err
     assert set(first).isdisjoint(attempt(tmp_path, *command)[0])
+
+
+def requests_of(project: Path, code: str) -> list[dict[str, object]]:
+    """Run an attempt, and return what `spore run` tells its agent."""
+    requests: list[dict[str, object]] = []
+    report = ResumptionReport("run7", print)
+    report.send = lambda **facts: requests.append(facts)
+    attempt(project, *program(code), report=report)
+    return requests
+
+
+@pytest.mark.costly
+def test_an_unseeded_script_that_writes_a_file_is_reported_unless_it_has_resumed(tmp_path: Path) -> None:
+    code = "random.random(); open('label2id.json', 'w').write('{}'); train()"
+    for_older_agents = {"edited": "", "started_over": False}
+    assert requests_of(tmp_path, code) == [for_older_agents, for_older_agents | {"unseeded": True}]
+    assert requests_of(tmp_path, code) == []  # the stand-in's model does not depend on the numbers
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    "code", ["random.random(); train()", "random.seed(1); random.random(); open('plot.png', 'w').write('1'); train()"]
+)
+def test_a_script_with_a_seed_or_without_files_is_not_reported(tmp_path: Path, code: str) -> None:
+    assert requests_of(tmp_path, code) == []
 
 
 @pytest.mark.costly

@@ -13,6 +13,7 @@ from protocol.events import Declare
 from protocol.fleet import Fleet, Host, Routing
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, RUNNING
 from protocol.runs.health import Attempt, Protection, RunHealth
+from protocol.runs.reports import Point
 from protocol.scope import Access, GuestScope
 from protocol.streams.lease_record import LEASES, Lease
 from tests.support.core.cores import NOW, Bench, record
@@ -113,6 +114,18 @@ def test_a_run_that_went_backwards_recovers_once_its_earlier_step_is_durable_aga
     assert node.sends() == []
     node.runs = [health(RUNNING)]
     assert node.sends() == [(Event.RUN_WENT_BACKWARDS, True)]
+
+
+def test_an_unseeded_run_is_sent_once_and_recovers_when_a_seeded_attempt_saves() -> None:
+    node = Lone(runs=[replace(health(RUNNING), unseeded=True)])
+    assert node.sends() == [(Event.RUN_UNSEEDED, False)]
+    node.runs = [health(RUNNING)]  # the next attempt has not reached its training call
+    assert node.sends() == []
+    node.runs = [replace(health(RUNNING), unseeded=True)]
+    assert node.sends() == []
+    attempt = replace(health(RUNNING).attempts[0], saves=(Point("00000001", 1, node.now_ms()),))
+    node.runs = [replace(health(RUNNING), attempts=(attempt,))]
+    assert node.sends() == [(Event.RUN_UNSEEDED, True)]
 
 
 def test_a_lost_host_counts_although_it_is_not_the_first_but_only_in_the_current_job() -> None:

@@ -7,8 +7,10 @@ from random import Random
 
 import pytest
 
-from node.agent.runs.messages import attention_of
+from node.agent.api.run_rows import health_facts
+from node.agent.runs.messages import attention_of, problem_of
 from protocol import events as e
+from protocol.alerts.values import Event
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.holds import Cause
@@ -201,6 +203,24 @@ def test_a_run_that_started_over_went_backwards_until_it_passes_its_checkpoint()
     assert not health(run).went_backwards
 
 
+def test_the_first_attempt_of_an_unseeded_script_is_a_warning_while_it_runs() -> None:
+    first = Attempt(run := Run())
+    first.saves(100)
+    assert problem_of(health(run), run.alpha.now_ms) is None
+    first.tracker.note_resumption("", started_over=False, unseeded=True)
+    first.tracker.note_resumption("train.py", started_over=False)
+    first.passes(3)
+    problem = problem_of(health(run), run.alpha.now_ms)
+    assert problem is not None
+    assert (problem.code, problem.severity) == (Event.RUN_UNSEEDED, "warning")
+    assert problem.message.startswith("run7 will start over in a later attempt")
+    assert "set a seed" in health_facts(health(run), True, run.alpha.now_ms)["unseeded"]
+    first.ends(FAILED, 1)
+    assert not health(run).unseeded
+    Attempt(run, token="bbbbbbbb").saves(200)
+    assert not health(run).unseeded
+
+
 def test_each_attempt_has_its_steps_its_end_and_the_time_after_the_save_that_was_continued() -> None:
     first = Attempt(run := Run())
     first.saves(100)
@@ -242,7 +262,7 @@ def test_a_report_fits_into_a_record_and_keeps_its_first_and_its_durable_save(se
     random, now_ms = Random(seed), 1_750_000_000_000
     text = "".join(random.choices("é\x1b\udc80€<a\n", k=3_000))
     tracker = Tracker.begin("run7", [], Progress(), Report(0, "a" * 64, user=2**32, command=text, started_ms=now_ms))
-    tracker.report = replace(tracker.report, edited=text, started_over=True)
+    tracker.report = replace(tracker.report, edited=text, started_over=True, unseeded=True)
     saves: list[Checkpoint] = []
     for number in range(200):
         now_ms += random.randrange(1, 10**7)

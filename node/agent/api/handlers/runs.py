@@ -183,9 +183,9 @@ class RunsHandler:
             await self.agent.run_monitor.begin(run, token, command_line, checkpoint, user)
         return {}
 
-    async def run_resumption(self, run: str, token: str, edited: str, started_over: bool) -> Empty:
-        """Record that the command has resumed with edited source files, or has started over."""
-        self.agent.run_monitor.note_resumption(require_run_name(run), _token(token), edited, started_over)
+    async def run_resumption(self, run: str, token: str, edited: str, started_over: bool, unseeded: bool) -> Empty:
+        """Record that the command has resumed with edited source files, has started over, or needs a seed."""
+        self.agent.run_monitor.note_resumption(require_run_name(run), _token(token), edited, started_over, unseeded)
         return {}
 
     async def run_fit(self, run: str, save_bytes: int, interval_seconds: float) -> Fit:

@@ -92,7 +92,7 @@ class ProblemRow(TypedDict):
 
 class RunAttention(TypedDict):
     name: str
-    attention: str  # a message: the run is at risk, has stopped saving or went backwards
+    attention: str  # a message: the run is at risk, has stopped saving, went backwards or needs a seed
 
 
 class UndeliveredFile(TypedDict):

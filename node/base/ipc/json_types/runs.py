@@ -228,6 +228,7 @@ class RunHealthFields(TypedDict):
     why: str
     stopped_saving: bool
     went_backwards: str  # a message, or empty
+    unseeded: str  # a message if it runs and a later attempt will start over for lack of a seed, or empty
     recent: bool  # it ran within a day
     attention: str  # as in `status`, or empty
 

@@ -274,7 +274,7 @@ _CODES = {  # the check under which each code is shown; the others are under `da
     "certificates": ("rejected", "certificate_expiring"),
     "ports": ("node_down", "link_broken"),
     "disks": ("disk_failing", "root_changed", "holder_full", "too_few_holders", "drained"),
-    "runs": ("run_not_durable", "run_not_saving", "run_went_backwards"),
+    "runs": ("run_not_durable", "run_not_saving", "run_went_backwards", "run_unseeded"),
     "databases": ("database_lagging",),
     "delivery": ("not_delivered", "extra_file"),
 }

@@ -45,6 +45,7 @@ EDITED = "edited"  # beside $SPORE_CHECKPOINTS_FILE; lists the edited source fil
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
 UNCHECKED = "unchecked"  # beside $SPORE_CHECKPOINTS_FILE, while a loaded model awaits its check or has failed it
 UNRESUMABLE = "unresumable"  # beside $SPORE_CHECKPOINTS_FILE, if the next attempt may start from step 0
+UNSEEDED = "unseeded"  # beside it, if the reason is that the next attempt gets new random numbers
 SEEDS = "seeds"  # beside $SPORE_CHECKPOINTS_FILE; has the seed of each process that has a checkpoint
 
 # A library's module, and the module of this package that patches it.

@@ -13,8 +13,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from . import SEEDS, draws, randomness, rejections
-from .attempt import attempt_file, attempt_id, run_name, say, warn_unresumable
+from . import SEEDS, UNSEEDED, draws, randomness, rejections
+from .attempt import attempt_file, attempt_id, mark, run_name, say, warn_unresumable
 from .identity import VARYING, digest, is_incidental, portable
 from .labels import Label
 
@@ -98,6 +98,8 @@ def begin_call(resumes: bool, is_first_rank: bool) -> dict[str, str]:
                 say(f"unseeded random numbers up to this training call repeat those of the first attempt; {_SWITCH}")
             if process.objection and process.has_drawn and is_first_rank:
                 _warn_once(process.objection)
+                if process.is_restored or not resumes:  # a call that resumes with new numbers needs no other seed
+                    mark(UNSEEDED)
             process.begin_call(resumes)
             return _offers(process)
     return {}
