@@ -207,11 +207,19 @@ class History:
             return site == item.writer or not (item.kind.is_per_node or item.original)
 
         site, item = self.choose(is_possible, exists=False)
+        if item.is_copied and not item.kind.has_handover:  # before its tombstone, this would replace other users' files
+            for host in self.cluster.running_on(site):
+                self.journal.expect_none(lambda host=host: self.still_listed(host, item))
         if item.original:
             self.reference.sites[site].delete(item.path)
         self.write(site, item)
 
     # --- deletions ---
+
+    def still_listed(self, host: str, item: Item) -> list[Difference]:
+        return [
+            Difference(host, name, "was deleted, and is still listed") for name in self.cluster.names_of(host, item)
+        ]
 
     def note_deleted(self, site: str, item: Item, by_command: bool = False) -> None:
         """spore leaves a database or log on its writer, unless the writer's own program deletes it."""

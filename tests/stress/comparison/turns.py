@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 
 from tests.stress.comparison.cluster import pattern_of
 from tests.stress.comparison.history import History, NoCandidateError
@@ -107,12 +106,8 @@ class Turns:
             self.history.start(site)
             self.journal.note(f"{site} is cut off, and deletes its older {item.path}", item.path)
             self.history.delete_locally(site, item)
-            self.journal.expect_none(lambda: self._still_listed(site, item))
+            self.journal.expect_none(lambda: self.history.still_listed(site, item))
         item.changed_by.append(site)
-
-    def _still_listed(self, host: str, item: Item) -> Iterator[Difference]:
-        for name in self.cluster.names_of(host, item):
-            yield Difference(host, name, "was deleted, and is still listed")
 
     def evaluate(self) -> None:
         """A consumer adds a result to a directory, and the writer then rotates its own directory away."""
@@ -150,7 +145,7 @@ class Turns:
         self.journal.note(f"{site} deletes {item.path} by mistake", item.path)
         self.history.delete_locally(site, item)
         running = SITE_OF.keys() - self.cluster.down
-        self.journal.expect_none(lambda: [each for host in running for each in self._still_listed(host, item)])
+        self.journal.expect_none(lambda: [each for host in running for each in self.history.still_listed(host, item)])
         self.journal.expect_none(
             lambda: self.reference.compare("learner", {}, self.reference.found("learner", item.path))
         )
