@@ -17,7 +17,7 @@ from protocol.replication.removals import standing
 from protocol.replication.user_files import was_rescued
 from protocol.streams.view import StreamView
 from protocol.transfers.inbound import Inbound
-from protocol.values import Hlc, Place, Record
+from protocol.values import UNDELETED_MARK, Hlc, Place, Record
 
 
 class DeletedReplicas:
@@ -52,7 +52,8 @@ class DeletedReplicas:
             is_other_writers = self.ctx.writer(record.origin) != self.ctx.writer(self.ctx.node)
             is_foreign = is_other_writers or self.policy.lineages.is_from_predecessor(record)
             would_return = is_foreign and (self.policy.wants(record) or is_shared(self.ctx, record.name))
-            if (place.published or would_return) and place.path in self.policy.paths(record):
+            is_restored = UNDELETED_MARK in record.meta  # it is published at once, and again when it is durable
+            if (place.published or would_return or is_restored) and place.path in self.policy.paths(record):
                 self.note(record.name, record.hlc)
 
     def reconcile(self, record: Record) -> None:

@@ -14,7 +14,17 @@ from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.replication.causality import extension_of, is_rewrite
 from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
-from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, REWRITTEN_MARK, SEEN, Record, State
+from protocol.values import (
+    DELETED_BYTES,
+    DELETED_ORIGIN,
+    DELETED_STAMP,
+    NO_DIGEST,
+    REWRITTEN_MARK,
+    SEEN,
+    UNDELETED_MARK,
+    Record,
+    State,
+)
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
@@ -134,6 +144,14 @@ def test_a_survivor_can_be_deleted_and_restored() -> None:
     assert contents(alpha) == []
     hears(alpha, restored_record(alpha.core.ctx, survivor, replace_newest=False))
     assert contents(alpha) == [NEW.digest]
+
+
+def test_a_restored_file_that_is_moved_before_it_is_durable_does_not_return() -> None:
+    restored = record(NAME, 1, "alpha", NOW - 500, meta=(UNDELETED_MARK,))
+    alpha = ready(role="training").has(restored, holding("alpha", 1), places=[place("x", 1), private(1)])
+    assert alpha.core.policy.paths(restored)
+    alpha.done(e.Withdrawn(place("x", 1), "a user moved it", vacated=True))
+    assert alpha.core.policy.paths(restored) == []
 
 
 def test_a_found_copy_does_not_survive_a_deletion() -> None:
