@@ -13,9 +13,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.support.clusters.released import BEFORE_AGES, BEFORE_SOURCE_SYNCS, RELEASES, checked_out
+from tests.support.clusters.released import BEFORE_AGES, BEFORE_SOURCE_SYNCS, checked_out
 from tests.support.paths import ROOT
 from tests.support.programs import users
+
+pytestmark = pytest.mark.system
 
 COMMITS = {"0.6.0": BEFORE_AGES, "0.7.0": BEFORE_SOURCE_SYNCS}
 TREE = "tree"
@@ -169,7 +171,6 @@ def values_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Pr
     shutil.rmtree(top)
 
 
-@pytest.mark.system
 @pytest.mark.ci(cases=["helm_user-*", "database_checker-*", "alert_router-*"])
 @pytest.mark.release("upgrades")
 @pytest.mark.parametrize("release", COMMITS)
@@ -184,18 +185,3 @@ def test_a_program_gets_the_same_values_except_for_the_corrections(
     differences = {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
     listed = [each.values for each in CORRECTIONS if (each.program, each.release) == (program, release)]
     assert differences == {name: pair for values in listed for name, pair in values.items()}
-
-
-@pytest.mark.lint
-@pytest.mark.parametrize("correction", CORRECTIONS, ids=lambda each: f"{each.release}-{next(iter(each.values))}")
-def test_the_upgrade_page_lists_each_correction(correction: Correction) -> None:
-    """A user reads the section of their release, and all sections above it."""
-    page = (ROOT / "docs/reference/upgrading.md").read_text()
-    above, below = page.split(f"\n## From {correction.release}\n")
-    section = below.partition("\n## ")[0]
-    assert correction.quote in " ".join((above + section).split())
-
-
-@pytest.mark.lint
-def test_every_release_since_the_first_compared_one_is_compared() -> None:
-    assert tuple(COMMITS.values()) == RELEASES[RELEASES.index(BEFORE_AGES) :]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -43,6 +43,7 @@ def test_the_agent_logs_what_a_stalled_wait_lacks(
 ) -> None:
     monkeypatch.setattr(wait_monitor, "STALL_SECONDS", 0.01)
     bench = Bench().boot().connect("beta", "gamma", "delta").has(*rows)
+    monkeypatch.setattr("node.agent.api.handlers.progress.files_of_step", AsyncMock(return_value={}))
     agent = MagicMock(core=bench.core, manifest=bench.catalog)
     progress = ProgressHandler(agent)
 
