@@ -11,6 +11,7 @@ from protocol.clock import first_stamp
 from protocol.effects import Index, PrivateCopy, Publish, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
+from protocol.names import rescued_path
 from protocol.replication.causality import extension_of, is_rewrite
 from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
@@ -152,6 +153,16 @@ def test_a_restored_file_that_is_moved_before_it_is_durable_does_not_return() ->
     assert alpha.core.policy.paths(restored)
     alpha.done(e.Withdrawn(place("x", 1), "a user moved it", vacated=True))
     assert alpha.core.policy.paths(restored) == []
+
+
+def test_a_restored_file_returns_although_a_user_deleted_its_replica_just_after_spore_rm() -> None:
+    replica = replace(place("x", 1), published=True)
+    alpha = ready(role="training").has(tombstone(OLD, NOW - 1_000), holding("alpha", 1), places=[replica])
+    rescued = replace(private(1), path=rescued_path(OLD.digest, "x"))
+    alpha.done(e.Withdrawn(replica, "a user deleted it", aside=rescued, vacated=True))
+    restored = record(NAME, 1, "beta", NOW - 500, meta=(UNDELETED_MARK,))
+    alpha.has(restored)
+    assert alpha.core.publications.lacks_name(restored, (rescued,))
 
 
 def test_a_found_copy_does_not_survive_a_deletion() -> None:
