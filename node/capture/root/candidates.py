@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 
 from node.base.files.stability import FileIdentity
+from node.capture.root.gathering import Gathering
 
 CANDIDATES_MAX = 65_536  # per queue, about 20 MB; the next scan finds the files that did not fit
 SCAN_AHEAD_MAX = 4096  # a scan pauses above this queue length, so that it cannot crowd out events
 BATCH_CANDIDATES = 256  # examined per call to a thread: about 10 ms of system calls
+GATHERED_MAX = 64  # small files that wait for more; the ingestor takes no more at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +32,7 @@ class Candidate:
     identity: FileIdentity | None = None
     looked_at_seconds: float = 0.0
     closed_at_seconds: float | None = None  # set while it waits for the other files of a possible checkpoint
+    may_wait: bool = False  # it is probably a small new file, which can share a batch with the next ones
 
 
 class Candidates:
@@ -40,6 +44,7 @@ class Candidates:
         self._later: dict[str, tuple[float, Candidate]] = {}  # ordered by due time, because all wait equally long
         self._in_hand: dict[str, None] = {}  # the batch being examined
         self._added, self._taken = asyncio.Event(), asyncio.Event()
+        self._gathering = Gathering()
 
     def __len__(self) -> int:
         return len(self._now) + len(self._later) + len(self._in_hand)
@@ -62,8 +67,15 @@ class Candidates:
         if earlier is None and len(self._now) >= CANDIDATES_MAX:
             return False
         self._now[path] = candidate if earlier is None else _merged(earlier, candidate)
+        if candidate.may_wait and not candidate.created:
+            self._gathering.note_arrival(self._clock())
         self._added.set()
         return True
+
+    def hurry(self) -> None:
+        """End the wait of the small files that are queued."""
+        self._gathering.note_departure(self._clock())
+        self._added.set()
 
     def again(self, candidate: Candidate) -> None:
         """Queue a path for after the settle time, unless a newer event has already queued it."""
@@ -83,9 +95,11 @@ class Candidates:
         while True:
             self._added.clear()
             self._promote()
-            if self._now:
+            due_seconds = self._due_at()
+            if due_seconds <= self._clock():
                 break
-            await self._wait_for_work()
+            await self._wait_for_work(due_seconds)
+        self._gathering.note_departure(self._clock())
         batch = [self._now.pop(path) for path in list(islice(self._now, BATCH_CANDIDATES))]
         self._in_hand = dict.fromkeys(candidate.path for candidate in batch)
         self._taken.set()
@@ -105,9 +119,18 @@ class Candidates:
             del self._later[path]
             self._now.setdefault(path, candidate)
 
-    async def _wait_for_work(self) -> None:
-        first = next(iter(self._later.values()), None)
-        wait_seconds = None if first is None else max(0.0, first[0] - self._clock())
+    def _due_at(self) -> float:
+        """Return when the next batch leaves. A file that may not wait takes the others with it."""
+        if not self._now:
+            return math.inf
+        if len(self._now) < GATHERED_MAX and all(candidate.may_wait for candidate in self._now.values()):
+            return self._gathering.due_at()
+        return -math.inf
+
+    async def _wait_for_work(self, due_seconds: float) -> None:
+        later_seconds, _ = next(iter(self._later.values()), (math.inf, None))
+        until_seconds = min(due_seconds, later_seconds)
+        wait_seconds = None if until_seconds == math.inf else max(0.0, until_seconds - self._clock())
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_seconds):
                 await self._added.wait()
@@ -115,4 +138,6 @@ class Candidates:
 
 def _merged(earlier: Candidate, later: Candidate) -> Candidate:
     """Merge two queue entries for one path, keeping the stat and time recorded in the earlier one."""
-    return replace(earlier, live=earlier.live or later.live, created=earlier.created and later.created)
+    live = earlier.live or later.live
+    created = earlier.created and later.created
+    return replace(earlier, live=live, created=created, may_wait=earlier.may_wait and later.may_wait)

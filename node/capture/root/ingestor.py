@@ -206,6 +206,7 @@ class Ingestor:
             unknown_among=self._unknown_among,
             is_queued=self._is_queued,
             needs_scans=lambda: bool(self.troubles or self.links) or self.blobstore.store.shared,
+            is_final_flush=lambda: self.databases.is_final_flush,
         )
 
     def _watcher_callbacks(self) -> WatcherCallbacks:

@@ -55,6 +55,7 @@ from node.capture.root.unprotected import Unprotected
 from node.capture.root.watcher_setup import KnownFiles, WatcherCallbacks, WatcherSettings
 from node.saves.growth import GrowingLogs, stays_empty
 from node.sqlite.snapshot import close_between_copies
+from protocol.effects import INLINE_BYTES_MAX
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
@@ -115,6 +116,7 @@ class Watcher:
         self._unknown: Collection[str] = ()  # in the batch that the event loop is handling
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settings.settle_seconds, clock)
+        self._small_kinds: set[str] = set()  # those whose last reported file was small
         self.provenance = Provenance(time.time_ns())
         self.renames = Renames(self._patterns.kind_of, callbacks.on_renamed)
         self.logs = GrowingLogs()
@@ -167,6 +169,7 @@ class Watcher:
 
     async def rescan(self) -> None:
         """Wait for a full scan that starts after this call. Files that are not ready yet are reported later."""
+        self._candidates.hurry()
         waiter = asyncio.get_running_loop().create_future()
         self._scan_waiters.append(waiter)
         self._scan_wanted.set()
@@ -174,6 +177,7 @@ class Watcher:
 
     async def look_at(self, path: str) -> None:
         """Scan one file or directory now, because its event may not have arrived yet."""
+        self._candidates.hurry()
         seen = await self._in_thread(folder_seen, self._root, path, self.matcher)
         if isinstance(seen, CheckpointSeen):
             self._enter_checkpoint(seen, live=False)
@@ -313,7 +317,10 @@ class Watcher:
         if change is Change.MODIFIED and not database:
             return
         created = change is Change.CREATED and not database
-        self._queue(Candidate(base or path, kind, live=True, created=created), hurry=change is not Change.MODIFIED)
+        is_small = kind in self._small_kinds and not database and change is not Change.GONE
+        may_wait = is_small and not self._known.is_final_flush()
+        candidate = Candidate(base or path, kind, live=True, created=created, may_wait=may_wait)
+        self._queue(candidate, hurry=change is not Change.MODIFIED)
 
     async def _scan_and_wait(self) -> None:
         waiters, self._scan_waiters = self._scan_waiters, []
@@ -648,6 +655,10 @@ class Watcher:
             if candidate.live and (was_written or self.hides_writes):
                 self._call_safely(self._callbacks.on_hidden_write, candidate.path)
         else:
+            if status.st_size <= INLINE_BYTES_MAX:
+                self._small_kinds.add(candidate.kind)
+            else:
+                self._small_kinds.discard(candidate.kind)
             self._watches.watch_next_save(candidate.path, status.st_size)
             live = candidate.live and not self.provenance.is_old(candidate.path, status)
             self._call_safely(self._callbacks.on_found, found_at(candidate.path, candidate.kind, status, live=live))

@@ -1,0 +1,50 @@
+"""Decides how long small files wait for the next ones, so that they share one batch.
+
+A batch costs its writer and each holder several syncs, transactions and messages, however many files it has. A file
+waits only while files have recently arrived at a pace that promises another one in time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+WAIT_SECONDS_MAX = 0.48  # users are promised half a second, and a timer can be late
+PAUSE_SECONDS = 1.0  # the first file after this long leaves at once
+ARRIVALS_MIN = 4  # fewer show no pace: they may be a model and its checksum
+ARRIVALS_MAX = 8  # the pace is the mean interval of this many
+INTERVALS_MAX = 3  # of files that arrive at random, 95% follow within this many mean intervals
+
+
+class Gathering:
+    """The recent arrivals of small files, by the monotonic clock."""
+
+    def __init__(self) -> None:
+        self._arrivals: deque[float] = deque(maxlen=ARRIVALS_MAX)
+        self._waiting_count = 0
+        self._waiting_since = 0.0
+
+    def note_arrival(self, now: float) -> None:
+        if self._arrivals and now - self._arrivals[-1] > PAUSE_SECONDS:
+            self._arrivals.clear()
+        self._arrivals.append(now)
+        if not self._waiting_count:
+            self._waiting_since = now
+        self._waiting_count += 1
+
+    def note_departure(self, now: float) -> None:
+        """Note that the waiting files have left. If one has waited in vain, its writer may have waited for it."""
+        if self._waiting_count == 1 and now >= self.due_at() > self._waiting_since:
+            self._arrivals.clear()
+        self._waiting_count = 0
+
+    def due_at(self) -> float:
+        """Return when the waiting files leave, unless another one arrives."""
+        if not self._waiting_count or len(self._arrivals) < ARRIVALS_MIN:
+            return -math.inf
+        last = self._arrivals[-1]
+        interval = (last - self._arrivals[0]) / (len(self._arrivals) - 1)
+        deadline = self._waiting_since + WAIT_SECONDS_MAX
+        if last + interval > deadline:
+            return -math.inf
+        return min(deadline, last + INTERVALS_MAX * interval)
