@@ -44,7 +44,7 @@ class Candidates:
         self._later: dict[str, tuple[float, Candidate]] = {}  # ordered by due time, because all wait equally long
         self._in_hand: dict[str, None] = {}  # the batch being examined
         self._added, self._taken = asyncio.Event(), asyncio.Event()
-        self._gathering = Gathering()
+        self.gathering = Gathering()
 
     def __len__(self) -> int:
         return len(self._now) + len(self._later) + len(self._in_hand)
@@ -67,14 +67,12 @@ class Candidates:
         if earlier is None and len(self._now) >= CANDIDATES_MAX:
             return False
         self._now[path] = candidate if earlier is None else _merged(earlier, candidate)
-        if candidate.may_wait and not candidate.created:
-            self._gathering.note_arrival(self._clock())
         self._added.set()
         return True
 
     def hurry(self) -> None:
         """End the wait of the small files that are queued."""
-        self._gathering.note_departure(self._clock())
+        self.gathering.note_departure(self._clock())
         self._added.set()
 
     def again(self, candidate: Candidate) -> None:
@@ -99,7 +97,7 @@ class Candidates:
             if due_seconds <= self._clock():
                 break
             await self._wait_for_work(due_seconds)
-        self._gathering.note_departure(self._clock())
+        self.gathering.note_departure(self._clock())
         batch = [self._now.pop(path) for path in list(islice(self._now, BATCH_CANDIDATES))]
         self._in_hand = dict.fromkeys(candidate.path for candidate in batch)
         self._taken.set()
@@ -124,7 +122,7 @@ class Candidates:
         if not self._now:
             return math.inf
         if len(self._now) < GATHERED_MAX and all(candidate.may_wait for candidate in self._now.values()):
-            return self._gathering.due_at()
+            return self.gathering.due_at()
         return -math.inf
 
     async def _wait_for_work(self, due_seconds: float) -> None:

@@ -313,12 +313,15 @@ class Watcher:
         kind = self._patterns.kind_of(base or path)
         if kind is None or not self._is_valid_name(path):
             return
-        database = base is not None or path in self._in_use or self._databases.kind_of(path) is not None
+        is_open_database = base is not None or path in self._in_use
+        database = is_open_database or self._databases.kind_of(path) is not None
         if change is Change.MODIFIED and not database:
             return
         created = change is Change.CREATED and not database
-        is_small = kind in self._small_kinds and not database and change is not Change.GONE
+        is_small = kind in self._small_kinds and not is_open_database and change is not Change.GONE
         may_wait = is_small and not self._known.is_final_flush()
+        if may_wait and change is Change.WRITTEN:
+            self._candidates.gathering.note_arrival(self._clock())
         candidate = Candidate(base or path, kind, live=True, created=created, may_wait=may_wait)
         self._queue(candidate, hurry=change is not Change.MODIFIED)
 
