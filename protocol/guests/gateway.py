@@ -451,9 +451,23 @@ class Gateway:
 
     def _send_changes(self, guest: Guest, rows: Rows) -> None:
         readable = self._access(guest).readable(rows.records)
-        self._send(guest, self._with_holdings(replace(rows, records=readable)))
+        changes = self._with_holdings(replace(rows, records=readable))
+        self._send(guest, self._without_offered(guest, changes))
         if any(record.origin != guest.node and self.rumors.routine.covers(record) for record in readable):
             self.rumors.batches.note_follower()
+
+    def _without_offered(self, guest: Guest, rows: Rows) -> Rows:
+        """Leave out the records that a guest is uploading, and our holdings of them, which its receipt will have."""
+        uploads = (each for each in self.inbound.incoming.values() if each.peer == guest.node)
+        offered = {record.key: record.digest for upload in uploads for record in upload.accepted()}
+        in_receipt = {(self.ctx.node, digest) for digest in offered.values()}
+        records = tuple(
+            record for record in rows.records if record.key not in offered or record.state is not State.LIVE
+        )
+        holdings = tuple(
+            each for each in rows.holdings if (each.node, each.digest) not in in_receipt or not each.present
+        )
+        return Rows(records, holdings, rows.members)
 
     def _send(self, guest: Guest, rows: Rows) -> None:
         for record in rows.records:

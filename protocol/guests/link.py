@@ -24,7 +24,7 @@ from protocol.placement.ranking import weight
 from protocol.scope import Access, GuestScope
 from protocol.streams.lease_record import CLAIMS, LEASES
 from protocol.streams.trash import DELETED
-from protocol.values import NO_DIGEST, Batch, Hlc, NodeId, Record, Rows
+from protocol.values import NO_DIGEST, Batch, Hlc, NodeId, Record, RecordKey, Rows
 from protocol.walks import Walk, Walks
 
 SESSIONS_MAX = 8  # kept open: every member of a small fleet. Others are dialled on demand
@@ -40,6 +40,11 @@ _SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye
 class _Listing:
     asked_ms: int
     runs: tuple[str, ...]  # empty for the whole scope
+
+
+def _offered_to(peer: NodeId, effects: f.Effects) -> set[RecordKey]:
+    messages = (effect.message for effect in effects if isinstance(effect, f.Send) and effect.peer == peer)
+    return {item.record.key for message in messages if isinstance(message, m.Offer) for item in message.parcels}
 
 
 class GuestLink(AntiEntropy):
@@ -194,11 +199,15 @@ class GuestLink(AntiEntropy):
         for effect in effects:
             if not isinstance(effect, f.Send) or isinstance(effect.message, _SENT):
                 screened.append(effect)
-            elif isinstance(effect.message, m.RowsMessage) and (rows := self._own(effect.message.rows)):
-                screened.append(replace(effect, message=m.RowsMessage(rows)))
+            elif isinstance(effect.message, m.RowsMessage):
+                rows = self._own(effect.message.rows, _offered_to(effect.peer, effects))
+                if rows:
+                    screened.append(replace(effect, message=m.RowsMessage(rows)))
         return screened
 
-    def _own(self, rows: Rows) -> Rows:
+    def _own(self, rows: Rows, offered: Collection[RecordKey]) -> Rows:
+        """Return this guest's rows, except the records that the member gets in an offer."""
         node, access = self.ctx.node, self.access
-        records = tuple(record for record in rows.records if record.origin == node and access.may_write(record.name))
+        own = (record for record in rows.records if record.origin == node and record.key not in offered)
+        records = tuple(record for record in own if access.may_write(record.name))
         return Rows(records, members=tuple(member for member in rows.members if member.node == node))

@@ -108,3 +108,12 @@ def test_a_retired_upload_no_longer_counts():
     assert "quota" in verdict(alpha, newest)
     alpha.told("beta", retirement(Retirement(1), author="gpu1"))
     assert verdict(alpha, newest) == ""
+
+
+def test_a_guest_sends_a_new_record_only_to_the_members_that_get_no_offer_of_it():
+    guest = guest_bench().connect("beta", "gamma")
+    effects = guest.done(guest.put("file/run7/small", 1))
+    offered = {peer for peer, _ in sent(effects, m.Offer)}
+    told = {peer for peer, message in sent(effects, m.RowsMessage) if message.rows.records}
+    assert offered
+    assert not offered & told

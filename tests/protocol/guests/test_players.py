@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from protocol import effects as f
+from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import DEFAULT_KINDS, Fleet, Host, Kind
 from protocol.guests.quotas import set_quota
@@ -90,3 +91,19 @@ def test_the_rows_of_a_player_are_checked_only_for_that_player(monkeypatch: pyte
     assert checked == {"gpu5"}
     assert rows_for("gpu5", effects).holdings == (holding("beta", 3),)
     assert not rows_for("gpu6", effects)
+
+
+def test_a_player_gets_a_receipt_for_its_upload_and_no_echo_of_its_rows():
+    alpha = used_fleet(0)
+    follow(alpha, "gpu5")
+    new = game("gpu5", 3, 100)
+    alpha.has(holding("beta", 3))
+    assert verdict(alpha, new) == ""
+    effects = alpha.arrives("gpu5", new, transfer=new.digest[3])
+    (publish,) = only(effects, f.Publish)
+    effects += alpha.done(e.Published(publish.op, ((new, alpha.published_at(publish.items[0])),), ()))
+    ((_, receipt),) = sent(effects, m.Receipt)
+    assert [(each.node, each.digest) for each in receipt.holdings] == [("alpha", new.digest)]
+    rows = rows_for("gpu5", effects)
+    assert not rows.records
+    assert {each.node for each in rows.holdings} == {"beta"}
