@@ -625,7 +625,7 @@ class Ingestor:
             except Exception as error:
                 answers.append((asked.name, error))
         read = [asked.path for asked, (_, taken) in zip(requests, answers, strict=True) if isinstance(taken, Ingested)]
-        self.sources.sync_resolved(self.root, read)
+        self.sources.sync_resolved(self.root, read, regular=small)
         return answers
 
     def _ingest_one(self, asked: FileRequest) -> Ingested:

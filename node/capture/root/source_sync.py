@@ -13,7 +13,7 @@ import os
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -58,11 +58,14 @@ class SourceSync:
             with suppress(TimeoutError):
                 return syncing.result(FLUSH_CHECK_SECONDS)
 
-    def sync_resolved(self, root: Path, paths: Collection[str]) -> None:
-        """Like `sync`, for paths that may be symlinks. A target outside the root is synced with its own directory."""
+    def sync_resolved(self, root: Path, paths: Collection[str], regular: Container[str] = ()) -> None:
+        """Like `sync`, for paths that may be symlinks. A target outside the root is synced with its own directory.
+
+        The paths in `regular` were just opened without following a symlink.
+        """
         real_root = Path(os.path.realpath(root))
         inside = set(paths)
-        for path in paths:
+        for path in (path for path in paths if path not in regular):
             target = Path(os.path.realpath(real_root / path))
             if target.is_relative_to(real_root):
                 inside.add(str(target.relative_to(real_root)))

@@ -200,9 +200,11 @@ class FrameWriter:
         self._buffer = memoryview(b"")
 
     def _put(self, frame: bytes, following_bytes: int = 0) -> None:
-        if self._end + len(frame) + following_bytes + 2 > len(self._buffer):
+        needed_bytes = self._end + len(frame) + following_bytes + 2
+        if needed_bytes > len(self._buffer):
             gathered = self._buffer[: self._end]
-            self._buffer = memoryview(bytearray(self._SIZE_LINE_BYTES + self._SPACE_BYTES + 2))
+            size_bytes = min(2 * needed_bytes, self._SIZE_LINE_BYTES + self._SPACE_BYTES + 2)
+            self._buffer = memoryview(bytearray(size_bytes))
             self._buffer[: self._end] = gathered
         self._buffer[self._end : self._end + len(frame)] = frame
         self._end += len(frame)
