@@ -92,7 +92,7 @@ class Execution:
         """
         name = self.options.name
         if observer.restored is None and start.continued:
-            say(f"the files of {name} are restored; spore recognizes no checkpoint among them (see --checkpoints)")
+            say(f"the files of {name} are restored; the command must find its own checkpoint (see --checkpoints)")
         elif observer.restored is None:
             say(f"{name} starts without a checkpoint")
         elif start.continued or start.checkpoint is not None:

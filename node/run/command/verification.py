@@ -143,7 +143,10 @@ class Verification:
         if (verdict["state"] == runs.READ or has_only_loaded) and not self.was_read:
             self._verdict = _Verdict.READ
             loaded = Checkpoint(chosen.root, verdict.get("checkpoint", chosen.path))
-            self._say(f"{self._name} resumed from {loaded.label}")
+            message = f"{self._name} resumed from {loaded.label}"
+            if loaded.path != chosen.path:
+                message += f", which the command loaded instead of {chosen.label}"
+            self._say(message)
             self._events.write_about("resumed", loaded)
         elif verdict["state"] == runs.UNOBSERVED and self._verdict is _Verdict.PENDING:
             self._verdict = _Verdict.UNOBSERVABLE
