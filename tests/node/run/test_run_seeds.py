@@ -192,6 +192,7 @@ def test_logs_settings_copies_and_earlier_data_leave_the_seed(
     assert attempt(tmp_path, *command) == attempt(tmp_path, *command)
     said = capfd.readouterr().err
     assert said.count("repeat those of the first attempt; --no-auto-resume") == 1
+    assert "if the script has drawn" in said
     assert "warning" not in said
 
 

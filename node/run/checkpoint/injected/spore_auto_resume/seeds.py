@@ -95,7 +95,8 @@ def begin_call(resumes: bool, is_first_rank: bool) -> dict[str, str]:
             elif not process.objection and (objection := draws.objection_at_call(process)):
                 withdraw(process, objection)
             if process.is_restored and is_first_rank:
-                say(f"unseeded random numbers up to this training call repeat those of the first attempt; {_SWITCH}")
+                condition = "if the script has drawn any unseeded random numbers"
+                say(f"{condition}, they repeat those of the first attempt; {_SWITCH}")
             if process.objection and process.has_drawn and is_first_rank:
                 _warn_once(process.objection)
                 if process.is_restored or not resumes:  # a call that resumes with new numbers needs no other seed
