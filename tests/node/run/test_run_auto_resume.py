@@ -95,9 +95,12 @@ class Attempts:
         steps: int = 20,
         batch: Batch | None = None,
         script_choice: object = None,
+        rows: str = "",
     ) -> int:
         """Make a call that saves at one step, and return the step at which it began."""
         label = labels.Label(essentials={"rate": rate}, details={"command": command})
+        if rows:
+            label.essentials["the training data"] = rows
         if batch:
             label.batch.update(batch._asdict())
             label.details.update(size=str(batch.size), accumulation=str(batch.accumulation))
@@ -129,6 +132,18 @@ def test_a_call_with_an_overridden_setting_starts_over(
     attempts.next()
     assert attempts.call(rate="2") == 0
     assert "rate was 1 and is now 2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("rate", "rows"), [("2", "first split"), ("1", "second split")])
+def test_the_advice_to_resume_anyway_names_the_risk_of_other_data(
+    attempts: Attempts, capsys: pytest.CaptureFixture[str], rate: str, rows: str
+) -> None:
+    attempts.call(rows="first split", saves=6)
+    attempts.next()
+    assert attempts.call(rate=rate, rows=rows) == 0
+    advice = capsys.readouterr().err.splitlines()[-1]
+    assert "--resume-anyway" in advice
+    assert ("trained on other data" in advice) == (rows == "second split")
 
 
 @pytest.mark.parametrize(("step", "beginning"), [(6, 6), (20, 0)])

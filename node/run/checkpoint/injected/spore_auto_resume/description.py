@@ -20,6 +20,7 @@ from .labels import Label
 LIMIT = "the number of steps or epochs"
 LOOPS = "a variable of the loops around the call"
 MODEL = "the model"
+DATA = "the training data"
 TRIAL = "the Optuna trial"
 OUTPUT = "the output directory"
 NUMBER = "the output directory's number"

@@ -157,7 +157,7 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     configuration = getattr(getattr(model, "config", None), "__dict__", {})
     public = {name: value for name, value in configuration.items() if not name.startswith("_")}
     objects = {
-        "the training data": data.digest_of(trainer.get_train_dataloader if dataset is None else dataset),
+        description.DATA: data.digest_of(trainer.get_train_dataloader if dataset is None else dataset),
         "the adapter": getattr(model, "peft_config", None),
         "the loss": [loss, description.scalars(loss), getattr(trainer, "compute_loss_func", None)],
         "the optimizer": [trainer.optimizer, trainer.lr_scheduler, getattr(trainer, "optimizer_cls_and_kwargs", None)],

@@ -106,7 +106,7 @@ def _describe(trainer: Any, library: str, script_choice: object) -> Call:
     source = trainer.fit_loop._data_source
     is_monitored = any(getattr(each, "monitor", None) for each in trainer.callbacks)
     essentials = {
-        "the training data": _data_digest(source),
+        description.DATA: _data_digest(source),
         "the monitored metric": [(each.monitor, getattr(each, "mode", "")) for each in _best_savers(trainer)],
         "the seed": weights.chosen_seed(),
     }

@@ -32,7 +32,7 @@ from . import (
 )
 from .attempt import REMEDY, run_directories, say, warn_unresumable
 from .choice import Limit, Verdict, choose
-from .description import LIMIT, LOOPS, MODEL, NUMBER, OUTPUT, TRIAL, differences, essential_differences
+from .description import DATA, LIMIT, LOOPS, MODEL, NUMBER, OUTPUT, TRIAL, differences, essential_differences
 from .identity import Identity
 from .labels import Checkpoint, Label
 from .ranks import Ranks
@@ -229,7 +229,11 @@ def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
     say(f"{'' if is_expected else 'warning: '}the trainer starts from step 0, and not from {path}: {reasons}")
     if TRIAL not in changed:
         option = shell.command("--resume-anyway", path)
-        say(f"to resume from it anyway, with its weights and optimizer settings, add {option}")
+        if DATA in changed:
+            risk = "that checkpoint was trained on other data, which may include the present validation data"
+            say(f"{risk}; only if you accept that, add {option}")
+        else:
+            say(f"to resume from it anyway, with its weights and optimizer settings, add {option}")
     # Under `--require-resume`, an expected start stops the run only if the command has loaded nothing before it saves.
     is_declined = not (is_expected and os.environ.get(REQUIRED_VARIABLE) == "1")
     return Resumption(label, is_declined=is_declined, is_expected=is_expected)
