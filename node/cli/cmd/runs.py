@@ -76,8 +76,12 @@ def _cells(row: Row) -> tuple[object, ...]:
     saved = row.get("durable_time")
     age = "-" if saved is None else in_time(max(0, round(time.time() - saved)))
     state = _state(row) + ", at risk" * (row["protection"] == "at_risk")
-    steps = _step(row["step"]), _step(row.get("durable_step"))
-    return row["name"], *steps, age, in_bytes(row["bytes"]), row["copies"], state, row["node"]
+    durable = _step(row.get("durable_step"))
+    if durable == "-" and saved is not None:  # the save's name has no step, as with nanoGPT's ckpt.pt
+        durable = "yes"
+    is_only_in_bucket = row["durable"] and row["copies"] == 0
+    remote = "bucket" if is_only_in_bucket else row["copies"]
+    return row["name"], _step(row["step"]), durable, age, in_bytes(row["bytes"]), remote, state, row["node"]
 
 
 def _state(row: Row) -> str:
