@@ -52,7 +52,7 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
             elif not unrecorded:
                 print("nothing is at risk: every artifact accepted here is durable on other nodes")
             if any(row_code(row, Code.UNSPECIFIED) is Code.NOT_ENOUGH_NODES for row in rows):
-                _print_down(client.ask("peers"))
+                _print_down(client.ask("peers"), is_rental=status["ephemeral"])
             with suppress(AgentResponseError):  # an older agent lacks this request
                 print_unprotected(client.ask("unprotected"))
 
@@ -99,10 +99,10 @@ def _print_only_copies(rows: list[dict[str, Any]], status: dict[str, Any]) -> No
     print(plain(note))
 
 
-def _print_down(peers: list[dict[str, Any]]) -> None:
+def _print_down(peers: list[dict[str, Any]], is_rental: bool) -> None:
     persistent = [peer for peer in peers if peer.get("expected", True) and not peer["ephemeral"]]
     if down := [peer["node"] for peer in persistent if peer["state"] not in ("alive", "suspect")]:
-        print(plain(about_down_nodes(down)))
+        print(plain(about_down_nodes(down, is_rental)))
 
 
 def _print_unkept(rows: list[dict[str, Any]]) -> None:

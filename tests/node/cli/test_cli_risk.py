@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.base.render.advice import about_down_nodes
 from node.cli.views.artifacts import loss
 
 SURVIVAL = {
@@ -26,3 +27,11 @@ SURVIVAL = {
 )
 def test_the_loss_description_names_the_affected_kinds(facts, message):
     assert loss({"artifacts": 5, "bytes": 5}, {"survival": SURVIVAL | facts}) == message
+
+
+@pytest.mark.parametrize("nodes", [["home"], ["home", "office"]])
+@pytest.mark.parametrize("is_rental", [False, True])
+def test_a_rental_is_not_advised_to_remove_the_nodes_that_it_cannot_reach(nodes, is_rental):
+    advice = about_down_nodes(nodes, is_rental)
+    assert ", ".join(nodes) in advice
+    assert ("spore remove" in advice) != is_rental

@@ -265,7 +265,8 @@ class WatchHandler:
         absent = self.agent.runs.absent()
         if why.code is not Code.NOT_ENOUGH_NODES or not absent:
             return why
-        return Reason(why.code, f"{why} ({about_down_nodes(absent)})")
+        advice = about_down_nodes(absent, is_rental=self.agent.core.ctx.host.ephemeral)
+        return Reason(why.code, f"{why} ({advice})")
 
     async def restored(self, name: str, path: str, snapshot: str, user: int) -> NotedRestore:
         from node.agent.safety.earlier_runs import note_place
