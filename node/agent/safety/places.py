@@ -44,7 +44,10 @@ from protocol.verdict import ignores_directory, ignores_file
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-UNSTORED = Reason(Code.NO_MATCHING_KIND, "is in no snapshot, and its directory is not watched")
+UNSTORED = Reason(Code.NO_MATCHING_KIND, "is in no snapshot that this node knows, and its directory is not watched")
+UNCOMPARED = Reason(
+    Code.NO_MATCHING_KIND, "cannot be compared with its snapshot, which is unreadable now; start the nodes that hold it"
+)
 UNSENT = Reason(Code.NO_MATCHING_KIND, "no mirror sent it, and no snapshot has it")
 EXACT_PATTERNS_MAX = 20  # further groups are dismissed with their whole place, so that the command stays short
 TARGET_FILES_MAX = 1_000  # are measured behind a symlink, which may lead to a large data set
@@ -88,6 +91,7 @@ class Places:
             self._note_snapshot(Registration(found[path], path))
         self._own = {os.path.realpath(each) for each in (agent.directory, agent.store.root)}
         self._accounted: set[str] = set()  # the files that are stored, or reported
+        self._uncompared: set[str] = set()  # the places with a snapshot whose listing cannot be read
         self._links: dict[str, str] = {}  # the place of each symlink
         self.current = ""  # the place that is being read
         self.compared: list[str] = []  # the directories that have files and are not watched
@@ -128,7 +132,7 @@ class Places:
                 self._compare(files, snapshot)
         self._account_for_inputs()
         for top, files in unwatched.items():
-            self._report(top, top, files, UNSTORED)
+            self._report(top, top, files, UNCOMPARED if top in self._uncompared else UNSTORED)
         self.compared = [top for top, files in unwatched.items() if files]
         self._confirm_mounts()
         mirrors = self._mirrors(with_destinations)
@@ -191,6 +195,7 @@ class Places:
         try:
             listing = read_listing(self._agent, snapshot.records)
         except (SporeError, *DISK_ERRORS):
+            self._uncompared.add(top)
             return
         taken_ns = int(taken_at(snapshot.records[-1]) * 1e9)
         skipped = (*self._own, *self._forgotten, *self._accounted.intersection(files))
