@@ -55,11 +55,11 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
     """Ask one node whether it can be destroyed. A node that cannot be asked, or does not answer, counts as unsafe."""
     members = agent.core.members
     if not members.is_alive(node):
-        remove = shell.command("spore", "remove", node)
-        if members.is_ephemeral(node):
-            remove += " --keep-token"  # others may share the token
-        why = f"it is down; start its agent, or if it is gone for good, leave it out of --with or run `{remove}`"
-        return _unsafe(Code.PEER_UNREACHABLE, f"{why} on an issuer")
+        why = "it is down; start its agent, or if it is gone for good, leave it out of --with"
+        if not members.is_ephemeral(node):  # a rental that is gone needs no removal
+            remove = shell.command("spore", "remove", node)
+            why += f" or run `{remove}` on an issuer"
+        return _unsafe(Code.PEER_UNREACHABLE, why)
     if node in members.guests:
         why = "it is a guest, which cannot be asked and holds no replicas"
         return _unsafe(Code.PEER_UNREACHABLE, f"{why}; run `spore safe` on it, and leave it out of --with")

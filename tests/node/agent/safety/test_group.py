@@ -35,3 +35,12 @@ def test_absent_members_give_a_no(ephemeral: bool, has_stopped: bool, at_risk: i
     assert answers() == {name: False}
     members.removed[name] = None
     assert answers() == {}
+
+
+@pytest.mark.parametrize(("name", "ephemeral"), [("spot", True), ("gamma", False)])
+def test_only_an_absent_persistent_member_is_offered_for_removal(name: str, ephemeral: bool) -> None:
+    alpha = Bench().boot().connect("beta")
+    alpha.connect(name, ephemeral=ephemeral).loses(name)
+    verdicts = asyncio.run(ask_members(SimpleNamespace(node="alpha", core=alpha.core), [name], [], 0))
+    assert "leave it out of --with" in verdicts[name].why
+    assert ("spore remove" in verdicts[name].why) != ephemeral
