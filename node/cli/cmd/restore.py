@@ -58,7 +58,7 @@ WARNINGS_MAX = 1024  # that --follow remembers, so that it does not repeat them 
 @click.option("--from", "node", metavar="NODE", default="", help="Consider only the snapshots that this node took.")
 @click.option("--snapshot", metavar="ID", default="", help="Restore or hold this snapshot; --list shows the ids.")
 @click.option("--only", metavar="GLOB", multiple=True, help="Restore only this path, or these matches. Repeatable.")
-@click.option("--follow", is_flag=True, help="Keep PATH up to date. If NAME is a glob, each match gets a subdirectory.")
+@click.option("--follow", is_flag=True, help="Update PATH until Ctrl-C. Each match of a glob gets a subdirectory.")
 @click.option("--keep-extra", is_flag=True, help="Leave local files that the snapshot does not have.")
 @click.option("--list", "listing", is_flag=True, help="List the snapshots instead, and why each is kept.")
 @click.option("--all", "retired", is_flag=True, help="With --list, also list the retired snapshots in the trash.")

@@ -149,7 +149,10 @@ class WatchHandler:
         if not snapshots_of(self.agent.core.streams, name):
             advice = "`spore watch` lists the watched directories"
             if not {*"*?["}.isdisjoint(name):
-                advice = "a pattern needs --follow, as in `spore restore PATTERN PATH --follow`"
+                advice = (
+                    "restore each name that `spore watch` lists, or keep all matches up to date until Ctrl-C with "
+                    "`spore restore PATTERN PATH --follow`"
+                )
             raise ApiError(f"there is no snapshot of {short_name(name)}; {advice}", code=Code.NOT_FOUND)
         watch = self.agent.watches.active.get(short_name(name))
         return await self._rows.snapshots(name, watch.registration.keep_last if watch else 0)
