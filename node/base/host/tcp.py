@@ -1,4 +1,4 @@
-"""Opens TCP connections to nodes: directly, or else through $HTTPS_PROXY with CONNECT (RFC 9110, section 9.3.6).
+"""Opens TCP connections to nodes: directly, or else through an HTTP proxy with CONNECT (RFC 9110, section 9.3.6).
 
 A firewall may drop packets silently, so the two routes race, and the direct one has a head start. The caller speaks TLS
 over either, so the proxy reads nothing.
@@ -28,9 +28,11 @@ OUTAGE_SECONDS = 30.0  # a direct route that has worked must fail for this long,
 SMALL_SEGMENT_BYTES = 1_024  # passes nearly all tunnels (RFC 4821, section 7.2)
 
 LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")  # at the proxy, these mean another machine
+# The first of these variables that is set applies. Tailscale in a container sets HTTP_PROXY, and ALL_PROXY for SOCKS.
+PROXY_PREFIXES = ("https", "http", "all")
 _ADVICE = {
     403: "; many proxies allow only port 443, so have this port allowed, or give the node an address with port 443",
-    407: "; check the user and the password in HTTPS_PROXY",
+    407: "; check the user and the password in the proxy's URL",
 }
 
 Address = tuple[str, int]
@@ -44,7 +46,12 @@ _head_starts: dict[Address, float] = {}
 def proxy_towards(address: Address) -> str:
     """Return the URL of the proxy that may be used for a node, or ""."""
     host = address[0].lower()
-    return "" if LOOPBACK.fullmatch(host) else proxy_url(os.environ, "https", host, address[1])
+    if LOOPBACK.fullmatch(host):
+        return ""
+    for prefix in PROXY_PREFIXES:
+        if url := proxy_url(os.environ, prefix, host, address[1]):
+            return url
+    return ""
 
 
 def connect(address: Address, seconds: float) -> socket.socket:
@@ -65,7 +72,7 @@ def connect(address: Address, seconds: float) -> socket.socket:
             loser = proxied if attempt is direct else direct
             loser.add_done_callback(close_unused)
             return attempt.result()
-    raise OSError(errno.EHOSTUNREACH, f"{_failure(direct)}, and through HTTPS_PROXY: {_failure(proxied)}")
+    raise OSError(errno.EHOSTUNREACH, f"{_failure(direct)}, and through the proxy: {_failure(proxied)}")
 
 
 def connect_with_small_segments(address: Address, seconds: float) -> socket.socket:

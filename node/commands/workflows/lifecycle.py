@@ -31,7 +31,7 @@ AGENT_VARIABLES = (
     "SPORE_",
     *("AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_", "GS_", "GCE_METADATA_", "NO_GCE_CHECK", "STORAGE_EMULATOR_HOST"),
     *("IDENTITY_", "IMDS_ENDPOINT", "MSI_"),  # Azure's managed identities; see azure.identity.ManagedIdentityCredential
-    *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
+    *("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "all_proxy", "no_proxy"),
     *("REQUESTS_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR"),
 )
 PER_PROCESS = ("SPORE_SUPERVISOR", "SPORE_RESTART")

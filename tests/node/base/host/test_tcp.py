@@ -1,5 +1,6 @@
 """The choice between the direct route and the proxy, on a network of socket pairs."""
 
+import os
 import socket
 import threading
 import traceback
@@ -53,6 +54,23 @@ def test_the_proxy_gets_the_name_and_the_credentials(network: Network, target: s
     request = network.at_proxy[0].recv(1000).decode()
     assert request.startswith(f"CONNECT {target}:7946 HTTP/1.1\r\n")
     assert request.endswith("Proxy-Authorization: Basic bWU6c2VjcmV0L0A=\r\n\r\n")
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"ALL_PROXY": "http://proxy.test:3128"},
+        {"HTTP_PROXY": "http://proxy.test:3128", "ALL_PROXY": "socks5://other.test:1055"},
+        {"HTTPS_PROXY": "http://proxy.test:3128", "http_proxy": "http://other.test:3128"},
+    ],
+)
+def test_the_other_proxy_variables_apply_in_order(
+    network: Network, monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]
+) -> None:
+    monkeypatch.setattr(os, "environ", variables | {"no_proxy": ".inside.test"})
+    tcp.connect(HOME, 60)
+    assert network.at_proxy
+    assert not tcp.proxy_towards(("a.inside.test", 7946))
 
 
 def test_a_silent_direct_route_does_not_hold_up_the_proxy(network: Network) -> None:

@@ -20,7 +20,7 @@ def test_settings_credentials_proxies_and_ca_bundles_are_kept_and_nothing_else(m
     monkeypatch.setattr(os, "environ", {})
     names = ("SPORE_LISTEN", "AWS_PROFILE", "GS_ACCESS_KEY_ID", "GS_SECRET_ACCESS_KEY", "STORAGE_EMULATOR_HOST")
     names += ("NO_GCE_CHECK", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE")
-    names += ("IDENTITY_ENDPOINT", "MSI_SECRET", "SSL_CERT_DIR")
+    names += ("IDENTITY_ENDPOINT", "MSI_SECRET", "SSL_CERT_DIR", "ALL_PROXY")
     wanted = dict.fromkeys(names, "a=b")
     assert kept(wanted | {"SPORE_SUPERVISOR": "7", "PYTHONPATH": "/elsewhere"}) == wanted
 
