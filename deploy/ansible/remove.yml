@@ -78,8 +78,9 @@
 
         - name: Restore logind's limit for delaying a shutdown
           ansible.builtin.file:
-            path: /etc/systemd/logind.conf.d/zz-spore.conf
+            path: /etc/systemd/logind.conf.d/{{ item }}
             state: absent
+          loop: [00-spore.conf, zz-spore.conf]
           notify: Reload logind
 
         # The machine's next owner must not be able to connect. If the machine returns, it joins as a new node.

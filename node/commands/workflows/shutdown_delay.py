@@ -9,8 +9,10 @@ from node.base.host.atomic_files import replace_file
 from node.base.host.init_system import STOP_SECONDS, is_online
 from node.commands.workflows.systemctl import run
 
-# The last name wins, and Ubuntu has unattended-upgrades-logind-maxdelay.conf. The Ansible role writes the same file.
-DROP_IN = Path("/etc/systemd/logind.conf.d/zz-spore.conf")
+# The drop-in with the last name wins. The Ansible role writes the same files.
+DROP_IN = Path("/etc/systemd/logind.conf.d/00-spore.conf")  # yields to a later program, such as the kubelet
+OVERRIDE = DROP_IN.with_name("zz-spore.conf")  # beats a lower limit, such as that of Ubuntu's unattended-upgrades
+DEFAULT_MICROSECONDS = 5_000_000  # logind's limit if no file sets one
 TEXT = f"# Lets spore upload new data before a shutdown.\n[Login]\nInhibitDelayMaxSec={STOP_SECONDS:g}\n"
 LOGIND = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
 RELOAD = ("systemctl", "kill", "--signal=HUP", "systemd-logind.service")  # a restart can end a desktop session
@@ -20,22 +22,27 @@ def raise_limit() -> None:
     """Raise the limit unless it is high enough, and say so. Raises OSError."""
     if os.geteuid() or not is_online():
         return
-    microseconds = run("busctl", "get-property", *LOGIND, "InhibitDelayMaxUSec").stdout.removeprefix("t ")
-    if int(microseconds or 0) >= STOP_SECONDS * 1e6:
+    reply = run("busctl", "get-property", *LOGIND, "InhibitDelayMaxUSec").stdout
+    microseconds = int(reply.removeprefix("t ") or 0)
+    if microseconds >= STOP_SECONDS * 1e6:
         return
-    DROP_IN.parent.mkdir(exist_ok=True)
-    replace_file(DROP_IN, TEXT.encode(), mode=0o644)
+    is_set_by_others = microseconds != DEFAULT_MICROSECONDS or DROP_IN.exists()
+    file = OVERRIDE if is_set_by_others else DROP_IN
+    file.parent.mkdir(exist_ok=True)
+    replace_file(file, TEXT.encode(), mode=0o644)
     run(*RELOAD)
-    print(f"{DROP_IN} now lets spore delay a shutdown by up to {STOP_SECONDS:g} s; `spore service remove` undoes that")
+    print(f"{file} now lets spore delay a shutdown by up to {STOP_SECONDS:g} s; `spore service remove` undoes that")
 
 
 def restore_limit() -> None:
     """Undo `raise_limit`, unless another agent has a lock. Raises OSError."""
-    if os.geteuid() or not is_online() or not DROP_IN.exists():
+    files = [file for file in (DROP_IN, OVERRIDE) if os.path.exists(file)]
+    if os.geteuid() or not is_online() or not files:
         return
     if '"spore"' in run("busctl", "call", *LOGIND, "ListInhibitors").stdout:
-        print(f"{DROP_IN} stays, because an agent uses it; stop that agent, and run `spore service remove`")
+        print(f"{files[-1]} stays, because an agent uses it; stop that agent, and run `spore service remove`")
         return
-    DROP_IN.unlink()
+    for file in files:
+        file.unlink()
+        print(f"{file} is removed")
     run(*RELOAD)
-    print(f"{DROP_IN} is removed")

@@ -19,7 +19,7 @@ PATIENCE_SECONDS = 300.0  # reached only on a failure
 HOME_ADDRESS = "100.64.0.1"  # the machine has no route to it, except the one that a case adds
 ROUTE = f"{HOME_ADDRESS} via 10.0.0.1"
 LOGIND = "org.freedesktop.login1 /org/freedesktop/login1 org.freedesktop.login1.Manager"
-DROP_IN = "etc/systemd/logind.conf.d/zz-spore.conf"
+DROP_IN = "etc/systemd/logind.conf.d/00-spore.conf"
 ONESHOT = "[Service]\nType=oneshot\nRemainAfterExit=yes\n"
 UNITS = {
     "uplink": f"[Unit]\nWants=network.target\nBefore=network.target\n{ONESHOT}ExecStop=ip link set eth0 down",

@@ -9,7 +9,7 @@ import pytest
 from node.agent.lifecycle import before_shutdown
 from node.agent.lifecycle.preemption_response import PreemptionMonitor
 from node.agent.preemption.system import SystemShutdown
-from node.commands.workflows.shutdown_delay import DROP_IN, TEXT
+from node.commands.workflows.shutdown_delay import DROP_IN, OVERRIDE, TEXT
 from node.commands.workflows.systemd_unit import VPNS
 from tests.support.paths import ROOT
 
@@ -64,4 +64,4 @@ def test_only_first_copies_use_the_delay(monkeypatch: pytest.MonkeyPatch, receip
 def test_all_installers_use_the_same_vpns_and_setting() -> None:
     assert f"'{VPNS}'" in (ROOT / "deploy/spot/spore-spot.sh").read_text()
     tasks = (ROOT / "deploy/ansible/roles/spore_agent/tasks/shutdown_delay.yml").read_text()
-    assert all(line in tasks for line in [str(DROP_IN), *TEXT.splitlines()])
+    assert all(line in tasks for line in [str(DROP_IN.parent), DROP_IN.name, OVERRIDE.name, *TEXT.splitlines()])

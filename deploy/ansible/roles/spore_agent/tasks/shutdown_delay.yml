@@ -17,12 +17,14 @@
         state: directory
         mode: "0755"
 
-    - name: Let the agent delay a shutdown by up to 90 s, in /etc/systemd/logind.conf.d/zz-spore.conf
+    # The last name wins. Without another limit to override, the file yields to that of a later program.
+    - name: Let the agent delay a shutdown by up to 90 s, in /etc/systemd/logind.conf.d
       ansible.builtin.copy:
         content: |
           # Lets spore upload new data before a shutdown.
           [Login]
           InhibitDelayMaxSec=90
-        dest: /etc/systemd/logind.conf.d/zz-spore.conf
+        dest: >-
+          /etc/systemd/logind.conf.d/{{ '00-spore.conf' if spore_agent_delay.stdout == 't 5000000' else 'zz-spore.conf' }}
         mode: "0644"
       notify: Reload logind
