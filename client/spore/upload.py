@@ -175,6 +175,10 @@ def _saved(answer: JsonObject) -> Saved:
         import logging
 
         logging.getLogger("spore").warning("spore: %s", replaced["message"])
+    if "warning" in answer:
+        import logging
+
+        logging.getLogger("spore").warning("%s: %s", answer["name"], answer["warning"])
     return parse(Saved, answer, replaced=replaced["digest"] if replaced else "")
 
 

@@ -66,6 +66,8 @@ def put(
     else:
         _print(answers, time.monotonic() - started)
     _print_replaced([answer["replaced"] for answer in answers if answer.get("replaced")])
+    for warning in dict.fromkeys(answer["warning"] for answer in answers if "warning" in answer):
+        click.echo(f"spore: {plain(warning)}", err=True)
     _fail([(s, o) for s, o in zip(sources, outcomes, strict=True) if isinstance(o, CommandError)])
 
 

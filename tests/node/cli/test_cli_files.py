@@ -35,6 +35,19 @@ LARGE = 3_000_000
 # --- put ---
 
 
+def test_put_prints_the_warning_about_unconfirmed_copies_once(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = agent.api.put
+
+    async def store_with_warning(*arguments: Any) -> Any:
+        return {**await store(*arguments), "warning": "the copies on b are unconfirmed"}
+
+    monkeypatch.setattr(agent.api, "put", store_with_warning)
+    for name in ("a.pth", "b.pth"):
+        Path(name).write_bytes(b"weights")
+    result = spore("put", "a.pth", "b.pth", "--kind", "model", "--wait", "1")
+    assert (result.exit_code, result.stderr) == (0, "spore: the copies on b are unconfirmed\n")
+
+
 def test_put_of_one_file_prints_an_object_with_the_stable_fields(agent: Agent) -> None:
     Path("best.pth").write_bytes(b"weights")
     Path("best.pth").chmod(0o640)

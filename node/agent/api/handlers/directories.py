@@ -83,10 +83,14 @@ class DirectoryHandler:
         except OSError as error:
             raise ApiError(f"{path} cannot be read ({error.strerror})", code=code_of(error)) from error
         replaced = notice(previous) if previous and replaces_other_source(previous, index.digest, path) else None
+        until_ms = deadline_ms(agent, timeout_seconds)
+        warning = ""
         try:
-            if wait_copies:
-                wait = wait_for_holders if previous else wait_for_version  # only a first put has no old receipts
-                await wait(agent, index, wait_copies, domains, deadline_ms(agent, timeout_seconds))
+            if wait_copies and previous:  # only a first put has no old receipts
+                waited = await wait_for_holders(agent, index, wait_copies, domains, until_ms)
+                warning = waited.get("warning", "")
+            elif wait_copies:
+                await wait_for_version(agent, index, wait_copies, domains, until_ms)
         except ApiError as error:
             # The notice goes first: released clients recognize a timeout by the end of the message.
             raise ApiError(f"{replaced['message']}; {error.message}", code=error.code) if replaced else error from None
@@ -95,6 +99,8 @@ class DirectoryHandler:
         copies = max(agent.core.streams.remote_copies(index), wait_copies) + is_here
         size = described(agent, index)["size"]
         response = r.Put(name=name, digest=index.digest.hex(), size=size, kind=kind, copies=copies)
+        if warning:
+            response["warning"] = warning
         return {**response, "replaced": replaced} if replaced else response
 
     async def as_archive(self, name: str) -> str:

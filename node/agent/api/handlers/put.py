@@ -155,10 +155,12 @@ class PutHandler:
         if impossible:
             too_few = ApiError(f"{record.name} is accepted here; {impossible}", code=Code.NOT_ENOUGH_NODES)
             raise self._with_notice(too_few, name, accepted.digest, replaced)
+        response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
         if request.wait_copies and record == previous:  # its receipts are from an earlier put
             async with self._repeats:
-                await wait_for_holders(self.agent, record, request.wait_copies, request.domains, until_ms)
-        response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
+                waited = await wait_for_holders(self.agent, record, request.wait_copies, request.domains, until_ms)
+            if "warning" in waited:
+                response["warning"] = waited["warning"]
         return {**response, "replaced": replaced} if replaced and record.name == name else response
 
     async def descriptors(self) -> Descriptors:
