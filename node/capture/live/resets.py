@@ -40,7 +40,7 @@ from storage.segments.format import Description, trailer
 
 CHECK_SECONDS = 60.0  # between checks for a reset while no gap suggests one
 EMPTY_CHECK_SECONDS = 5.0  # while the database has no rows to sample
-LOGGED_PER_HOUR = 4  # losses of one cause
+LOGGED_PER_HOUR = 4  # losses of one cause, at each level
 TINY_BYTES_MAX = 1 << 20  # ordinary commits can rewrite a quarter of such a database
 # The metadata that describes a snapshot's position in its own stream, and not the file.
 _STREAM_META = (AFTER, NEEDS, STAND_IN, LINEAGE, NOTE, ROTATED_MARK[0], marks.LARGE_MARK[0])
@@ -75,7 +75,7 @@ class ResetGuard:
         self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
-        self._logged: dict[str, list[rewrites.Rewrite]] = {}  # by field, the last ones in the log
+        self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
         self._before_crash: Record | None = None  # the last snapshot, until it has been compared with the file
 
@@ -139,27 +139,39 @@ class ResetGuard:
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
-        """Log each cause's first losses in an hour, and any of twice their size, even if larger ones fill its list."""
+        """Log each snapshot that precedes a loss, unless similar losses have used up their allowance."""
         causes: dict[int, set[str]] = {}  # by the timestamp of the snapshot before
         for field, loss in found.items():
-            recent = [each for each in self._logged.get(field, ()) if loss.at_ms < each.at_ms + live_retention.HOUR_MS]
-            is_news = len(recent) < LOGGED_PER_HOUR or all(loss.amount >= 2 * each.amount for each in recent)
-            if is_news and field != rewrites.FULLEST:
-                self._logged[field] = [*recent, loss]
+            if field != rewrites.FULLEST:
                 causes.setdefault(loss.before, set()).add(field)
         snapshots = self._context.core.streams.snapshots(self._name) if causes else []
         for before in (index for index in snapshots if index.hlc in causes):
             fields = causes[before.hlc]
             is_tiny = data_bytes(before) <= TINY_BYTES_MAX
             is_routine = fields == {rewrites.GROWN} or (is_tiny and rewrites.REPLACED not in fields)
+            level = "warning" if is_measured and not is_routine else "info"
+            allowed = [field for field in fields if self._use_allowance(field, level, found[field])]
+            if not allowed:
+                continue
             get = shell.command("spore", "get", self._name, "--version", before.digest.hex()[:12])
             verb = "was" if is_measured else "may have been"
             message = f"much of {self._name} {verb} rewritten or deleted; `{get}` fetches the state before"
             message += ", for seven days unless larger changes displace it"
-            if any(len(self._logged[field]) >= LOGGED_PER_HOUR for field in fields):
+            if any(len(self._logged[field, level]) >= LOGGED_PER_HOUR for field in allowed):
                 message += "; similar changes are not logged for up to an hour, and their earlier rows may not be kept"
-            level = "warning" if is_measured and not is_routine else "info"
             self._context.report(Report(level, "database_rewritten", message))
+
+    def _use_allowance(self, field: str, level: str, loss: rewrites.Rewrite) -> bool:
+        """Count a loss if it may be logged: it is among the first of its cause in an hour, or has twice their size.
+
+        Each level has its own allowance, so that routine messages cannot silence a warning.
+        """
+        logged = self._logged.get((field, level), ())
+        recent = [each for each in logged if loss.at_ms < each.at_ms + live_retention.HOUR_MS]
+        is_news = len(recent) < LOGGED_PER_HOUR or all(loss.amount >= 2 * each.amount for each in recent)
+        if is_news:
+            self._logged[field, level] = [*recent, loss]
+        return is_news
 
     def steadiness(self) -> Meta:
         """Return the mark that lets other nodes thin the history, unless a sign of a reset awaits its check."""

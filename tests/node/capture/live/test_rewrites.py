@@ -141,6 +141,18 @@ def test_repeated_replacements_are_warnings_and_do_not_flood_the_log(history):
     assert ["not logged" in report.message for report in reports] == [False, False, False, True]
 
 
+@pytest.mark.costly
+def test_routine_rewrites_do_not_silence_a_warning(history):
+    rewrite = "UPDATE games SET moves = randomblob(100)"
+    history.run(f"{CREATE}; {fill(8000)}")
+    for _ in range(5):
+        history.run(rewrite)
+    history.run(fill(3000))  # the database is no longer tiny
+    history.run(rewrite)
+    levels = [call.args[0].level for call in history.follower._context.report.call_args_list]
+    assert levels == ["info"] * 4 + ["warning"]
+
+
 SCHEMAS = {
     "in order": CREATE,
     "with a counter": CREATE.replace("KEY", "KEY AUTOINCREMENT"),
