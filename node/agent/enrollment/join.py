@@ -16,12 +16,14 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from node.agent.enrollment.data_directory import why_unusable
 from node.agent.enrollment.host_entry import NO_ADDRESS, PORTS_MAX, Whereabouts
 from node.agent.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
 from node.agent.enrollment.membership import note_join
+from node.base.host import tcp
 from node.base.host.addresses import is_free_port, source_address
 from node.base.host.atomic_files import open_lock
 from node.base.ipc.address import SECOND_NODES
@@ -37,7 +39,7 @@ from node.peers.pki.identity import (
     install_identity,
     replace_certificate,
 )
-from node.peers.pki.issuer_client import Answered, IssuerRequestError, ask
+from node.peers.pki.issuer_client import Answered, IssuerRequestError, StalledRequestError, ask
 from node.peers.pki.tls import pinned_join_context, unverified_join_context
 from node.peers.pki.tokens import Token, TokenError, parse_token
 from protocol import shell
@@ -233,7 +235,7 @@ def _ask_issuers(
     problems, refusal = [], None
     for issuer, address in dict.fromkeys(issuers):
         try:
-            return _ask_at(issuer, address, token, question, clock)
+            return _ask_with_retry(partial(_ask_at, issuer, address, token, question, clock), split_address(address))
         except IssuerRequestError as error:
             problems.append(str(error))
             if address.startswith("127.") and not token.is_tunneled:  # `spore init` uses it without a default route
@@ -259,6 +261,23 @@ def tunnel_advice(token: Token) -> str:
             f"this line needs the tunnel of spore invite --ssh HOST to this machine: see the status of {token.issuer}"
         )
     return f"if {token.issuer} is behind NAT or a firewall, add --ssh HOST to the invitation"
+
+
+def _ask_with_retry(request: Callable[[], Granted], address: tcp.Address) -> Granted:
+    """Repeat a stalled request with small segments, because the path may drop large packets (RFC 2923, section 2.1).
+
+    A repeated join does not count as another use of the token.
+    """
+    try:
+        return request()
+    except StalledRequestError:
+        if tcp.proxy_towards(address):  # the proxy chooses the size of its segments
+            raise
+    tcp.small_segments.add(address)
+    try:
+        return request()
+    finally:
+        tcp.small_segments.discard(address)
 
 
 def _ask_at(

@@ -43,6 +43,10 @@ _direct_only_until: dict[Address, float] = {}
 _head_starts: dict[Address, float] = {}
 
 
+class ConnectTimeoutError(TimeoutError):
+    """No TCP connection was made, so the size of the packets is not the cause."""
+
+
 def proxy_towards(address: Address) -> str:
     """Return the URL of the proxy that may be used for a node, or ""."""
     host = address[0].lower()
@@ -89,7 +93,11 @@ def connect_with_small_segments(address: Address, seconds: float) -> socket.sock
 def connect_https(address: Address, context: ssl.SSLContext, seconds: float) -> HTTPSConnection:
     """Return a connection whose TLS handshake is complete. Raises OSError."""
     connection = HTTPSConnection(*address, context=context, timeout=seconds)
-    with connect(address, seconds) as sock:  # the TLS socket takes over its descriptor
+    try:
+        sock = connect(address, seconds)
+    except TimeoutError as error:
+        raise ConnectTimeoutError(*error.args) from error
+    with sock:  # the TLS socket takes over its descriptor
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.sock = context.wrap_socket(sock, server_hostname=address[0])
     return connection

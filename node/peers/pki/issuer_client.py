@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from node.base.host.http_request import http_request
-from node.base.host.tcp import connect_https
+from node.base.host.tcp import ConnectTimeoutError, connect_https
 from node.peers.pki.admission import PeerRejectedError, explain_handshake_error
 from node.peers.pki.tls import WEB_ALPN, IdentityContexts
 from protocol.errors import Code, SporeError
@@ -27,6 +27,10 @@ class IssuerRequestError(SporeError):
     def __init__(self, message: str, *, distrusted: bool = False) -> None:
         super().__init__(message)
         self.distrusted = distrusted
+
+
+class StalledRequestError(IssuerRequestError):
+    """The peer has accepted the connection, and then did not answer."""
 
 
 class Answered(NamedTuple):
@@ -84,8 +88,10 @@ def _explained(address: str) -> Iterator[None]:
     except (PeerRejectedError, ssl.SSLCertVerificationError) as error:
         message = explain_handshake_error(error).message
         raise IssuerRequestError(f"{address} is not the issuer: {message}", distrusted=True) from error
-    except TimeoutError as error:
+    except ConnectTimeoutError as error:
         raise IssuerRequestError(f"{address} does not answer") from error
+    except TimeoutError as error:
+        raise StalledRequestError(f"{address} does not answer") from error
     except (ssl.SSLError, ConnectionResetError, BrokenPipeError, http.client.HTTPException) as error:
         cause = ConnectionResetError() if isinstance(error, http.client.HTTPException) else error
         raise IssuerRequestError(f"{address}: {explain_handshake_error(cause).message}") from error

@@ -24,7 +24,6 @@ from node.peers.pki.identity import Identity, IdentityError, begin_join
 from node.peers.pki.tls import join_server_context, unverified_join_context
 from node.peers.pki.tokens import TOKENS_FILE, TokenStore, parse_token
 from tests.support.components.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
-from tests.support.known_faults import known_fault
 
 
 @pytest.fixture
@@ -508,7 +507,7 @@ def test_tls_below_1_3_is_refused(a: Identity) -> None:
     run(story)
 
 
-def test_a_join_avoids_or_names_a_path_that_drops_large_packets(a: Identity, tmp_path: Path, monkeypatch) -> None:
+def test_a_join_passes_a_path_that_drops_large_packets(a: Identity, tmp_path: Path, monkeypatch) -> None:
     handshake = ssl.SSLSocket.do_handshake
 
     def stall_in_large_segments(sock: ssl.SSLSocket, block: bool = False) -> None:
@@ -518,11 +517,8 @@ def test_a_join_avoids_or_names_a_path_that_drops_large_packets(a: Identity, tmp
 
     async def story() -> None:
         async with Node(a) as issuer:
-            [result] = await asyncio.gather(join(issuer.token(ephemeral=True), tmp_path / "b"), return_exceptions=True)
-            with known_fault("Dropped large packets"):
-                assert isinstance(result, Joined) or "large packets" in str(result)
-            monkeypatch.setattr(tcp, "small_segments", {("127.0.0.1", issuer.listener.port)})
-            await join(issuer.token(ephemeral=True), tmp_path / "c", "c")
+            assert isinstance(await join(issuer.token(ephemeral=True), tmp_path / "b"), Joined)
+            assert not tcp.small_segments
 
     monkeypatch.setattr(ssl.SSLSocket, "do_handshake", stall_in_large_segments)
     run(story)
