@@ -15,7 +15,6 @@ from tests.support.components.run_snapshots import Run
 from tests.support.disks.blobstores import Bench
 from tests.support.disks.open_files import imitate_nfs, open_below
 from tests.support.disks.trees import write
-from tests.support.known_faults import known_fault
 
 LARGE = os.urandom(BYTES_MIN)
 CREATE = "PRAGMA journal_mode=WAL; CREATE TABLE games (moves)"
@@ -99,10 +98,10 @@ def test_a_watched_file_is_read_once_and_under_another_name(tmp_path, monkeypatc
     assert not list(tmp_path.rglob(".spore-held"))
 
 
-def test_a_small_file_is_read_under_another_name(tmp_path, monkeypatch):
+def test_a_small_file_is_open_under_its_own_name_only_while_it_is_read(tmp_path, monkeypatch):
     bench = Bench(tmp_path)
     file = write(bench.root / "save/config", b"small")
     calls = spy_on(monkeypatch, ingest.Spool, "_secure", file.parent)
     bench.blobstore.accept_file("save/config", None)
-    with known_fault("Directory not empty on NFS"):
-        assert calls == [[]]
+    assert [len(opened) for opened in calls] == [1]
+    assert open_below(file.parent) == []
