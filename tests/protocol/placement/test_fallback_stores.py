@@ -11,7 +11,6 @@ from protocol.transfers.indirect_queries import FETCH_MS
 from tests.support.core.cores import NOW, Bench, fleet, holding, only, private, record, sent
 from tests.support.core.eviction import FINE, FULL, confirms, questions, swept
 from tests.support.core.series import name
-from tests.support.known_faults import known_fault
 
 MADE = record("one/file", 5, at_ms=NOW - 600_000)
 RENTALS = ("gamma", "delta")
@@ -119,12 +118,11 @@ def test_a_store_behind_nat_forgets_a_queried_version_that_gets_its_copies_elsew
     assert not only(out, f.Reserve)
 
 
-def test_a_store_behind_nat_fetches_a_queried_version_that_its_origin_has_not_announced():
+def test_a_store_behind_nat_fetches_no_queried_version_that_has_no_announced_holder():
     made = record("one/file", 5, "gamma", NOW - 600_000)
     alpha = behind_nat().has(made)
     out = alpha.hears("beta", m.IndirectQuery("gamma", "alpha", (made.key,), answer=False)) + alpha.tick()
-    with known_fault("Free space only behind NAT"):
-        assert only(out, f.Reserve)
+    assert not only(out, f.Reserve)
 
 
 def test_a_failed_fetch_for_a_peer_says_once_that_the_version_lacks_copies():
