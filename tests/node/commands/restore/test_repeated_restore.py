@@ -21,6 +21,7 @@ from storage.portable.shares import needs_of
 from storage.snapshots.entries import Entry
 from tests.support.components.snapshots import Watched
 from tests.support.disks.trees import contents, files_of, save_checkpoint, write
+from tests.support.known_faults import known_fault
 
 LOG = "logs/events.out.tfevents.1"
 
@@ -283,4 +284,7 @@ def test_an_updated_database_leaves_its_first_and_last_copies_and_the_edited_one
             execute(run.back, "UPDATE games SET id = 50")
             execute(folders[1], "UPDATE games SET id = 60")
         folders.append(run.refresh().aside)
-    assert [number for number, folder in enumerate(folders) if not os.path.exists(folder)] == [3, 4]
+    deleted = {number for number, folder in enumerate(folders) if not os.path.exists(folder)}
+    assert deleted == {3, 4}
+    with known_fault("Set-aside copy deleted"):
+        assert len(list(tmp_path.rglob("games.db"))) == len(folders) + 2  # with the source and the restored file
