@@ -26,6 +26,7 @@ POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
         "tests/e2e/recovery/test_power_cut_damage.py",
         "node/capture",
         ("publishes a file that a crash has emptied", "root/cut_replicas", "accepted.size < newest.size", "False"),
+        ("lists a file that a crash has emptied", "watch/crash_damage", "status.st_size >= listed.size", "True"),
         ("drops the rows that a crash has undone", "live/resets", " and not has_lost_rows", ""),
     ),
     *caught_by(

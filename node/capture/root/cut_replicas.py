@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from node.capture.root.context import IngestContext
-from node.capture.root.power_cut import crash_noticed_ns, has_crashed_since
+from node.capture.root.power_cut import PAGE_BYTES, crash_noticed_ns, has_crashed_since
 from node.sqlite.snapshot import close_between_copies
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import modified_ns
@@ -29,7 +29,6 @@ from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import open_below
 from storage.files import FileLayer
 
-PAGE_BYTES = 4096  # the kernel writes whole pages back, or multiples of them
 FETCH_SECONDS_MAX = 10.0  # the file is unprotected meanwhile
 FETCH_BYTES_MAX = 256 << 20  # a larger version would not arrive in that time
 

@@ -7,6 +7,8 @@ import time
 from storage.manifest.file import CRASH_NOTICED
 from storage.manifest.manifest import Manifest
 
+PAGE_BYTES = 4096  # the kernel writes whole pages back, or multiples of them
+
 
 def crash_noticed_ns(manifest: Manifest) -> int:
     """Return the last start that followed an unclean stop, or 0. A clean restart keeps it, for the unread files."""
@@ -15,5 +17,8 @@ def crash_noticed_ns(manifest: Manifest) -> int:
 
 def has_crashed_since(manifest: Manifest, time_ns: int) -> bool:
     """Whether the machine has booted after this time, and an agent has found an unclean stop since that boot."""
-    booted_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    return time_ns < booted_ns < crash_noticed_ns(manifest)
+    return time_ns < booted_ns() < crash_noticed_ns(manifest)
+
+
+def booted_ns() -> int:
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)

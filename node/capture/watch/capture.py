@@ -19,6 +19,7 @@ from typing import NamedTuple
 from node.base.files.paths import name_of
 from node.capture.watch import content
 from node.capture.watch.access import Access
+from node.capture.watch.crash_damage import is_cut_by_crash
 from node.capture.watch.databases import Database, Databases
 from node.capture.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
 from node.capture.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
@@ -176,7 +177,7 @@ class Capture:
         return Captured(entry)
 
     def _read_file(self, fd: int, path: str, status: os.stat_result, is_checked: bool) -> Captured:
-        """Choose the rules for a regular file: it is unchanged, a log, open for writing, or closed.
+        """Choose the rules for a regular file: it is unchanged, cut off by a crash, a log, open for writing, or closed.
 
         With `is_checked`, the caller has found the whole checkpoint or file set finished, so this file is not checked.
         """
@@ -192,6 +193,8 @@ class Capture:
         # A recent file may be unfinished although it is closed, because its program may have been killed.
         was_written_recently = age_ns < RECENT_NS or self.pacing.is_tracked(path)
         file = SourceFile(fd, path, status, writer_of(fd))
+        if is_cut_by_crash(old, status, self.settings.crash_noticed_ns):
+            return Captured(self.files.store_beside(file, self.path_of_copy(path)), copy_of=path)
         if self._is_log(file):
             return self._read_log(file, old, age_ns, is_checked)
         if self._is_continuous(file):

@@ -6,13 +6,13 @@ Whatever cannot be read now keeps its previous entry, and is reported as pending
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import groupby
 from pathlib import Path
 
 from node.base.files.paths import is_within, name_of, parent_of, with_parents
-from node.capture.watch import file_sets
+from node.capture.watch import crash_damage, file_sets
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture, Captured
 from node.capture.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred, failure_of
@@ -24,7 +24,7 @@ from node.capture.watch.staging import Batch, BatchCheckpoint, CheckpointState, 
 from node.saves.checkpoint_globs import selects
 from node.saves.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, inspect, mark_of
 from node.saves.frameworks import Framework
-from node.saves.names import is_log
+from node.saves.names import is_log, is_log_in_checkpoint
 from protocol.errors import Code, Reason
 from storage.snapshots.listing import joined
 
@@ -112,6 +112,10 @@ class ChangeReader:
                     raise Deferred(why, 10.0)
             raise Deferred(CHANGING, 0.05)
 
+    def _check_crash_damage(self, changed: Iterable[str]) -> list[str]:
+        """Return the files of one batch that a crash has cut off. Raises Deferred if they hold back the others."""
+        return crash_damage.check_save(self._access.root, self._listing, changed, self._settings.crash_noticed_ns)
+
     # --- checkpoint directories ---
 
     def read_checkpoints(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> None:
@@ -151,6 +155,7 @@ class ChangeReader:
         has_new_files = any(found.changed for found in changes.folders.values())
         quiet_seconds = quiet.observe(path, before.mark, before.changed_ns)
         before = self._require_ready(path, before, changes, quiet_seconds)
+        self._check_crash_damage(self._saved_files(changes))
         if has_new_files and not before.is_results:
             self._capture.files.next_save.note_save(before.size_bytes)  # so that disk space stays free for the next one
         batch = Batch(checkpoint=self._classify(path, before, has_new_files), pending_as=[path])
@@ -161,6 +166,14 @@ class ChangeReader:
         if has_new_files:
             self._staged_saves.append(path)
         return batch
+
+    def _saved_files(self, changes: Changes) -> Iterator[str]:
+        """Yield the changed files of a checkpoint, without those that a program also writes between two saves."""
+        for folder, found in changes.folders.items():
+            for name in found.changed:
+                path = joined(folder, name)
+                if not (name in found.databases or is_log_in_checkpoint(name) or path in self._capture.continuous):
+                    yield path
 
     def _unchecked_in(self, top: str) -> set[str]:
         """Return the paths in a checkpoint that may be open or changing: the excluded and the continuous ones."""
@@ -334,6 +347,7 @@ class ChangeReader:
         self, fd: int, folder: str, files: FileSet, found: FolderChanges, before: Mapping[str, FileState]
     ) -> Batch:
         """Read a closed database. Raises Deferred if it was opened or changed meanwhile, as its files may not match."""
+        self._check_crash_damage(joined(folder, name) for name in files.among(found.changed))
         batch = Batch(removed=[joined(folder, name) for name in files.among(found.removed)])
         for name in files.among(found.changed):
             self._check_stop()

@@ -147,7 +147,10 @@ class RunReader(ChangeReader):
         self._capture.moment.postpone_save(save.files)
         self._require_listed(parent_of(save.paths[0]))
         gate.require_closed(save, self._staging.unclosed)
-        gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)
+        cut = self._check_crash_damage(save.files)
+        intact = {path: status for path, status in save.files.items() if path not in cut}
+        if intact or not cut:  # a file that stays cut off would otherwise delay each later save beside it
+            gate.require_undoubted(replace(save, files=intact), self._finder, self._staging.unclosed, self._settings)
         members = save.members or [save]
         checkpoints = [member for member in members if member.folder in self._checkpoint_reads]
         plain = [member for member in members if member.folder not in self._checkpoint_reads]

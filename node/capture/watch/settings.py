@@ -25,4 +25,5 @@ class Settings:
     name: str = ""  # of the watch
     has_backlog: bool = False  # the node still keeps large files for their upload
     limited_devices: Container[int] = ()  # those on which a write has exceeded a quota
+    crash_noticed_ns: int = 0  # the agent's last start after an unclean stop; see `crash_damage`
     unstored: Collection[str] = ()  # a flush has found these paths in no snapshot, so `unfinished` copies the rest

@@ -20,6 +20,7 @@ from node.base.files.paths import is_within_any, with_parents
 from node.base.host.batching import until_batch
 from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.capture.root.power_cut import crash_noticed_ns
 from node.capture.streams.registry import Streams
 from node.capture.watch import deletions
 from node.capture.watch.access import Access
@@ -402,6 +403,7 @@ class Watch:
             name=self.registration.name,
             has_backlog=bool(self._context.core.held_saves.files()),
             limited_devices=self._context.file_layer.limited_devices,
+            crash_noticed_ns=crash_noticed_ns(self._context.manifest),
             unstored=[path for request in requests for path in request.unstored],
         )
 

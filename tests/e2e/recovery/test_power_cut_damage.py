@@ -78,9 +78,10 @@ def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tm
         backdate(checksum, 0)
         started(fleet, "gpu")
         fleet.ask("gpu", "snapshot", name="outputs", timeout_seconds=GENEROUS_SECONDS)
+        fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
         fleet.spore("trainer", "restore", "outputs", str(tmp_path / "restored"))
-    with known_fault("Emptied file in a snapshot"):
-        assert (tmp_path / "restored/best.sha256").read_bytes() == b"confirmed"
+    assert (tmp_path / "restored/best.sha256").read_bytes() == b"confirmed"
+    assert (tmp_path / "restored/best.sha256~incomplete").read_bytes() == b""
 
 
 @pytest.mark.ci

@@ -1,0 +1,46 @@
+"""Keeps the listed version of a file that a power cut has left empty or short, as `root.cut_replicas` does in the root.
+
+`capture` lists such a file as `NAME~incomplete`, until a program writes it again or a user touches it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+
+from node.capture.root.power_cut import PAGE_BYTES, booted_ns
+from node.capture.watch.deferral import Deferred
+from protocol.errors import Code, Reason
+from storage.snapshots.entries import Entry
+from storage.snapshots.listing import Listing
+
+
+def is_cut_by_crash(listed: Entry | None, status: os.stat_result, noticed_ns: int) -> bool:
+    """Whether a file from before a crash is shorter than its listed version, and ends with a page.
+
+    `noticed_ns` is the agent's first start after the crash. A user who moves an old file back changes its ctime.
+    """
+    if listed is None or status.st_size >= listed.size or status.st_size % PAGE_BYTES:
+        return False
+    return status.st_ctime_ns < noticed_ns and status.st_mtime_ns < booted_ns()
+
+
+def check_save(root: str, listing: Listing, changed: Iterable[str], noticed_ns: int) -> list[str]:
+    """Return those of a save's changed files that a crash has cut off.
+
+    Raises Deferred if their listed versions would be mixed with other files of the interrupted save. A save from after
+    the crash does not wait: a file that it has not written again is no part of it.
+    """
+    if not noticed_ns:
+        return []
+    statuses = {}
+    for path in changed:
+        with suppress(OSError):  # the read of the file reports that
+            statuses[path] = os.lstat(f"{root}/{path}")
+    cut = [path for path, status in statuses.items() if is_cut_by_crash(listing.get(path), status, noticed_ns)]
+    has_both_kinds = 0 < len(cut) < len(statuses)
+    if has_both_kinds and max(status.st_mtime_ns for status in statuses.values()) < booted_ns():
+        why = f"is incomplete: a crash has cut off {cut[0]!a}; save it again, or `touch` that file if it is correct"
+        raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, why), 10.0)
+    return cut
