@@ -63,7 +63,7 @@ LogEvent = Literal[
     "not_accepted",  # A file could not be ingested.
     "watch_excluded",  # A watched directory has a likely secret, or a symlink to the outside, that is not protected.
     "run_finished",  # The files of a run whose command had succeeded became safe after `spore run` had exited.
-    "database_rewritten",  # A quarter of a database was rewritten or deleted. This names the snapshot before.
+    "database_rewritten",  # A database had a large rewrite or deletion, or a crash. This names the snapshot before.
     "snapshot_protected",  # The snapshot before a regression is kept for seven days.
     "snapshot_released",  # A protected snapshot has lost its place to better ones.
     # A snapshot was deleted, and by which rule. Databases and watches without checkpoints log hourly counts. It is a

@@ -7,7 +7,8 @@ reset is therefore a *candidate* for the last one with the old rows. A sign may 
 the sampled snapshot is kept as well. The copies share their segments.
 
 A power cut can undo or tear the writes of a program that sets `synchronous=OFF`. If the database comes back damaged or
-with fewer rows, its last snapshot is kept in the same way.
+with fewer rows, its last snapshot is kept in the same way. New rows can hide such a loss, so that snapshot otherwise
+stays in the history, like one before a rewrite.
 
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
@@ -78,6 +79,8 @@ class ResetGuard:
         self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
         self._before_crash: Record | None = None  # the last snapshot, until it has been compared with the file
+        self._is_crash_checked = False  # a later epoch of an idle database must not blame the crash for a new change
+        self._maybe_undone: Record | None = None  # the last snapshot before a crash, if it has got no copy
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it.
@@ -89,7 +92,7 @@ class ResetGuard:
         self._sampled = next((state for state in (*snapshots, *versions) if text_in(state.meta, NOTE)), None)
         self._candidates.before_replacement = self._candidates.before_replacement or parent
         is_from_before_crash = parent is not None and has_crashed_since(self._context.manifest, modified_ns(parent))
-        self._before_crash = parent if is_from_before_crash else None
+        self._before_crash = parent if is_from_before_crash and not self._is_crash_checked else None
 
     def note_changes(self, tracker: Tracker, head: Record | None) -> None:
         """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
@@ -136,6 +139,11 @@ class ResetGuard:
         )
         found = rewrites.losses(head, change, now_ms)
         self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
+        if head == self._maybe_undone:
+            found.setdefault(rewrites.REPLACED, rewrites.Rewrite(0, now_ms, head.hlc))  # it displaces no measured loss
+            get = shell.command("spore", "get", self._name, "--version", head.digest.hex()[:12])
+            message = f"if the machine's crash has undone rows of {self._name}, `{get}` fetches the state before"
+            self._context.report(Report("info", "database_rewritten", f"{message}, for up to seven days"))
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
@@ -201,7 +209,7 @@ class ResetGuard:
     async def repeat_failed_check(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
         """Repeat a check that had no result, because an unchanged database gets no snapshot that would do so."""
         if not self._has_failed:
-            self._before_crash = None  # the file equals that snapshot
+            self._end_crash_check()  # the file equals that snapshot
         if not self._has_failed or head is None:
             return
         if note := await self.check_if_due(tracker, threads, self._context.loop.time()):
@@ -251,9 +259,16 @@ class ResetGuard:
             return True
         has_lost_rows = _cells_in_use(tracker) < (number_in(before.meta, rewrites.CELLS) or 0)
         is_intact = tracker.damage is None and not has_lost_rows
-        if is_intact or await self._preserve(before, "has lost data in a crash"):
-            self._before_crash = None
-        return self._before_crash is None
+        if is_intact:
+            self._maybe_undone = before
+        elif not await self._preserve(before, "has lost data in a crash"):
+            return False
+        self._end_crash_check()
+        return True
+
+    def _end_crash_check(self) -> None:
+        self._before_crash = None
+        self._is_crash_checked = True
 
     def _unchecked(self) -> list[Record]:
         """Return the sampled snapshot and the candidates, except those that a user has deleted."""
