@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.compat.test_same_results import COMMITS, CORRECTIONS, Correction
 from tests.support.clusters.released import BEFORE_AGES, RELEASES
 from tests.support.paths import ROOT
+from tests.support.programs.corrections import COMMITS, CORRECTIONS, Correction
 
 pytestmark = pytest.mark.lint
 
