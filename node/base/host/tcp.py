@@ -53,7 +53,8 @@ def proxy_towards(address: Address) -> str:
     if LOOPBACK.fullmatch(host):
         return ""
     for prefix in PROXY_PREFIXES:
-        if url := proxy_url(os.environ, prefix, host, address[1]):
+        url = proxy_url(os.environ, prefix, host, address[1])
+        if url and (prefix == "https" or not url.lower().startswith("socks")):  # a SOCKS proxy is meant for others
             return url
     return ""
 

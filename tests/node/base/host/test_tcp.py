@@ -117,3 +117,8 @@ def test_a_failure_names_both_causes_and_no_password(
     with pytest.raises(OSError, match=f"unknown name.*{expected}") as raised:
         tcp.connect(HOME, 60)
     assert "secret" not in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_socks_proxy_for_other_programs_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "environ", {"ALL_PROXY": "socks5://other.test:1055"})
+    assert not tcp.proxy_towards(HOME)
