@@ -72,8 +72,8 @@ class Candidates:
 
     def hurry(self) -> None:
         """End the wait of the small files that are queued."""
-        self.gathering.note_departure(self._clock())
-        self._added.set()
+        for path in list(islice(self._now, 1)):
+            self.add(replace(self._now[path], may_wait=False))  # it takes the others with it
 
     def again(self, candidate: Candidate) -> None:
         """Queue a path for after the settle time, unless a newer event has already queued it."""
