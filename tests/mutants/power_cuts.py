@@ -18,7 +18,12 @@ POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
         HEADING,
         "tests/stress/kernels/test_power_cuts.py",
         "node/capture",
-        ("does not sync an ingested file", "root/ingestor", "sync_resolved(self.root, read, regular=small)", "sync('', ())"),
+        (
+            "does not sync an ingested file",
+            "root/ingestor",
+            "sync_resolved(self.root, read, regular=small)",
+            "sync('', ())",
+        ),
         ("does not sync a watched file", "watch/updater", "self.access.root, listing.touched,", "'', (),"),
     ),
     *caught_by(

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from node.base.files.paths import name_of
 from node.capture.watch import content
 from node.capture.watch.access import Access
-from node.capture.watch.crash_damage import is_cut_by_crash
+from node.capture.watch.crash_damage import is_cut_by_crash, warn_once
 from node.capture.watch.databases import Database, Databases
 from node.capture.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
 from node.capture.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
@@ -194,6 +194,7 @@ class Capture:
         was_written_recently = age_ns < RECENT_NS or self.pacing.is_tracked(path)
         file = SourceFile(fd, path, status, writer_of(fd))
         if is_cut_by_crash(old, status, self.settings.crash_noticed_ns):
+            warn_once(self._access.root, path)
             return Captured(self.files.store_beside(file, self.path_of_copy(path)), copy_of=path)
         if self._is_log(file):
             return self._read_log(file, old, age_ns, is_checked)

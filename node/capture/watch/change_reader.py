@@ -112,9 +112,10 @@ class ChangeReader:
                     raise Deferred(why, 10.0)
             raise Deferred(CHANGING, 0.05)
 
-    def _check_crash_damage(self, changed: Iterable[str]) -> list[str]:
+    def _check_crash_damage(self, changed: Iterable[str], is_grouped: bool = False) -> list[str]:
         """Return the files of one batch that a crash has cut off. Raises Deferred if they hold back the others."""
-        return crash_damage.check_save(self._access.root, self._listing, changed, self._settings.crash_noticed_ns)
+        noticed_ns = self._settings.crash_noticed_ns
+        return crash_damage.check_save(self._access.root, self._listing, changed, noticed_ns, is_grouped)
 
     # --- checkpoint directories ---
 

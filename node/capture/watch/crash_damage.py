@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 
 from node.capture.root.power_cut import PAGE_BYTES, booted_ns
 from node.capture.watch.deferral import Deferred
@@ -15,22 +17,34 @@ from protocol.errors import Code, Reason
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing
 
+log = logging.getLogger(__name__)
+
+WARNED_MAX = 10_000  # files; further ones may be logged again
+
 
 def is_cut_by_crash(listed: Entry | None, status: os.stat_result, noticed_ns: int) -> bool:
     """Whether a file from before a crash is shorter than its listed version, and ends with a page.
 
-    `noticed_ns` is the agent's first start after the crash. A user who moves an old file back changes its ctime.
+    `noticed_ns` is the agent's first start after the crash. A user who moves an old file back changes its ctime. If
+    that happened before this start, the file is older than its listed version, which an interrupted write never is.
     """
     if listed is None or status.st_size >= listed.size or status.st_size % PAGE_BYTES:
         return False
-    return status.st_ctime_ns < noticed_ns and status.st_mtime_ns < booted_ns()
+    return status.st_ctime_ns < noticed_ns and listed.mtime_ns <= status.st_mtime_ns < booted_ns()
 
 
-def check_save(root: str, listing: Listing, changed: Iterable[str], noticed_ns: int) -> list[str]:
+@lru_cache(maxsize=WARNED_MAX)
+def warn_once(root: str, path: str) -> None:
+    log.warning(
+        "a crash has cut off %a, so snapshots keep its last version; `touch` it if it is correct", f"{root}/{path}"
+    )
+
+
+def check_save(root: str, listing: Listing, changed: Iterable[str], noticed_ns: int, is_grouped: bool) -> list[str]:
     """Return those of a save's changed files that a crash has cut off.
 
-    Raises Deferred if their listed versions would be mixed with other files of the interrupted save. A save from after
-    the crash does not wait: a file that it has not written again is no part of it.
+    Raises Deferred if their listed versions would be mixed with other files of the interrupted save. Loose files that
+    are only grouped (`is_grouped`) do not wait once one is newer than the crash: that begins a new save.
     """
     if not noticed_ns:
         return []
@@ -39,8 +53,9 @@ def check_save(root: str, listing: Listing, changed: Iterable[str], noticed_ns: 
         with suppress(OSError):  # the read of the file reports that
             statuses[path] = os.lstat(f"{root}/{path}")
     cut = [path for path, status in statuses.items() if is_cut_by_crash(listing.get(path), status, noticed_ns)]
-    has_both_kinds = 0 < len(cut) < len(statuses)
-    if has_both_kinds and max(status.st_mtime_ns for status in statuses.values()) < booted_ns():
+    is_old = [status.st_mtime_ns < booted_ns() for path, status in statuses.items() if path not in cut]
+    has_new_save = is_grouped and not all(is_old)
+    if cut and any(is_old) and not has_new_save:
         why = f"is incomplete: a crash has cut off {cut[0]!a}; save it again, or `touch` that file if it is correct"
         raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, why), 10.0)
     return cut

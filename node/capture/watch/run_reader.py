@@ -147,7 +147,7 @@ class RunReader(ChangeReader):
         self._capture.moment.postpone_save(save.files)
         self._require_listed(parent_of(save.paths[0]))
         gate.require_closed(save, self._staging.unclosed)
-        cut = self._check_crash_damage(save.files)
+        cut = self._check_crash_damage(save.files, is_grouped=True)
         intact = {path: status for path, status in save.files.items() if path not in cut}
         if intact or not cut:  # a file that stays cut off would otherwise delay each later save beside it
             gate.require_undoubted(replace(save, files=intact), self._finder, self._staging.unclosed, self._settings)

@@ -70,6 +70,7 @@ def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tm
     checksum = tmp_path / "outputs/best.sha256"
     checksum.parent.mkdir()
     checksum.write_bytes(b"confirmed")
+    backdate(checksum, -1)
     with running(HOSTS) as fleet:
         fleet.spore("gpu", "watch", str(checksum.parent), "--name", "outputs")
         fleet.ask("gpu", "snapshot", name="outputs", timeout_seconds=GENEROUS_SECONDS)
