@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 
-from protocol.clock import SCANNED_MAX, first_stamp, stamp_ms, utc_label
+from protocol.clock import COUNTER_BITS, SCANNED_MAX, first_stamp, stamp_ms, utc_label
 from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, is_index
 from protocol.context import Context
 from protocol.events import Boot, Declare
@@ -157,11 +157,13 @@ class Lineages:
         self._store = ctx.store.hex()[:STORE_HEX]
         self._session = ""
         self._booted_hlc = 0  # the disk had no later record of this node when the agent started
+        self._started_hlc = 0  # the time of the agent's start
         self._identical: set[RecordKey] = set()  # other machines' versions with the content of this one's files
         self._newest: dict[str, Record] = {}  # by stream, this session's last committed snapshot
 
     def boot(self, event: Boot) -> None:
         self._session = f"{utc_label(self.ctx.now_ms // 1000)}-{self._store}"
+        self._started_hlc = self.ctx.now_ms << COUNTER_BITS
         self._booted_hlc = max([event.last_hlc, *(entry.record.hlc for entry in event.pending)])
 
     @property
@@ -320,7 +322,9 @@ class Lineages:
         inherited = _unseen(before) if before else []
         if before is not None and self._is_recent(before):
             return inherited
-        return [(before.hlc if before else 0, record.hlc), *inherited][:UNSEEN_MAX]
+        # Since this agent's start, the other members of a group have read the same file, and not a lost one.
+        until = min(record.hlc, self._started_hlc) if self.ctx.host.nfs_group else record.hlc
+        return [(before.hlc if before else 0, until), *inherited][:UNSEEN_MAX]
 
 
 def _set_back_name(state: Record) -> str:

@@ -8,8 +8,8 @@ from protocol import effects as f
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, GROUPS, folders_name
 from protocol.replication.group import GROUP_MARK, Turn, Vacancy, covers, name_in_root, should_take_turn
-from protocol.replication.lineage import UNSEEN
-from protocol.values import State
+from protocol.replication.lineage import UNSEEN, descends
+from protocol.values import SNAPSHOT_MARK, State
 from tests.support.core.cores import NOW, Bench, fleet, member, only, record, store_of
 
 LOG = Kind("log", namespace="node", strategy="broadcast")
@@ -33,6 +33,20 @@ def test_every_member_names_a_new_file_after_the_first_one(node: str) -> None:
     made = bench.accepted("log/alpha/a.log", 5)
     assert made.origin == node
     assert UNSEEN not in dict(made.meta)  # or a late record of another member would be kept as a second file
+
+
+@pytest.mark.parametrize("has_started_since", [False, True])
+def test_a_shared_database_succeeds_the_late_record_of_a_member_that_has_just_read_it(has_started_since: bool) -> None:
+    """After a start, the root may have been set back to an image, and so may lack that state."""
+    of = fleet(*(Host(name, nfs_group="alpha") for name in ("alpha", "beta")), kinds=(Kind("study"),))
+    states = []
+    for node, written_ms in (("alpha", 1_000), ("beta", 3_000)):
+        bench = Bench(node, of, store_of("alpha"))
+        bench.now_ms += 2_000 if has_started_since and node == "beta" else 0
+        bench.boot().connect("gamma")
+        bench.now_ms = NOW + written_ms
+        states.append(bench.accepted("study/a.db", written_ms, watched=False, meta=(SNAPSHOT_MARK,)))
+    assert descends(states[1], states[0]) is not has_started_since
 
 
 def test_a_file_keeps_the_name_that_has_its_newest_version() -> None:
