@@ -29,10 +29,11 @@ def open_names(path):
                 names.append(os.readlink(link))
     return names
 
-def await_reading(path):
+def await_reading(path, meanwhile=lambda: None):
     sightings = 0
-    while sightings < 5:
+    while sightings < 3:
         sightings = sightings + 1 if open_names(path) else 0
+        meanwhile()
         time.sleep(0.05)
     directory = os.path.dirname(os.path.abspath(path))
     for _ in range(5):  # the agent still opens a file by its own name for some milliseconds, as for a sync
@@ -70,16 +71,13 @@ remove("games/first")
 LOG = """
 os.makedirs("logs/first")
 with open("logs/first/a.jsonl", "w") as log:
-    print(("{}" + " " * 1000 + "\\n") * 10_000, file=log, flush=True)
+    print(("{}" + " " * 1000 + "\\n") * 60_000, file=log, flush=True)  # it is open only while it is copied
     os.fsync(log.fileno())
-    while not open_names(log.name):
-        print("{}", file=log, flush=True)
-        time.sleep(0.2)
-    await_reading(log.name)
+    await_reading(log.name, lambda: print("{}", file=log, flush=True))  # a quiet file would count as closed
 remove("logs/first")
 """
 LARGE_FILE = """
-write(sys.argv[2], 60)
+write(sys.argv[2], 70)  # above copy_max, so the agent reads it for the whole upload
 await_reading(sys.argv[2])
 remove(os.path.dirname(sys.argv[2]))
 """
