@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo test test-fast test-costly test-system test-extended test-all test-rollout test-seeds \
 	release-check nightly requirements lint lint-deploy \
 	types bundle bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch \
-	bench-fleet bench-old-fleet bench-race bench-run bench-live bench-self-play bench-bootstrap \
+	bench-fleet bench-old-fleet bench-race bench-run bench-live bench-self-play bench-steady-games bench-bootstrap \
 	test-bundle mutants coverage clean
 
 help:            ## list the targets
@@ -210,6 +210,9 @@ bench-live: $(SYSTEM) ## compare a live SQLite database with Litestream; LIVE="w
 
 bench-self-play: $(SYSTEM) ## time games to trainers and a model to players, beside rsync (root); SELF_PLAY="--mbit 400" selects the links
 	$(BIN)/python -m tests.benchmarks.bench_self_play $(SELF_PLAY)
+
+bench-steady-games: $(DEV) ## compare a steady flow of game files with Syncthing; GAMES="10:150 --seconds 300" selects
+	$(BIN)/python -m tests.benchmarks.bench_steady_games $(GAMES)
 
 bench-mirrors: $(SYSTEM) ## compare mirrors with rsync and lsyncd; MIRRORS="first" or "saves --files 100000" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_mirrors $(MIRRORS)

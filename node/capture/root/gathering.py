@@ -13,7 +13,7 @@ WAIT_SECONDS_MAX = 0.48  # users are promised half a second, and a timer can be 
 PAUSE_SECONDS = 1.0  # the first file after this long leaves at once
 ARRIVALS_MIN = 4  # fewer show no pace: they may be a model and its checksum
 ARRIVALS_MAX = 8  # the pace is the mean interval of this many
-INTERVALS_MAX = 3  # of files that arrive at random, 95% follow within this many mean intervals
+INTERVALS_MAX = 3  # 95% of the files that arrive at random follow within this many mean intervals
 
 
 class Gathering:
