@@ -17,6 +17,7 @@ from storage.blobstore.file_io import hash_from_disk
 from storage.errors import BlobChangedError
 from tests.support.disks.blobstores import NEW, OLD, Bench, record_of
 from tests.support.disks.recording import FailingFiles
+from tests.support.known_faults import known_fault
 
 PATH, BESIDE = "models/best.pth", "peers/model/best.pth"
 
@@ -168,6 +169,20 @@ def test_a_copy_that_its_user_changed_stays_also_below_peers(tmp_path: Path) -> 
     (bench.root / path).write_bytes(OLD + b"and my own remarks")
     bench.publish(bench.arrive(NEW), path, over=older.digest)
     assert (bench.root / path).read_bytes() == OLD + b"and my own remarks"
+
+
+def test_a_copy_that_its_user_overwrote_with_another_version_stays_below_peers(tmp_path: Path) -> None:
+    """Found by `spore simulate shared-half-upgraded --seed 690158023203`."""
+    bench = Bench(tmp_path)
+    path = "peers/b/notes.txt"
+    older, chosen = bench.arrive(OLD), bench.arrive(b"another version")
+    bench.manifest.versions[older.name] = (older.digest, chosen.digest)
+    bench.publish(older, path)
+    (bench.root / path).write_bytes(b"another version")
+    bench.publish(bench.arrive(NEW), path, over=older.digest)
+    assert bench.read(chosen.digest) == b"another version"
+    with known_fault("Overwritten replica replaced"):
+        assert (bench.root / path).read_bytes() == b"another version"
 
 
 def test_a_replica_that_is_open_for_writing_is_not_replaced(tmp_path: Path) -> None:
