@@ -36,7 +36,7 @@ from protocol.fleet import RESERVED_KIND
 if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
-SERVED_MAX = 24  # of the listener's 64 bulk connections (32 per address); the rest is for artifacts
+SERVED_MAX = 24  # of the listener's 64 bulk connections (48 per address); the rest is for artifacts
 OPENED_MAX = 256  # by local users; each needs one of the 512 threads that the systemd unit allows
 CALLS = f"{RESERVED_KIND}/calls"
 CALLS_MAX = 10_000  # one record per node that has ever called

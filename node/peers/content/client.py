@@ -47,6 +47,10 @@ class UnreachableError(StreamBrokenError):
     code = Code.PEER_UNREACHABLE
 
 
+class HandshakeError(StreamBrokenError):
+    """The peer has closed a new connection or has failed its TLS handshake, so no request was sent."""
+
+
 class CircuitOpenError(UnreachableError):
     """The peer's circuit breaker is open, so no connection was attempted."""
 
@@ -283,7 +287,7 @@ class Connections:
         except (OSError, ValueError) as error:
             with suppress(OSError):
                 sock.close()
-            raise StreamBrokenError(f"{peer} at {address} closed the connection at once: {error}") from error
+            raise HandshakeError(f"{peer} at {address} closed the connection at once: {error}") from error
         stream = Stream(tls, peer, self.timeouts)
         try:
             job.adopt(stream)
@@ -292,7 +296,7 @@ class Connections:
             return stream
         except OSError as error:
             stream.close()
-            raise StreamBrokenError(f"{peer} at {address}: {explain_handshake_error(error).message}") from error
+            raise HandshakeError(f"{peer} at {address}: {explain_handshake_error(error).message}") from error
         except TransferCancelledError:
             stream.close()
             raise

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from node.peers.content.batch_fetcher import BatchFetcher
 from node.peers.content.breakers import CircuitBreakers
-from node.peers.content.client import CircuitOpenError, Connection, Connections, Job, UnreachableError
+from node.peers.content.client import CircuitOpenError, Connection, Connections, HandshakeError, Job, UnreachableError
 from node.peers.content.compression import Compressor, accepts
 from node.peers.content.fetcher import Fetcher
 from node.peers.content.holder_reads import ChunkLists, HolderReads
@@ -183,7 +183,7 @@ class Transfers:
             error = self._upload(task, task.effect) if isinstance(task.effect, Upload) else self._fetch(task)
         except StreamBrokenError as problem:
             error = task.job.why or sentence_of(problem)
-            unreached = isinstance(problem, UnreachableError) and not task.job.cancelled
+            unreached = isinstance(problem, UnreachableError | HandshakeError) and not task.job.cancelled
         except Exception as problem:  # a bug fails one transfer and is logged; the agent continues
             error = f"it failed unexpectedly: {problem!r}"
             self._hooks.on_report(Report("error", "transfer_fault", f"transfer {task.effect.transfer}: {problem!r}"))

@@ -233,6 +233,19 @@ def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World)
     assert near.breakers.facts() == []
 
 
+def test_an_upload_whose_connection_is_turned_away_counts_as_unreachable(world: World) -> None:
+    """Otherwise its receiver would await it for two minutes, and refuse the same bytes from every other node."""
+    near, _ = world.node("a"), world.node("b")
+    record = near.blobs.hold(content_of(1000))
+    with socket.create_server(("127.0.0.1", 0)) as crowded:
+        crowded.settimeout(GENEROUS_SECONDS)
+        near.addresses["b"] = f"127.0.0.1:{crowded.getsockname()[1]}"
+        near.transfers.upload(Upload(1, "b", (OfferItem(record),)))
+        connection, _ = crowded.accept()
+        connection.close()
+        assert near.heard.upload_end(1).unreachable
+
+
 def half_open(node: Node) -> None:
     stop_clock(node)
     for _ in range(3):
