@@ -475,7 +475,7 @@ class NodeCore:
         self.members.own_row.update(
             at_risk_count=count_artifacts(own), at_risk_bytes=sum(record.size for record in own)
         )
-        batch = self.members.own_row.take_advertisement()
+        batch = self.members.own_row.take_advertisement(self.rumors.batches.is_active)
         if batch is not None:
             self.ctx.commit(
                 batch, lambda: self.rumors.tell(batch.rows), lambda _: self.members.own_row.on_commit_failed(batch)

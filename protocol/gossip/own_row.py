@@ -5,6 +5,8 @@ is therefore advertised:
 
 - at once, if it affects placement;
 - not at all, if it is only a small change in disk usage;
+- after `BUSY_DELAY_MS`, if the fleet is busy and the backlog has shrunk or grown little. An overloaded player's backlog
+  changes with every game, and its rows would add to the load of all nodes;
 - otherwise after it has lasted for `ADVERTISE_DELAY_MS`, so that a change that reverts quickly costs nothing.
 """
 
@@ -18,6 +20,8 @@ from protocol.gossip.live_members import LiveMembers, placement_fields
 from protocol.values import FAILED_STORE, Batch, Member, Presence, Rows
 
 ADVERTISE_DELAY_MS = 2_000  # a change that does not affect placement is advertised after it has lasted this long
+BUSY_DELAY_MS = 30_000  # as long as a row about a game counts as recent
+BACKLOG_GROWTH_MAX = 4  # a backlog that grows by a larger factor does not wait for that
 USED_SHARE = 0.01  # smaller changes in disk usage, as a share of capacity, are not advertised
 REFRESH_MS = 6 * 3_600_000  # the age of a rental's row tells its peers when it last ran
 STORE_FAILED_MS = 30_000  # a store that fails for this long stops counting; a remount takes less
@@ -87,16 +91,17 @@ class OwnRow:
             capacity_bytes, used_bytes = FAILED_STORE
             self.update(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
 
-    def take_advertisement(self) -> Batch | None:
+    def take_advertisement(self, is_fleet_busy: bool) -> Batch | None:
         """Return a batch with our changed row if it is due. The caller commits the batch, and then gossips it."""
         now_ms = self.ctx.now_ms
-        if not self._is_outdated():
+        if not self._differs_from_advertised(self._live.own):
             self._outdated_since_ms = 0
             return None
         if not self._outdated_since_ms:
             self._outdated_since_ms = now_ms
         urgent = placement_fields(self._live.own) != placement_fields(self._advertised)
-        if not urgent and now_ms - self._outdated_since_ms < ADVERTISE_DELAY_MS:
+        delay_ms = BUSY_DELAY_MS if is_fleet_busy and self._has_only_backlog_drifted() else ADVERTISE_DELAY_MS
+        if not urgent and now_ms - self._outdated_since_ms < delay_ms:
             return None
         row = replace(self._live.own, seq=self.ctx.clock.stamp(now_ms))
         self._live.own = row
@@ -104,9 +109,17 @@ class OwnRow:
         self._outdated_since_ms = 0
         return Batch(Rows(members=(row,)))
 
-    def _is_outdated(self) -> bool:
-        """Whether our row differs from the advertised one by more than a small change in disk usage."""
+    def _has_only_backlog_drifted(self) -> bool:
+        """Whether the advertised row is current, except that its backlog is too large or a little too small."""
         own = self._live.own
+        count = self._advertised.at_risk_count
+        size = self._advertised.at_risk_bytes
+        if own.at_risk_count > BACKLOG_GROWTH_MAX * count or own.at_risk_bytes > BACKLOG_GROWTH_MAX * size:
+            return False
+        return not self._differs_from_advertised(replace(own, at_risk_count=count, at_risk_bytes=size))
+
+    def _differs_from_advertised(self, own: Member) -> bool:
+        """Whether a row differs from the advertised one by more than a small change in disk usage."""
         advertised = self._advertised
         if own == advertised:
             return False

@@ -13,7 +13,8 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS, FUTURE_MS_MAX
 from protocol.fleet import Host, Routing
-from protocol.gossip.own_row import ADVERTISE_DELAY_MS
+from protocol.gossip.batching import Batches
+from protocol.gossip.own_row import ADVERTISE_DELAY_MS, BUSY_DELAY_MS
 from protocol.gossip.peers import DIAL_MS_MAX
 from protocol.gossip.rumors import PAGE_ROWS
 from protocol.values import NO_DIGEST, Batch, Member, Rows, State
@@ -403,6 +404,17 @@ def test_the_data_at_risk_is_advertised() -> None:
     alpha.tick(1)
     (row,) = members_told(alpha.tick(ADVERTISE_DELAY_MS))
     assert (row.at_risk_count, row.at_risk_bytes) == (1, made.size)
+
+
+def test_a_backlog_in_a_busy_fleet_is_advertised_when_it_begins_or_multiplies(monkeypatch) -> None:
+    monkeypatch.setattr(Batches, "is_active", True)
+    alpha = ready("beta")
+    told = []
+    for number in range(6):
+        alpha.accepted(f"{NAME}-{number}", 20 - number)
+        told += members_told(alpha.tick(1) + alpha.tick(ADVERTISE_DELAY_MS))
+    assert [row.at_risk_count for row in told] == [1, 5]
+    assert [row.at_risk_count for row in members_told(alpha.tick(BUSY_DELAY_MS))] == [6]
 
 
 def test_a_hello_has_the_figures_advertised_under_its_sequence_number() -> None:
