@@ -23,8 +23,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
-
+from tests.benchmarks.peers import cpu_of
 from tests.support.clusters.rental_fleet import GAMES, GUEST, TRAINERS, rental_fleet, replica_path
 from tests.support.servers.syncthing import folder_of, syncthing_devices
 
@@ -42,7 +41,7 @@ class Fleet:
     replica: Callable[[str, str], Path]  # a trainer's copy of it
 
     def cpu_seconds(self, hosts: Sequence[str]) -> float:
-        return sum(sum(psutil.Process(self.pids[host]).cpu_times()[:4]) for host in hosts)
+        return cpu_of(*(self.pids[host] for host in hosts))
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,8 @@ from concurrent.futures import Executor
 from contextlib import suppress
 
 from node.capture.context.wal_index import PendingEntries
-from node.capture.root.ingestor import TOGETHER_BYTES, TOGETHER_MAX, WORKERS
+from node.capture.root.gathering import TOGETHER_MAX
+from node.capture.root.ingestor import TOGETHER_BYTES, WORKERS
 from protocol.effects import INLINE_BYTES_MAX, Commit, Entry, Inline, Log, Report
 from protocol.events import Durable, DurableFailed, Event
 from protocol.values import Batch, Record

@@ -10,12 +10,11 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from node.base.files.stability import FileIdentity
-from node.capture.root.gathering import Gathering
+from node.capture.root.gathering import TOGETHER_MAX, Gathering
 
 CANDIDATES_MAX = 65_536  # per queue, about 20 MB; the next scan finds the files that did not fit
 SCAN_AHEAD_MAX = 4096  # a scan pauses above this queue length, so that it cannot crowd out events
 BATCH_CANDIDATES = 256  # examined per call to a thread: about 10 ms of system calls
-GATHERED_MAX = 64  # small files that wait for more; the ingestor takes no more at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +69,11 @@ class Candidates:
         self._added.set()
         return True
 
-    def hurry(self) -> None:
-        """End the wait of the small files that are queued."""
-        for path in list(islice(self._now, 1)):
-            self.add(replace(self._now[path], may_wait=False))  # it takes the others with it
+    def end_gathering(self) -> None:
+        """End the wait of the queued small files. One file that may not wait takes the others with it."""
+        first = next(iter(self._now.values()), None)
+        if first is not None:
+            self.add(replace(first, may_wait=False))
 
     def again(self, candidate: Candidate) -> None:
         """Queue a path for after the settle time, unless a newer event has already queued it."""
@@ -121,7 +121,7 @@ class Candidates:
         """Return when the next batch leaves. A file that may not wait takes the others with it."""
         if not self._now:
             return math.inf
-        if len(self._now) < GATHERED_MAX and all(candidate.may_wait for candidate in self._now.values()):
+        if len(self._now) < TOGETHER_MAX and all(candidate.may_wait for candidate in self._now.values()):
             return self.gathering.due_at()
         return -math.inf
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
+TOGETHER_MAX = 64  # small files per batch, which costs one call to a thread and one group commit
 WAIT_SECONDS_MAX = 0.48  # users are promised half a second, and a timer can be late
 PAUSE_SECONDS = 1.0  # the first file after this long leaves at once
 ARRIVALS_MIN = 4  # fewer show no pace: they may be a model and its checksum

@@ -31,6 +31,7 @@ from node.capture.root.databases.scheduler import SnapshotScheduler
 from node.capture.root.databases.turns import Turns
 from node.capture.root.failures import Failures
 from node.capture.root.found import Found
+from node.capture.root.gathering import TOGETHER_MAX
 from node.capture.root.group import Group
 from node.capture.root.inotify import FileEvent
 from node.capture.root.inventory import InventoryTask
@@ -68,7 +69,6 @@ from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
 
 WORKERS = 2  # files hashed concurrently: one per core of the smallest machines in use
-TOGETHER_MAX = 64  # small files per batch, which costs one call to a thread and one group commit
 TOGETHER_BYTES = 512 << 10  # per batch; a file too large to inline in the WAL is a batch by itself
 RETRY_SECONDS = 1.0  # before retrying a file that changed while it was read
 CLAIM_TIMEOUT_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died

@@ -169,7 +169,7 @@ class Watcher:
 
     async def rescan(self) -> None:
         """Wait for a full scan that starts after this call. Files that are not ready yet are reported later."""
-        self._candidates.hurry()
+        self._candidates.end_gathering()
         waiter = asyncio.get_running_loop().create_future()
         self._scan_waiters.append(waiter)
         self._scan_wanted.set()
@@ -177,7 +177,7 @@ class Watcher:
 
     async def look_at(self, path: str) -> None:
         """Scan one file or directory now, because its event may not have arrived yet."""
-        self._candidates.hurry()
+        self._candidates.end_gathering()
         seen = await self._in_thread(folder_seen, self._root, path, self.matcher)
         if isinstance(seen, CheckpointSeen):
             self._enter_checkpoint(seen, live=False)

@@ -15,7 +15,8 @@ import pytest
 
 from node.capture.root import ingestor, unprotected
 from node.capture.root.found import Found
-from node.capture.root.ingestor import TOGETHER_MAX, Ingestor
+from node.capture.root.gathering import TOGETHER_MAX
+from node.capture.root.ingestor import Ingestor
 from protocol.effects import Answer, Inline, PrivateCopy, Publication, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing
