@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from node.agent.delivery.causes import NOT_WRITTEN, download_of, explain
@@ -44,7 +44,7 @@ SWEEP_SECONDS_MIN = 30.0
 BUSY_SHARE = 30  # a series of pages takes at most 1/30 of a core
 IDLE_SHARE = 500  # and the sweeps take 1/500 in the long run
 FILES_PER_SECOND = 10  # the rate for files without a problem, which keeps a long sweep within that share
-PAGE_SECONDS_MAX = 0.5  # the CPU time of a page includes the agent's other work, which must not stop the checks
+PAGE_SECONDS_MAX = 0.1  # the CPU time of a page includes the agent's other work, which must not stop the checks
 FRESH_SECONDS = 1.0  # `status` reuses a check of this age, and waits this long for a new one
 NAMES_MAX = 10_000  # gaps, and names that await a check: a few megabytes. The sweep counts further gaps.
 LISTED_MAX = 100
@@ -101,7 +101,7 @@ class DeliveryMonitor:
         self._directories = directories
         self.gaps: dict[str, Gap] = {}
         self._extra = ExtraFiles(context, (replicas, directories))
-        self._changed: set[str] = set()
+        self._changed: dict[str, Record] = {}  # by name, the last new record since the last poll
         self._listeners: dict[asyncio.Event, str] = {}  # with the glob of each
         self._deleted: dict[str, float] = {}  # names, and when their paths should be empty
         self._snapshots: dict[str, Record] = {}  # by name, the newest of a live file since the last poll
@@ -136,7 +136,7 @@ class DeliveryMonitor:
                 continue
             self._changes += 1
             if not is_paged(record):
-                self._changed.add(name)
+                self._changed[name] = record
             elif record.order >= self._snapshots.get(name, record).order:
                 self._snapshots[name] = record
 
@@ -267,11 +267,10 @@ class DeliveryMonitor:
             await next_poll(POLL_SECONDS)
             now = time.monotonic()
             due = (gap.name for gap in self.gaps.values() if gap.is_check_due(now))
-            names = list(self._changed.union(due, self._take_unapplied()))
-            self._changed.clear()
-            for first in range(0, len(names), PAGE):
+            names = chain({*due, *self._take_unapplied()}, self._take_changed())
+            while page := set(islice(names, PAGE)):
                 began = time.process_time()
-                await self.check(names[first : first + PAGE])
+                await self.check(page)
                 await _rest_after(began)
             await self._check_deleted(now)
 
@@ -282,6 +281,26 @@ class DeliveryMonitor:
             del self._deleted[name]
         await self._extra.check_again()
         await self._extra.check_names(due)
+
+    def _take_changed(self) -> Iterable[str]:
+        """Return the names that have a new record. In a burst, the sweep checks those that were just published.
+
+        Checking them all would take minutes, and would delay the report of the files that have not arrived.
+        """
+        changed = self._changed
+        self._changed = {}
+        if len(changed) <= PAGE:
+            return changed
+        return (name for name, record in changed.items() if name != record.name or self._is_awaited(record))
+
+    def _is_awaited(self, record: Record) -> bool:
+        """Whether this node wants a version, and the manifest does not list its content at its normal path."""
+        core = self._context.core
+        if not core.policy.wants(record):
+            return False
+        path = next(iter(core.policy.paths(record)), None)
+        place = core.ctx.place(path) if path else None
+        return place is None or place.digest != record.digest
 
     def _take_unapplied(self) -> list[str]:
         """Return the wanted live files that lack a new snapshot. Checking the others would read their histories."""

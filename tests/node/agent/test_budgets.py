@@ -54,6 +54,25 @@ def test_doctor_reports_on_all_files_only_when_all_are_counted(pauses, monkeypat
     assert "so far" in said()
 
 
+def test_the_delivery_check_leaves_the_published_files_of_a_burst_to_the_sweep(monkeypatch):
+    count = 3 * monitor.PAGE
+    records = [record(f"game/{number}", number) for number in range(1, count)]
+    places = {each.name: place(each.name, number) for number, each in enumerate(records, 1)}
+    del places["game/1"]
+    places["game/2"] = place("game/2", count)
+    context = MagicMock()
+    context.core.policy.paths = lambda version: [version.name]
+    context.core.ctx.place = places.get
+    checker = monitor.DeliveryMonitor(context, None, None)
+    checker.check = AsyncMock()
+    checker._extra = AsyncMock()
+    checker.on_committed([Batch(Rows(tuple(records)))])
+    monkeypatch.setattr(monitor, "next_poll", AsyncMock(side_effect=[None, EOFError]))
+    with pytest.raises(EOFError):
+        asyncio.run(checker._follow_changes())
+    checker.check.assert_awaited_once_with({"game/1", "game/2"})
+
+
 def test_the_databases_of_former_rentals_take_turns_with_the_newest_first(monkeypatch):
     monkeypatch.setattr(replicas, "SWEPT_MAX", 2)
     context = MagicMock()
