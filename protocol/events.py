@@ -302,7 +302,7 @@ class Reserved:
 
 @dataclass(frozen=True, slots=True)
 class Uploaded:
-    """An upload has ended; only a receipt proves what was stored. `unreachable`: the dial to the receiver failed."""
+    """An upload has ended; only a receipt proves what was stored. `unreachable`: connecting to the receiver failed."""
 
     transfer: int
     error: str

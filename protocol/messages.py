@@ -19,7 +19,7 @@
 | Farewell | a leaving node that had artifacts at risk, before Goodbye | nothing |
 | Pieces | a downloader of a large artifact, to other downloaders and its source | Fetchers, from a holder |
 | Fetchers | a holder, to the nodes that download from it | nothing; they exchange Pieces |
-| Unreachable | a sender that cannot dial the receiver of its offer | nothing; the receiver fetches |
+| Unreachable | a sender that cannot connect to the receiver of its offer | nothing; the receiver fetches |
 | RootPeerHello | a node whose store has the receiver's UUID | the receiver's own RootPeerHello |
 | Goodbye | a node that leaves | the session ends |
 | ScopeWanted | a guest | RowsMessage, then ScopePage |
@@ -303,7 +303,7 @@ class Fetchers:
 
 @dataclass(frozen=True, slots=True)
 class Unreachable:
-    """The sender of an offer cannot dial the receiver, which should fetch the accepted items instead."""
+    """The sender of an offer cannot connect to the receiver, which should fetch the accepted items instead."""
 
     transfer: int
 

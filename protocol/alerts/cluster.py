@@ -11,6 +11,7 @@ from protocol.alerts.reports import Stated, all_stated, without_commands
 from protocol.alerts.values import NEAR_CAP_POINTS, Event, Inputs, Key, Problem, duration
 from protocol.clock import age_ms
 from protocol.gossip.members import Membership
+from protocol.gossip.own_row import UNSENT_BYTES_MAX
 from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.retention.survivors import is_covered
@@ -28,7 +29,6 @@ AUTHORITY_MS = 180 * 86_400_000  # twice the life of a node's certificate
 AUTHORITY = "the certificate authority"  # no node has this name
 RESTART = "spore restart --now"  # the agent may hang
 RISKS = "spore risk --cluster"
-UNSENT_BYTES_MAX = 16 << 20  # more than a rental's last seconds of work
 _UNSENT = frozenset({Event.AT_RISK, Event.DATABASE_LAGGING, Event.WAL_FULL})
 
 

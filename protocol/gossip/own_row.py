@@ -5,8 +5,8 @@ is therefore advertised:
 
 - at once, if it affects placement;
 - not at all, if it is only a small change in disk usage;
-- after `BUSY_DELAY_MS`, if the fleet is busy and the backlog has shrunk or grown little. An overloaded player's backlog
-  changes with every game, and its rows would add to the load of all nodes;
+- after `BUSY_DELAY_MS`, if the fleet is busy and a small backlog has shrunk or grown little. An overloaded player's
+  backlog changes with every game, and its rows would add to the load of all nodes;
 - otherwise after it has lasted for `ADVERTISE_DELAY_MS`, so that a change that reverts quickly costs nothing.
 """
 
@@ -21,7 +21,8 @@ from protocol.values import FAILED_STORE, Batch, Member, Presence, Rows
 
 ADVERTISE_DELAY_MS = 2_000  # a change that does not affect placement is advertised after it has lasted this long
 BUSY_DELAY_MS = 30_000  # as long as a row about a game counts as recent
-BACKLOG_GROWTH_MAX = 4  # a backlog that grows by a larger factor does not wait for that
+BACKLOG_GROWTH_MAX = 4  # a backlog that grows by a larger factor does not wait for BUSY_DELAY_MS
+UNSENT_BYTES_MAX = 16 << 20  # more than a rental's last seconds of work; its death with such a backlog is an alert
 USED_SHARE = 0.01  # smaller changes in disk usage, as a share of capacity, are not advertised
 REFRESH_MS = 6 * 3_600_000  # the age of a rental's row tells its peers when it last ran
 STORE_FAILED_MS = 30_000  # a store that fails for this long stops counting; a remount takes less
@@ -110,10 +111,12 @@ class OwnRow:
         return Batch(Rows(members=(row,)))
 
     def _has_only_backlog_drifted(self) -> bool:
-        """Whether the advertised row is current, except that its backlog is too large or a little too small."""
+        """Whether the advertised row is current, except for a change of its backlog that no rule needs soon."""
         own = self._live.own
         count = self._advertised.at_risk_count
         size = self._advertised.at_risk_bytes
+        if max(size, own.at_risk_bytes) > UNSENT_BYTES_MAX or not own.accepting:
+            return False
         if own.at_risk_count > BACKLOG_GROWTH_MAX * count or own.at_risk_bytes > BACKLOG_GROWTH_MAX * size:
             return False
         return not self._differs_from_advertised(replace(own, at_risk_count=count, at_risk_bytes=size))

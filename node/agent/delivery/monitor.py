@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from node.agent.delivery.causes import NOT_WRITTEN, download_of, explain
@@ -44,7 +44,7 @@ SWEEP_SECONDS_MIN = 30.0
 BUSY_SHARE = 30  # a series of pages takes at most 1/30 of a core
 IDLE_SHARE = 500  # and the sweeps take 1/500 in the long run
 FILES_PER_SECOND = 10  # the rate for files without a problem, which keeps a long sweep within that share
-PAGE_SECONDS_MAX = 0.1  # the CPU time of a page includes the agent's other work, which must not stop the checks
+PAGE_SECONDS_MAX = 0.1  # ten normal pages; more CPU time is the agent's other work, which must not stop the checks
 FRESH_SECONDS = 1.0  # `status` reuses a check of this age, and waits this long for a new one
 NAMES_MAX = 10_000  # gaps, and names that await a check: a few megabytes. The sweep counts further gaps.
 LISTED_MAX = 100
@@ -267,9 +267,15 @@ class DeliveryMonitor:
             await next_poll(POLL_SECONDS)
             now = time.monotonic()
             due = (gap.name for gap in self.gaps.values() if gap.is_check_due(now))
-            names = chain({*due, *self._take_unapplied()}, self._take_changed())
-            while page := set(islice(names, PAGE)):
+            late = {*due, *self._take_unapplied()}
+            changed = self._changed
+            self._changed = {}
+            names = list(late.union(changed))
+            for first in range(0, len(names), PAGE):
                 began = time.process_time()
+                page = names[first : first + PAGE]
+                if len(changed) > PAGE:  # checking all would take minutes, so the sweep checks the published files
+                    page = [name for name in page if name in late or self._may_be_awaited(name, changed[name])]
                 await self.check(page)
                 await _rest_after(began)
             await self._check_deleted(now)
@@ -282,20 +288,11 @@ class DeliveryMonitor:
         await self._extra.check_again()
         await self._extra.check_names(due)
 
-    def _take_changed(self) -> Iterable[str]:
-        """Return the names that have a new record. In a burst, the sweep checks those that were just published.
-
-        Checking them all would take minutes, and would delay the report of the files that have not arrived.
-        """
-        changed = self._changed
-        self._changed = {}
-        if len(changed) <= PAGE:
-            return changed
-        return (name for name, record in changed.items() if name != record.name or self._is_awaited(record))
-
-    def _is_awaited(self, record: Record) -> bool:
-        """Whether this node wants a version, and the manifest does not list its content at its normal path."""
+    def _may_be_awaited(self, name: str, record: Record) -> bool:
+        """Return False if a name's new record is an unwanted version, or the manifest lists it at its normal path."""
         core = self._context.core
+        if record.name != name:  # a pin, a broadcast or a directory
+            return True
         if not core.policy.wants(record):
             return False
         path = next(iter(core.policy.paths(record)), None)

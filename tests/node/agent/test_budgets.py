@@ -67,10 +67,11 @@ def test_the_delivery_check_leaves_the_published_files_of_a_burst_to_the_sweep(m
     checker.check = AsyncMock()
     checker._extra = AsyncMock()
     checker.on_committed([Batch(Rows(tuple(records)))])
+    monkeypatch.setattr(monitor, "BUSY_SHARE", 0)
     monkeypatch.setattr(monitor, "next_poll", AsyncMock(side_effect=[None, EOFError]))
     with pytest.raises(EOFError):
         asyncio.run(checker._follow_changes())
-    checker.check.assert_awaited_once_with({"game/1", "game/2"})
+    assert sorted(name for call in checker.check.await_args_list for name in call.args[0]) == ["game/1", "game/2"]
 
 
 def test_the_databases_of_former_rentals_take_turns_with_the_newest_first(monkeypatch):

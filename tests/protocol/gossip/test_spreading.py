@@ -14,7 +14,7 @@ from protocol import messages as m
 from protocol.clock import COUNTER_BITS, FUTURE_MS_MAX
 from protocol.fleet import Host, Routing
 from protocol.gossip.batching import Batches
-from protocol.gossip.own_row import ADVERTISE_DELAY_MS, BUSY_DELAY_MS
+from protocol.gossip.own_row import ADVERTISE_DELAY_MS, BUSY_DELAY_MS, UNSENT_BYTES_MAX
 from protocol.gossip.peers import DIAL_MS_MAX
 from protocol.gossip.rumors import PAGE_ROWS
 from protocol.values import NO_DIGEST, Batch, Member, Rows, State
@@ -415,6 +415,17 @@ def test_a_backlog_in_a_busy_fleet_is_advertised_when_it_begins_or_multiplies(mo
         told += members_told(alpha.tick(1) + alpha.tick(ADVERTISE_DELAY_MS))
     assert [row.at_risk_count for row in told] == [1, 5]
     assert [row.at_risk_count for row in members_told(alpha.tick(BUSY_DELAY_MS))] == [6]
+
+
+def test_the_end_of_a_large_backlog_is_advertised_soon_in_a_busy_fleet(monkeypatch) -> None:
+    monkeypatch.setattr(Batches, "is_active", True)
+    alpha = ready()
+    made = alpha.accepted(NAME, UNSENT_BYTES_MAX)
+    alpha.tick(1)
+    alpha.tick(ADVERTISE_DELAY_MS)
+    alpha.receipt("beta", made)
+    alpha.receipt("gamma", made)
+    assert {row.at_risk_count for row in members_told(alpha.tick(1) + alpha.tick(ADVERTISE_DELAY_MS))} == {0}
 
 
 def test_a_hello_has_the_figures_advertised_under_its_sequence_number() -> None:
