@@ -272,10 +272,10 @@ class DeliveryMonitor:
             self._changed = {}
             names = list(late.union(changed))
             for first in range(0, len(names), PAGE):
-                began = time.process_time()
                 page = names[first : first + PAGE]
                 if len(changed) > PAGE:  # checking all would take minutes, so the sweep checks the published files
                     page = [name for name in page if name in late or self._may_be_awaited(name, changed[name])]
+                began = time.process_time()
                 await self.check(page)
                 await _rest_after(began)
             await self._check_deleted(now)
