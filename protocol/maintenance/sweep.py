@@ -1,9 +1,9 @@
 """The sweep reads the records, page by page, and reconciles what events missed or time has changed.
 
 It checks whether each record is pending, wanted here, under-replicated, surplus here, or beyond retention. It runs at
-startup, every `auto_sync_interval_seconds`, and when a node has left or has been down for the repair grace period. It
-skips `settled_pages`, so its work follows the changes. If very many records need attention, it runs less often, so that
-it uses at most a tenth of the time.
+startup, every `auto_sync_interval_seconds`, after a large burst of records, and when a node has left or has been down
+for the repair grace period. It skips `settled_pages`, so its work follows the changes. If very many records need
+attention, it runs less often, so that it uses at most a tenth of the time.
 
 In a long stretch of unread records, as after a start, one old record stands for those that are like it. If any record
 on such a page needs attention, the sweep reads the whole page.
@@ -41,6 +41,7 @@ FIRST_MS = 15_000  # after boot, so that peers have connected and their pushes h
 SHARE = 5  # wait this many times a sweep's duration; a sweep idles half the time, so it costs a tenth
 BURST_MS_MAX = 30_000  # the regular sweep waits this long for a burst to end, during which it would find nothing
 BURST_RECORDS, BURST_GAP_MS = 100, 3_000  # new records per tick that count as a burst; its longest gap
+UNREAD_MAX = 2_000  # new records; with more, the sweep starts when their burst ends, so that its work does not pile up
 HURRIES_MAX = 1_000  # extra sweeps scheduled; the regular sweep covers the rest
 START = ("", 0, "")
 
@@ -78,6 +79,8 @@ class Sweep:
         self._op = 0
         self._began_ms = 0
         self._due_ms = 0
+        self._rested_ms = 0  # when the pause that SHARE requires ends
+        self._unread = 0  # new records since the last sweep began
         self._hurried: list[int] = []  # a heap of the times at which an extra sweep is due
         self._catching_up = False
         self._new_records = 0  # since the last tick
@@ -88,6 +91,7 @@ class Sweep:
 
     def boot(self) -> None:
         self._due_ms = self.ctx.now_ms + FIRST_MS
+        self._rested_ms = self._due_ms
         self.series.boot()
 
     def hurry(self, at_ms: int) -> None:
@@ -119,7 +123,8 @@ class Sweep:
         if self._new_records >= BURST_RECORDS or len(self.backlog.open) + len(self.inbound.arriving) >= PAGE:
             self._calm_ms = self.ctx.now_ms + BURST_GAP_MS
         self._new_records = 0
-        regular_ms = min(max(self._due_ms, self._calm_ms), self._due_ms + BURST_MS_MAX)
+        earliest_ms = self._rested_ms if self._unread > UNREAD_MAX else self._due_ms
+        regular_ms = min(max(earliest_ms, self._calm_ms), self._due_ms + BURST_MS_MAX)
         due_ms = self._hurried[:1] if catching_up else [regular_ms, *self._hurried[:1]]
         if self._running or not due_ms or self.ctx.now_ms < min(due_ms):
             return
@@ -129,6 +134,7 @@ class Sweep:
         self._op += 1
         self._running = self._op
         self._began_ms = self.ctx.now_ms
+        self._unread = 0
         self.eviction.begin()
         self.series.begin()
         self.backlog.recount(at_once=False)  # no event marks the end of a down node's grace period
@@ -151,6 +157,7 @@ class Sweep:
     def on_records(self, count: int) -> None:
         """Count newly committed records, to detect a burst."""
         self._new_records += count
+        self._unread += count
 
     def on_scanned(self, event: Scanned) -> None:
         if event.op != self._running:
@@ -182,7 +189,8 @@ class Sweep:
             self.hurry(self.ctx.now_ms)
         took_ms = self.ctx.now_ms - self._began_ms
         interval_ms = int(self.ctx.routing.auto_sync_interval_seconds * 1000)
-        self._due_ms = self.ctx.now_ms + max(interval_ms, SHARE * took_ms)
+        self._rested_ms = self.ctx.now_ms + SHARE * took_ms
+        self._due_ms = max(self.ctx.now_ms + interval_ms, self._rested_ms)
 
     def _settle(self, event: Scanned, lost: set[Digest]) -> None:
         """Let later sweeps skip the parts of a page in which nothing remains to be done."""

@@ -170,6 +170,16 @@ def test_the_regular_sweep_also_waits_for_a_burst_from_another_node() -> None:
     assert len(only(alpha.tick(BURST_GAP_MS), f.Scan)) == 1
 
 
+@pytest.mark.parametrize(("unread_max", "sweeps"), [(BURST_RECORDS, 0), (BURST_RECORDS - 1, 1)])
+def test_a_sweep_follows_a_large_burst(monkeypatch, unread_max: int, sweeps: int) -> None:
+    monkeypatch.setattr("protocol.maintenance.sweep.UNREAD_MAX", unread_max)
+    alpha = ready()
+    sweep(alpha)
+    alpha.told("beta", *(record(f"npz/{number}", number + 10, origin="beta") for number in range(BURST_RECORDS)))
+    assert only(alpha.tick(1), f.Scan) == []
+    assert len(only(alpha.tick(BURST_GAP_MS), f.Scan)) == sweeps
+
+
 def test_a_page_of_an_earlier_sweep_is_ignored() -> None:
     alpha = ready()
     assert alpha.handle(e.Scanned(99, ((record(NAME, 5), ()),), last=False)) == []
