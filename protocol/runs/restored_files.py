@@ -11,7 +11,6 @@ from typing import NamedTuple
 from protocol.steps import is_behind
 
 SHRINK_FACTOR_MAX = 4  # rotating a checkpoint out leaves at least half of the files
-SURPLUS_COPIES = slice(1, -3)  # of a set-aside file that is updated in place: the first and the last three stay
 
 
 class RestoredState(NamedTuple):

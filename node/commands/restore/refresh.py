@@ -19,7 +19,6 @@ from node.base.files.paths import with_parents
 from node.base.files.stability import is_database
 from node.base.host.atomic_files import replace_file
 from node.capture.watch.content import has_content
-from node.commands.restore.aside_copies import has_logged_changes, rotate_copies
 from node.commands.restore.logs import EVENTS, disguised
 from node.commands.restore.lost_rows import keeps_all_rows
 from node.commands.restore.plan import is_same
@@ -29,6 +28,7 @@ from node.saves.names import is_log
 from protocol.runs.restored_files import RestoredState, last_copies, may_delete
 from storage.errors import FileChangingError
 from storage.portable.no_follow import FILE_FLAGS
+from storage.portable.sqlite_files import SQLITE_LOGS
 from storage.portable.walk import ignore_error, walk
 from storage.snapshots.entries import Entry, InvalidSnapshotError, parse
 from storage.snapshots.listing import Listing
@@ -55,8 +55,7 @@ class Refresh(Aside):
         self._file = _records_in(data) / sha256(os.fsencode(root)).hexdigest()
         self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
         self._last_copies: set[str] = set()  # written files that the store lacks, outside the directories of saves
-        self._continuous: Collection[str] = ()
-        self._updated: dict[str, Entry] = {}  # the last copies of databases and continuous files that have not shrunk
+        self.has_last_copies = False  # of any file, also in a save
         self.record = RestoreRecord()
         with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
             state, rows, written, saves = json.loads(self._file.read_bytes())
@@ -93,7 +92,7 @@ class Refresh(Aside):
         hashes = {path: record.entries[path].text for path in owners if record.entries[path].type == "f"}
         missing = last_copies(hashes, stored_hashes)
         lost = {owners[path] for path in missing}
-        self._continuous = wanted.index.continuous
+        self.has_last_copies = bool(missing)
         self._last_copies = lost & missing
         record.written -= {path for path in owners if owners[path] in lost}
 
@@ -109,8 +108,6 @@ class Refresh(Aside):
         has_grown = _test_file(staged, lambda fd: has_content(fd, entry))
         if has_grown or (has_rows and keeps_all_rows(Path(local), Path(staged))):
             self.record.written.add(path)
-        elif (has_rows or path in self._continuous) and not has_logged_changes(local):
-            self._updated[path] = entry
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)
@@ -119,7 +116,7 @@ class Refresh(Aside):
 
     def may_overwrite(self, path: str) -> bool:
         local = f"{self._root}/{path}"
-        if path not in self.record.written or has_logged_changes(local):
+        if path not in self.record.written or _has_logged_changes(local):
             return False
         with suppress(OSError):
             status = os.lstat(local)
@@ -183,8 +180,15 @@ class Refresh(Aside):
             self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
             content = json.dumps([record.state, rows, [*record.written], [*record.saves]])
             replace_file(self._file, content.encode())
-        if moved := [self._updated.pop(path) for path in self.paths if path in self._updated]:
-            rotate_copies(self._file.with_suffix(".aside"), record.state, self.directory, moved)
+
+
+def _has_logged_changes(local: str) -> bool:
+    """Whether a database has a log with the user's changes, which need that database."""
+    for suffix in SQLITE_LOGS:
+        with suppress(OSError):
+            if os.path.getsize(local + suffix):
+                return True
+    return False
 
 
 def _test_file(path: str, test: Callable[[int], bool]) -> bool:

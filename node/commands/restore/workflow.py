@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import counted, moment
+from node.base.render.text import counted, in_bytes, moment
 from node.commands.restore.attempt_label import release
 from node.commands.restore.damage import INCOMPLETE, drop_collisions, stage_intact
 from node.commands.restore.local import LocalData
@@ -41,7 +41,7 @@ from protocol.runs.restored_files import RestoredState
 from storage.checkouts import GITIGNORE
 from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.spellings import SAME_NAME
-from storage.portable.walk import files_below, ignore_error
+from storage.portable.walk import files_below, ignore_error, walk
 from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing
 
@@ -433,7 +433,27 @@ class _Job:
             listing, chain(wanted, stored_hashes(self.directory, self.name, refresh.record.state.time))
         )
         refresh.begin(self._state(row), available)
+        if refresh.has_last_copies:
+            self._check_aside_space()
         return refresh
+
+    def _check_aside_space(self) -> None:
+        """Warn if `.spore-aside` is larger than the free space. A follower waits instead, or it would fill the disk."""
+        top = f"{self.root}/{ASIDE}"
+        size_bytes = 0
+        for _, entry in walk(top, ignore_error):
+            with suppress(OSError):
+                size_bytes += entry.stat(follow_symlinks=False).st_size
+        disk = shutil.disk_usage(self.root)
+        if not disk.total or size_bytes <= disk.free:  # some FUSE mounts report no size
+            return
+        message = (
+            f"{top} takes {in_bytes(size_bytes)}, and its disk has {in_bytes(disk.free)} free; move or delete the "
+            "copies there, which spore may no longer store"
+        )
+        if self.choice.follows:
+            raise CommandError(message, code=Code.DISK_FULL)
+        self.warn(message)
 
     def _state(self, row: Row) -> RestoredState:
         return RestoredState(self.name, row["line"], row["time"], row["checkpoint"], row["files"])

@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,11 +18,11 @@ from node.commands.restore.publication import Aside
 from node.commands.restore.refresh import Refresh
 from node.commands.restore.selection import Selection
 from node.run.hosts.save_download import compare_with_save
+from protocol.errors import Code
 from storage.portable.shares import needs_of
 from storage.snapshots.entries import Entry
 from tests.support.components.snapshots import Watched
 from tests.support.disks.trees import contents, files_of, save_checkpoint, write
-from tests.support.known_faults import known_fault
 
 LOG = "logs/events.out.tfevents.1"
 
@@ -268,7 +269,7 @@ def test_the_last_copy_of_a_continuous_file_is_kept_if_any_of_its_data_was_overw
 
 
 @pytest.mark.costly
-def test_an_updated_database_leaves_its_first_and_last_copies_and_the_edited_ones(tmp_path: Path) -> None:
+def test_an_updated_database_leaves_every_copy_that_the_store_lacks(tmp_path: Path) -> None:
     def execute(folder: Path | str, sql: str) -> None:
         with closing(sqlite3.connect(Path(folder, "games.db"))) as database:
             database.executescript(sql)
@@ -284,7 +285,21 @@ def test_an_updated_database_leaves_its_first_and_last_copies_and_the_edited_one
             execute(run.back, "UPDATE games SET id = 50")
             execute(folders[1], "UPDATE games SET id = 60")
         folders.append(run.refresh().aside)
-    deleted = {number for number, folder in enumerate(folders) if not os.path.exists(folder)}
-    assert deleted == {3, 4}
-    with known_fault("Set-aside copy deleted"):
-        assert len(list(tmp_path.rglob("games.db"))) == len(folders) + 2  # with the source and the restored file
+    assert len(list(tmp_path.rglob("games.db"))) == len(folders) + 2  # with the source and the restored file
+
+
+def test_a_follower_waits_while_set_aside_copies_outgrow_the_free_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**6, free=50_000))
+    run = Copied(tmp_path)
+    for number in range(2):
+        write(run.top / "buffer", os.urandom(60_000))
+        run.refresh(follows=True)
+        run.facts[number] = {"available": False}
+    write(run.top / "buffer", b"third")
+    with pytest.raises(CommandError) as refused:
+        run.refresh(follows=True)
+    assert refused.value.code is Code.DISK_FULL
+    assert (run.back / "buffer").stat().st_size == 60_000
+    assert run.refresh().set_aside == ["buffer"]
