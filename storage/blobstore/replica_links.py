@@ -147,8 +147,8 @@ class ReplicaLinks:
         return None
 
     def _is_partly_deleted(self, place: Place, trees: Trees) -> bool:
-        """Whether a directory's replica has only lost files. In a `replicas` directory, spore rebuilds it instead."""
-        if is_folder_path(place.path) and not place.path.startswith(self.store.replica_folders):
+        """Whether a directory's replica has only lost files. A program may still be deleting the others."""
+        if is_folder_path(place.path):
             with suppress(OSError):
                 tree = read_tree(self.store.root / place.path)
                 return tree.mtime_ns <= place.mtime_ns and trees.is_rest_of(place.digest, tree)
@@ -174,7 +174,8 @@ class ReplicaLinks:
         if intact is not None:
             key = link.name.partition(".")[0].partition("-")[0]
             is_reserved = place.path.startswith(self.store.replica_folders)
-            will_be_rebuilt = is_reserved and os.path.lexists(self.store.root / place.path)
+            was_changed = os.path.lexists(self.store.root / place.path) and not self._is_partly_deleted(place, trees)
+            will_be_rebuilt = is_reserved and was_changed
             if will_be_rebuilt or self._was_removed_in_shared_root(place, trees):
                 key = path_key("")  # it must not count as deleted from its path
             path = f"{REMOVED_FOLDER}/{place.digest.hex()}-{key}{self.suffix}"

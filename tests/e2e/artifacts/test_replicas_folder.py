@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import spore
+from storage.blobstore.replica_links import MARKER_SUFFIX
 from storage.portable.scan import MANY_FILES
 from tests.support.clusters.agents import GENEROUS_SECONDS, holds, logged, running, signalled, started, written
 from tests.support.disks.folders import write_folder
@@ -87,6 +88,20 @@ def test_changed_replicas_are_set_aside_and_rebuilt_and_other_files_are_named(tm
         fleet.spore("b", "safe")
         wait_for_exactly(fleet, replicas)
         assert "log/b/" not in fleet.spore("b", "ls", "--json").stdout
+
+
+def test_a_directory_that_has_lost_a_file_is_rebuilt_only_on_request(tmp_path):
+    with two_nodes(SYNCED) as fleet:
+        put_folder(fleet, tmp_path / "run", RUN, 2)
+        rows = f"{SYNCED}/a/{RUN}/rows.jsonl"
+        wait_for_exactly(fleet, [rows])
+        root = fleet.nodes["b"].root
+        (root / rows).unlink()
+        fleet.until(lambda: list(root.glob(f".spore/removed/*{MARKER_SUFFIX}")), "b notes a clean-up", GENEROUS_SECONDS)
+        written(fleet, "a", LOG, b"later\n")
+        wait_for_exactly(fleet, [f"{SYNCED}/a/{LOG}"])
+        fleet.spore("b", "sync")
+        holds(fleet, "b", rows, b"rows\n")
 
 
 def test_replicas_follow_the_setting_and_are_never_ingested(tmp_path):

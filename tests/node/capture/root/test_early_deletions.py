@@ -16,7 +16,6 @@ from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.revalidation import Confidence
 from tests.support.disks.blobstores import OLD, Bench
 from tests.support.disks.folders import PATH, bring, write_folder
-from tests.support.known_faults import known_fault
 
 MEMBER = f"{PATH}model.safetensors"
 
@@ -67,9 +66,7 @@ def test_a_directory_that_is_read_during_its_deletion_does_not_return(bench):
 @pytest.mark.costly
 def test_a_directory_that_is_read_during_its_deletion_does_not_return_to_a_replicas_directory(bench):
     bench.store.replica_folders = ("checkpoints/",)
-    returns = returns_after_slow_deletion(bench)
-    with known_fault("Deleted replica returns"):
-        assert not returns
+    assert not returns_after_slow_deletion(bench)
 
 
 def test_an_inspection_during_a_deletion_reports_a_clean_up(bench):
