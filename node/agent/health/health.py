@@ -11,6 +11,7 @@ from heapq import nsmallest
 from typing import TYPE_CHECKING
 
 from node.agent.health.local_problems import FINDERS, Examined, Readings
+from node.agent.health.run_fit import fit_problems
 from node.agent.health.space_advice import shortage_of
 from node.agent.runs.messages import problem_of
 from protocol.alerts import cluster, reports
@@ -35,6 +36,7 @@ class Health(Readings):
         self._agent = agent
         self._runs = runs
         self._advice_due = 0.0
+        self._fit_due = 0.0
         self._verification_due = 0.0
         self._since_ms: dict[Event, int] = {}
         self._lost_since_ms: dict[str, int] = {}
@@ -75,6 +77,7 @@ class Health(Readings):
         agent = self._agent
         await self._read_files()
         await self._read_space()
+        self._read_fit()
         found = [problem for finder in FINDERS for problem in nsmallest(FOUND_MAX, finder(agent), Problem.rank)]
         now_ms = agent.now_ms()
         self._since_ms = {problem.code: self._since_ms.get(problem.code, now_ms) for problem in found}
@@ -104,6 +107,13 @@ class Health(Readings):
             self._advice_due = began + ADVICE_SECONDS
             self.shortage = await shortage_of(agent, agent.delivery_monitor.without_space())
             self._advice_due += ADVICE_SHARE * (time.process_time() - cpu_began)
+
+    def _read_fit(self) -> None:
+        """Check the saves of the runs on this node. That reads the holders of all their parts, so it is paced."""
+        if time.monotonic() >= self._fit_due:
+            began = time.thread_time()
+            self.misfits = [problem for run in self._runs.running_here() for problem in fit_problems(self._agent, run)]
+            self._fit_due = time.monotonic() + ADVICE_SHARE * (time.thread_time() - began)
 
     def report(self) -> dict[str, str]:
         """Return the meta fields that tell the other nodes of one problem per code. They rarely change."""

@@ -8,6 +8,7 @@ import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from statistics import median_high, median_low
 from typing import Any
 
 from node.agent.delivery.causes import command_for
@@ -18,6 +19,8 @@ from node.agent.enrollment.enrollment import Enrollment
 from node.agent.health.database_lags import DatabaseLags
 from node.agent.health.unreadable_files import UnreadableFiles
 from node.agent.recovery.absent_content import AbsentContent
+from node.agent.runs.monitor import RunMonitor
+from node.agent.transfers.rate_limits import Limits
 from node.capture.context.context import AgentContext
 from node.capture.root import vacancies
 from node.capture.root.unprotected import EXTERNAL_LINK, NO_KIND
@@ -25,7 +28,8 @@ from node.capture.watch.service import Watches
 from node.external.backup.scheduler import BackupScheduler
 from protocol import shell
 from protocol.alerts.cluster import first_issuer
-from protocol.alerts.values import Event, Inputs, Problem
+from protocol.alerts.values import Event, Inputs, Problem, duration
+from protocol.clock import FUTURE_MS_MAX
 from protocol.copies import possible_copies
 from protocol.errors import Code, Reason
 from protocol.fleet import LIVE
@@ -38,6 +42,7 @@ UPLOAD_MS_MAX = 900_000
 NAMED_MAX = 5  # files in one command
 SAFE_MTU = "1280"  # the least that IPv6 allows, so tunnels carry it (RFC 8200, section 5)
 WAL_SECONDS = 10.0  # a burst of small files fills the log briefly
+CLOCK_MS_MAX = 2_000  # any time service does better
 
 
 class Readings:
@@ -48,6 +53,7 @@ class Readings:
         self.notices: Callable[[], Mapping[str, Any]] = dict  # the daemon's preemption status
         self.unreadable: dict[str, Reason] = {}
         self.shortage: Problem | None = None
+        self.misfits: list[Problem] = []  # the saves that will not fit
 
 
 class Examined(AgentContext):
@@ -58,6 +64,8 @@ class Examined(AgentContext):
     delivery_monitor: DeliveryMonitor
     enrollment: Enrollment
     external: BackupScheduler
+    limits: Limits
+    run_monitor: RunMonitor
     unreadable: UnreadableFiles
     watches: Watches
     health: Readings
@@ -260,9 +268,37 @@ def _links(agent: Examined) -> Iterator[Problem]:
         yield Problem(Event.LINK_BROKEN, agent.node, message, remedy, peer)
 
 
+def _clock(agent: Examined) -> Iterator[Problem]:
+    """Find that this node's clock differs from those of most persistent peers. Of two nodes, both report it.
+
+    Beyond `FUTURE_MS_MAX`, the logical clocks no longer follow each other. A rental reports no smaller difference.
+    A guest has a limit of its own, at which it is rejected.
+    """
+    ctx = agent.core.ctx
+    members = agent.core.members
+    persistent = [
+        each for each in agent.sessions.facts() if not (members.is_ephemeral(each.peer) or each.peer in members.guests)
+    ]
+    leads_ms = [each.clock_lead_ms for each in persistent if each.clock_lead_ms is not None] or [0]
+    lead_ms = min(median_low(leads_ms), median_high(leads_ms), key=abs)
+    if abs(lead_ms) > (FUTURE_MS_MAX if ctx.host.ephemeral else CLOCK_MS_MAX):
+        direction = "behind" if lead_ms > 0 else "ahead of"
+        message = f"the clock is {duration(abs(lead_ms))} {direction} those of most peers"
+        sudo = ["sudo"] if os.geteuid() else []
+        remedy = shell.command(*sudo, "timedatectl", "set-ntp", "true")
+        is_warning = abs(lead_ms) <= FUTURE_MS_MAX or ctx.scope is not None
+        yield Problem(Event.CLOCK_DIFFERS, agent.node, message, remedy, is_warning=is_warning)
+
+
+def _saves(agent: Examined) -> Iterator[Problem]:
+    yield from agent.health.misfits
+
+
 FINDERS = (
     _agent,
     _links,
+    _clock,
+    _saves,
     _config,
     _root,
     _disk,

@@ -129,6 +129,10 @@ class RunMonitor:
         followed = self._followed.get(run)
         return (followed.alerts, followed.advice) if followed is not None else (None, "")
 
+    def running_here(self) -> list[RunHealth]:
+        described = filter(None, map(self.health, self._followed))
+        return [run for run in described if run.state == RUNNING and run.node == self._context.node]
+
     def is_quiet(self, run: str) -> bool:
         """Whether a run on this node is protected, and has only printed and logged since it was last observed."""
         return run in self._followed and self._followed[run].quiet_until > 0

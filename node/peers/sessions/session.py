@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,6 +25,7 @@ from protocol.values import NodeId
 WebSocket = web.WebSocketResponse[Any] | aiohttp.ClientWebSocketResponse[Any]
 
 PING = struct.Struct(">Q")  # the ping's sequence number
+CLOCK = struct.Struct(">8sq")  # a ping and the Unix milliseconds of its answer; releases up to 0.7.0 ignore it
 CODE_STOPPING = 1001  # RFC 6455 section 7.4: going away
 CODE_HANGUP = 4000  # 4000 and up are for applications
 CODE_REFUSED = 4001
@@ -68,6 +70,7 @@ class SessionFacts:
     dialled: bool
     seconds: float
     rtt_ms: float | None
+    clock_lead_ms: int | None  # of the peer; None until it has stated its time
     queued_messages: int
     queued_bytes: int
     sent_bytes: int
@@ -99,6 +102,7 @@ class Session:
         self.over = asyncio.Event()
         self.closed = asyncio.Event()
         self.rtt_ms: float | None = None
+        self._clock_lead_ms: int | None = None
         self.sent_bytes = 0
         self.received_bytes = 0
         self._socket = socket
@@ -111,6 +115,7 @@ class Session:
         self._pong: bytes | None = None
         self._ping_number = 0
         self._pinged_at = 0.0
+        self._pinged_wall_ms = 0
         self._answered = 0  # the number of the last answered ping
         self._unread_bytes = 0  # bytes sent by `send_waiting` since the peer last caught up
         self._wake = asyncio.Event()
@@ -185,9 +190,11 @@ class Session:
         if self._pong is not None:
             pong, self._pong = self._pong, None
             await self._socket.pong(pong)
+            await self._socket.pong(CLOCK.pack(pong, _wall_ms()))  # RFC 6455, section 5.5.3, allows further pongs
         elif self._ping is not None:
             ping, self._ping = self._ping, None
             self._pinged_at = self._loop.time()
+            self._pinged_wall_ms = _wall_ms()
             await self._socket.ping(ping)
         else:
             frame = self._queue.popleft()
@@ -225,8 +232,17 @@ class Session:
                 self._answered = max(self._answered, *PING.unpack(message.data))
             if bytes(message.data) == PING.pack(self._ping_number):
                 self.rtt_ms = (self.heard_at - self._pinged_at) * 1000
+            if len(message.data) == CLOCK.size:
+                self._compare_clocks(*CLOCK.unpack(message.data))
         else:
             self._ended_by(message)
+
+    def _compare_clocks(self, ping: bytes, peer_ms: int) -> None:
+        """Note how far the peer's time is outside the ping's round trip, so that a delay is no wrong clock."""
+        if ping == PING.pack(self._ping_number):
+            ahead_ms = max(0, peer_ms - _wall_ms())
+            behind_ms = max(0, self._pinged_wall_ms - peer_ms)
+            self._clock_lead_ms = ahead_ms - behind_ms
 
     def _ended_by(self, message: aiohttp.WSMessage) -> None:
         if message.type is aiohttp.WSMsgType.TEXT or isinstance(message.data, aiohttp.WebSocketError):
@@ -264,11 +280,16 @@ class Session:
             dialled=self.dialled,
             seconds=self._loop.time() - self.opened_at,
             rtt_ms=self.rtt_ms,
+            clock_lead_ms=self._clock_lead_ms,
             queued_messages=len(self._queue),
             queued_bytes=self._queued_bytes,
             sent_bytes=self.sent_bytes,
             received_bytes=self.received_bytes,
         )
+
+
+def _wall_ms() -> int:
+    return int(time.time() * 1000)
 
 
 async def close_socket(connection: WebSocket, code: int, why: str, seconds: float) -> None:

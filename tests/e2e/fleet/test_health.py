@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.clusters import released, rental_faults
 from tests.support.clusters.agents import GENEROUS_SECONDS, signalled, started, written
-from tests.support.clusters.health_views import Finding, all_views_show, printed_remedies
+from tests.support.clusters.health_views import Finding, all_views_show, printed_remedies, status
 from tests.support.clusters.netns import machines, spread
 from tests.support.clusters.operated_fleet import HOME, PLAYER, TRAINER, OperatedFleet, operated_fleet
 from tests.support.clusters.rental_faults import RENTAL
@@ -253,6 +253,11 @@ def play_with_fast_clock(fleet: OperatedFleet) -> None:
     self_play.create(database, 1)
     for ahead_seconds in (3_000, 0):
         rental_faults.restart_with_clock(fleet, ahead_seconds)
+        fleet.until(
+            lambda is_wrong=ahead_seconds > 0: ("clock_differs" in status(fleet, HOME)) == is_wrong,
+            "the list of problems says whether the clock is wrong",
+            GENEROUS_SECONDS,
+        )
         fleet.play(RENTAL)
         with self_play.Workers(database, 1, 0.2) as workers:
             fleet.until(lambda workers=workers: len(workers.games()) > 3, "games", GENEROUS_SECONDS)

@@ -59,7 +59,7 @@ def test_every_command_shows_that_the_saves_of_a_guest_are_refused_and_then_its_
             guest.heard("started")
             guest.outputs.with_suffix(".1").write_text("1000")
             listed(step=1, durable_step=1, protection="protected")
-            assert "run7 saves" in shown("doctor")
+            assert "saves_do_not_fit" not in shown("doctor")
 
             guest.outputs.with_suffix(".2").write_text(str(5 << 20))
             listed(step=2, durable_step=1)
@@ -70,6 +70,7 @@ def test_every_command_shows_that_the_saves_of_a_guest_are_refused_and_then_its_
             assert re.search(r"watch/run7 .*quota", shown("risk", "--cluster"))
             assert "run7 is at risk" in shown("status")
             assert "run7 is at risk" in "\n".join(health_lines(fleet.nodes["keeper-2"].folder))
+            fleet.until(lambda: "saves_do_not_fit" in shown("status"), "the guest's report", GENEROUS_SECONDS)
             found = [each for each in json.loads(shown("doctor", "--json"))["findings"] if each["check"] == "runs"]
             assert [each["level"] for each in found] == ["problem", "problem"]
             assert "the guest's quota is 4.0 MiB" in found[1]["message"]
@@ -80,6 +81,7 @@ def test_every_command_shows_that_the_saves_of_a_guest_are_refused_and_then_its_
 
             guest.outputs.with_suffix(".3").write_text("1000")
             guest.heard("run7 is protected again")
+            fleet.until(lambda: "saves_do_not_fit" not in shown("status"), "the saves fit", GENEROUS_SECONDS)
             guest.outputs.with_suffix(".exit").touch()
             assert guest.wait() == 3
             listed(state="failed", durable_step=3, attention="")

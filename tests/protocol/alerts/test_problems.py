@@ -8,7 +8,6 @@ from protocol.alerts.records import RENEWED, UNDELIVERED
 from protocol.alerts.values import Event, Inputs, Problem, shortened
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, Bench, member, record
-from tests.support.known_faults import known_fault
 
 BACKUP = Problem(Event.BACKUP_FAILING, "beta", "the backup fails", "spore flush", "nas")
 
@@ -86,11 +85,3 @@ def test_a_node_that_does_not_search_lists_the_loss_that_an_issuer_has_found(alp
     states(alpha, "beta", reports.encode([Problem(Event.NO_LIVE_COPY, "beta", "lost", "spore rm x", "spot")], ()))
     assert [problem.key for problem in survey(alpha).listed()] == [(Event.NO_LIVE_COPY, "spot")]
     assert survey(alpha, suspects=()).listed() == []
-
-
-def test_a_clock_that_is_a_day_ahead_is_a_problem(alpha):
-    renewal = record(f"{RENEWED}/beta", 0, "beta", alpha.now_ms + 86_400_000)
-    alpha.told("beta", renewal)
-    assert renewal in alpha.catalog.versions(renewal.name)
-    with known_fault("Problems that only doctor reports"):
-        assert any("clock" in problem.message for problem in survey(alpha).listed())

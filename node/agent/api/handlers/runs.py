@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from node.agent.agent import Agent
 from node.agent.api.handlers.watch import WatchHandler
-from node.agent.api.run_fit import Fit, fit_of
 from node.agent.api.run_history import ProtectionRow, protections_of
 from node.agent.api.stream_rows import StreamRows
+from node.agent.health.run_fit import fit_of
 from node.agent.preemption import system
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
@@ -31,7 +31,7 @@ from protocol.values import Record, text_in
 from storage.snapshots.entries import path_problem
 
 if TYPE_CHECKING:
-    from node.base.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow
+    from node.base.ipc.json_types.runs import Empty, Fit, RunCheckpoint, RunDetails, RunRead, RunRow
 
 HOLD_SECONDS = 0.5  # that `run_hold` waits for news
 QUIET_HOLD_SECONDS = 2.0  # while a protected run only prints and logs; anything else ends the wait

@@ -271,3 +271,19 @@ class RunCheckpoint(TypedDict):
     path: str
     saved_ns: int
     depth: int  # greater than that of the checkpoint that its writer had loaded
+
+
+class ShortageRow(TypedDict):
+    resource: str
+    message: str
+    remedy: str
+
+
+class Fit(TypedDict):
+    """The response to `run_fit`. A figure is null if it is unlimited or unknown."""
+
+    limit_bytes_per_second: int | None
+    link_bytes_per_second: int | None
+    space_bytes: int | None
+    quota_bytes: int | None
+    shortages: list[ShortageRow]

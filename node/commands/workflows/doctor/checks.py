@@ -15,13 +15,10 @@ from node.commands.workflows.doctor.examination import Examination, Probe
 from node.config.tunnel_routes import is_private
 from node.peers.pki.certificates import renewal_due
 from protocol import shell
-from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
 
 Level = Literal["ok", "warning", "problem"]
-CLOCK_WARNING_SECONDS = 2.0  # any time service does better
-CLOCK_PROBLEM_SECONDS = FUTURE_MS_MAX / 1000  # beyond this, the nodes' logical clocks no longer follow each other
 EXAMPLE_BYTES = 10 << 30  # a typical checkpoint, to illustrate a rate limit
 NAMED_MAX = 5  # node names in one finding
 
@@ -129,25 +126,6 @@ def _unreachable(found: Examination, probe: Probe) -> Finding:
     return Finding("warning", message, f"start its agent, or {check}")
 
 
-def _clocks(found: Examination) -> Iterator[Finding]:
-    own = found.identity.node if found.identity else ""
-    offsets = {
-        p.node: p.clock_ahead_seconds for p in found.probes if p.clock_ahead_seconds is not None and p.node != own
-    }
-    wrong = {node: seconds for node, seconds in offsets.items() if abs(seconds) > CLOCK_WARNING_SECONDS}
-    if not wrong:
-        if offsets:
-            yield Finding("ok", f"this clock agrees with {_named(offsets)}")
-        return
-    worst = max(wrong.values(), key=abs)
-    message = (
-        f"the clock of {_named(wrong)} is up to {in_time(abs(worst))} {'ahead of' if worst > 0 else 'behind'} this one"
-    )
-    where = "there" if len(wrong) < len(offsets) else "on this machine" if len(wrong) > 1 else "on both machines"
-    level: Level = "problem" if abs(worst) >= CLOCK_PROBLEM_SECONDS else "warning"
-    yield Finding(level, message, f"turn on a time service {where}, such as with `timedatectl set-ntp true`")
-
-
 def _disks(found: Examination) -> Iterator[Finding]:
     if not (status := found.status):
         return
@@ -188,22 +166,6 @@ def _has_default_limit(found: Examination) -> bool:
         return False
     host = found.fleet.host(found.status["node"])
     return not (host.bandwidth_limit or found.fleet.routing.bandwidth_limit or host.provider in PROVIDER_BANDWIDTH)
-
-
-def _runs(found: Examination) -> Iterator[Finding]:
-    """Check whether the next saves of the cluster's runs will fit."""
-    for run in found.runs:
-        saves = f"{run['name']} saves {in_bytes(run['save_bytes'])}"
-        if run["save_interval_seconds"]:
-            saves += f" every {in_time(run['save_interval_seconds'])}"
-        for shortage in run["fit"]["shortages"]:
-            level: Level = "problem" if shortage["resource"] in ("space", "quota") else "warning"
-            yield Finding(level, f"{saves}; {shortage['message']}", shortage["remedy"])
-        if not run["fit"]["shortages"]:
-            space = run["fit"]["space_bytes"]
-            yield Finding(
-                "ok", saves + ("" if space is None else f"; the other nodes have space for {in_bytes(space)}")
-            )
 
 
 def _databases(found: Examination) -> Iterator[Finding]:
@@ -260,10 +222,8 @@ CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
     "config": _config,
     "certificates": _certificates,
     "ports": _ports,
-    "clocks": _clocks,
     "disks": _disks,
     "rate_limits": _rate_limits,
-    "runs": _runs,
     "databases": _databases,
     "delivery": _delivery,
     "versions": _versions,
@@ -273,8 +233,9 @@ _CODES = {  # the check under which each code is shown; the others are under `da
     "config": ("config_differs", "config_not_applied"),
     "certificates": ("rejected", "certificate_expiring"),
     "ports": ("node_down", "link_broken"),
+    "clocks": ("clock_differs",),
     "disks": ("disk_failing", "root_changed", "holder_full", "too_few_holders", "drained"),
-    "runs": ("run_not_durable", "run_not_saving", "run_went_backwards", "run_unseeded"),
+    "runs": ("run_not_durable", "run_not_saving", "run_went_backwards", "run_unseeded", "saves_do_not_fit"),
     "databases": ("database_lagging",),
     "delivery": ("not_delivered", "extra_file"),
 }

@@ -21,8 +21,8 @@ FLEET = Fleet("test", kinds=(*DEFAULT_KINDS, Kind("book", roles=("selfplay",))))
 GROWN = replace(FLEET, kinds=(*FLEET.kinds, Kind("secret", roles=("selfplay",))))
 # These print the command for a new persistent node, or for one that was persistent.
 FOR_MEMBERS = {
-    "node/agent/api/run_fit.py",
     "node/agent/health/local_problems.py",
+    "node/agent/health/run_fit.py",
     "node/cli/cmd/token.py",
     "node/external/objectstore/configured.py",
     "protocol/context.py",

@@ -1,34 +1,22 @@
-"""Says whether a run's saves fit the uplink, the holders' space and the quota, for `doctor` and `run --rehearse`."""
+"""Says whether a run's saves fit the uplink, the holders' space and the quota, for the problems and a rehearsal."""
 
 from __future__ import annotations
 
-from typing import TypedDict
+from collections.abc import Iterator
 
-from node.agent.agent import Agent
+from node.agent.health.local_problems import Examined
+from node.base.ipc.json_types.runs import Fit, ShortageRow
 from node.base.render.text import in_bytes
+from protocol import shell
+from protocol.alerts.values import Event, Problem
 from protocol.fleet import BANDWIDTH_VARIABLE
 from protocol.guests.quotas import quota_of
 from protocol.runs.fit import Capacity, Resource, Shortage, shortages, space_for
+from protocol.runs.health import RunHealth
 from protocol.values import NodeId
 
 
-class ShortageRow(TypedDict):
-    resource: str
-    message: str
-    remedy: str
-
-
-class Fit(TypedDict):
-    """The response to `run_fit`. A figure is null if it is unlimited or unknown."""
-
-    limit_bytes_per_second: int | None
-    link_bytes_per_second: int | None
-    space_bytes: int | None
-    quota_bytes: int | None
-    shortages: list[ShortageRow]
-
-
-def fit_of(agent: Agent, run: str, writer: NodeId, save_bytes: int, interval_ms: int, hosts: int) -> Fit:
+def fit_of(agent: Examined, run: str, writer: NodeId, save_bytes: int, interval_ms: int, hosts: int) -> Fit:
     """Compare saves with what `writer` can use. Only that node knows its limit and its link."""
     is_here = writer == agent.node
     limit = agent.limits.budgets().node
@@ -47,7 +35,19 @@ def fit_of(agent: Agent, run: str, writer: NodeId, save_bytes: int, interval_ms:
     }
 
 
-def _quota_bytes(agent: Agent, writer: NodeId) -> int | None:
+def fit_problems(agent: Examined, run: RunHealth) -> Iterator[Problem]:
+    """Find what the next saves of a run on this node lack. A slow upload only skips saves, so it is a warning."""
+    if run.current is None:
+        return
+    fit = fit_of(agent, run.name, run.node, run.current.size_bytes, run.interval_ms, run.hosts)
+    for shortage in fit["shortages"]:
+        message = f"{run.name} saves {in_bytes(run.current.size_bytes)}; {shortage['message']}; {shortage['remedy']}"
+        remedy = shell.command("spore", "runs", run.name)
+        is_slow = shortage["resource"] in (Resource.LIMIT, Resource.LINK)
+        yield Problem(Event.SAVES_DO_NOT_FIT, run.node, message, remedy, run.name, is_warning=is_slow)
+
+
+def _quota_bytes(agent: Examined, writer: NodeId) -> int | None:
     scope = agent.core.ctx.scope
     if scope is None and (guest := agent.core.guests.sessions.get(writer)) is not None:
         scope = guest.scope
