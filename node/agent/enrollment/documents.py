@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -47,18 +47,24 @@ class SignedFolder:
         self._payloads: dict[str, object] = {}  # by document, from the last read; None if the document is invalid
         self._trusted = b""  # the CAs that `_payloads` was verified with
 
-    def read(self, parts: Iterable[str] = ("",)) -> list[object]:
-        """Return the payloads of the valid documents, in the folder or in these subfolders. Blocks."""
+    def read(self, parts: Iterable[str] = ("",), skipped: Container[str] = ()) -> list[object]:
+        """Return the payloads of the valid documents, in the folder or in these subfolders. Blocks.
+
+        The documents that are directly in a `skipped` subfolder are left out.
+        """
         identity, catalog = self._context.contexts.identity, self._context.manifest.thread_catalog
         known = self._payloads if identity.ca_pem == self._trusted else {}
-        documents = [
-            document
-            for part in parts
-            for document in assemble(catalog.below(f"{self._folder}/{part}".rstrip("/"), RECORDS_MAX))
-        ]
+        documents = []
+        for part in parts:
+            pages = catalog.below(f"{self._folder}/{part}".rstrip("/"), RECORDS_MAX)
+            documents += assemble(page for page in pages if self._subfolder_of(page.name) not in skipped)
         self._payloads = {d: known[d] if d in known else unseal(identity, self._folder, d) for d in documents}
         self._trusted = identity.ca_pem
         return [payload for payload in self._payloads.values() if payload is not None]
+
+    def _subfolder_of(self, page: str) -> str:
+        """Return SUBFOLDER for the record FOLDER/SUBFOLDER/DOCUMENT/PAGE."""
+        return page.removeprefix(f"{self._folder}/").rsplit("/", 2)[0]
 
     async def publish(self, name: str, payload: object) -> None:
         """Sign a payload, and wait until its records are committed. Raises ApiError, OSError."""
