@@ -86,6 +86,10 @@ def _check_options(options: Options) -> None:
     if options.launch.hosts > 1 and not options.mkdir:
         message = "--no-mkdir needs a run on one host; make --dir a parent directory of the command's outputs"
         raise CommandError(message, EXIT_USAGE)
+    if options.launch.hosts > 1 and options.unprotected:
+        message = f"a run on several hosts protects only its last --dir, and not {options.unprotected[0]}"
+        remedy = f"pass one directory that contains all outputs, or only {options.folder} to continue an earlier run"
+        raise CommandError(f"{message}; {remedy}", EXIT_USAGE)
     with_arguments(options.command, options.resume.arguments)  # raises if their place in a script is not clear
     options.other_watch_names()  # raises if two directories would get the same name
 
@@ -260,10 +264,7 @@ class _Attempt:
         The user would otherwise learn only after a preemption that its files are gone.
         """
         options = self._options
-        if options.launch.hosts > 1:
-            why = "a run on several hosts has one directory; use a parent directory of the command's outputs"
-        else:
-            why = f"{options.name} began with only {options.folder} inside it; choose another --name to protect both"
+        why = f"{options.name} began with only {options.folder} inside it; choose another --name to protect both"
         for folder in options.unprotected:
             say(f"warning: {folder} is not protected, because {why}")
             self._add_place(folder)

@@ -35,7 +35,7 @@ def outermost(paths: Sequence[Path]) -> list[Path]:
 def main_of_new_run(given: Sequence[Path], hosts: int) -> Path:
     """Choose the `--dir` that a new run stores under its own name. On one host, that is the first outermost one.
 
-    Several hosts protect only one directory. It is the last one, as on a host with an older release.
+    Several hosts protect only one directory, which must contain the others. It is the last one, as in older releases.
     """
     return outermost(given)[0] if hosts == 1 else given[-1]
 

@@ -32,8 +32,8 @@ from node.run.writer.directories import (
     watch_names,
 )
 from protocol.errors import Code
+from tests.support.components.command_line import spore
 from tests.support.disks.trees import write
-from tests.support.known_faults import known_fault
 
 KEYS = {"full": "fc.weight param_groups", "weights": "fc.weight", "optimizer": "weight_decay param_groups"}
 PIECES = [*"'\"\\$&|;()<>{}#`\n =", "a", "2", "$N", "${N:-2}", "torchrun ", "--nnodes ", "cd ", "&&"]
@@ -207,12 +207,14 @@ def test_several_hosts_protect_the_last_directory() -> None:
     assert (main_of_new_run(given, hosts=2), further_directories(given[1], given, hosts=2)) == (given[1], ())
 
 
-def test_several_hosts_protect_every_directory() -> None:
-    given = [Path("/p/checkpoints"), Path("/p/wandb")]
-    main = main_of_new_run(given, hosts=2)
-    further = further_directories(main, given, hosts=2)
-    with known_fault("One directory on several hosts"):
-        assert {main, *further} == set(given)
+@pytest.mark.parametrize("names", [("checkpoints", "wandb"), ("out", "out/checkpoints")])
+def test_several_hosts_refuse_a_directory_that_they_would_not_protect(tmp_path: Path, names: tuple[str, str]) -> None:
+    first, last = (tmp_path / each for each in names)
+    hosts = ("--hosts", "2", "--host-rank", "0")
+    result = spore("run", "--name", "r", "--dir", first, "--dir", last, "--data-dir", tmp_path, *hosts, "--", "true")
+    assert result.exit_code == 2
+    assert f"and not {first};" in " ".join(result.stderr.split())
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.costly
