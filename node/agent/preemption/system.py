@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, BinaryIO
 
 from node.agent.preemption.notice import PollResult, PreemptionNotice
-from node.base.host.init_system import STOP_SECONDS
+from node.base.host.init_system import ROOT_SLICE, STOP_SECONDS, is_in_login_session
 from protocol import shell
 
 if TYPE_CHECKING:
@@ -24,6 +24,10 @@ POWER_SECONDS = {"gcp": 30.0, "nebius": 60.0}  # these providers preempt with a 
 WITH_EARLIER_NOTICE = ("aws", "azure")  # a preemption's flush ends before the shutdown begins
 NEEDED_SECONDS_MIN = 25.0  # for a save and its upload; the default `flush_seconds` suits containers
 WAIT_SECONDS = 2.0  # between readings of logind's settings; an announcement ends the wait
+ROOT_SESSION = (
+    "the agent is in root's login session, so a shutdown that bypasses logind can stop the network before the final "
+    "flush; start spore as another user, or in a system unit as `spore service install` does"
+)
 
 
 @dataclass(slots=True)
@@ -80,8 +84,10 @@ class SystemShutdown:
         """Return "CAUSE; REMEDY" if a shutdown would cut the flush short, and otherwise ""."""
         needed = min(POWER_SECONDS.get(self.provider, STOP_SECONDS), max(NEEDED_SECONDS_MIN, flush_seconds))
         delay = self._delay_seconds
-        if delay is None or delay >= needed or self.provider in WITH_EARLIER_NOTICE:
+        if delay is None or self.provider in WITH_EARLIER_NOTICE:
             return ""
+        if delay >= needed:
+            return ROOT_SESSION if self.provider in POWER_SECONDS and is_in_login_session(ROOT_SLICE) else ""
         program = shutil.which(f"{sys.prefix}/bin/spore") or shutil.which("spore") or "spore"  # sudo resets the PATH
         remedy_command = shell.command("sudo", program, "service", "delay")
         remedy = f"run `{remedy_command}`"

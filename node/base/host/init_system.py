@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 BOOTED = Path("/run/systemd/system")  # exists if the machine was booted with systemd: sd_booted(3)
+CGROUPS = Path("/proc/self/cgroup")
+ROOT_SLICE = "user-0"  # systemd stops the sessions of all other users before the network
 STOP_SECONDS = 90.0  # systemd's default between SIGTERM and SIGKILL: systemd-system.conf(5)
 ANSWER_SECONDS = 1.0  # the final flush waits for this answer
 
@@ -17,10 +19,10 @@ def is_online() -> bool:
     return BOOTED.is_dir() and os.environ.get("SYSTEMD_OFFLINE") != "1"
 
 
-def is_in_login_session() -> bool:
+def is_in_login_session(user_slice: str = "") -> bool:
     """Whether this process is in a session's scope, all of whose processes get SIGTERM and SIGHUP at a shutdown."""
     with suppress(OSError):
-        return b".slice/session-" in Path("/proc/self/cgroup").read_bytes()
+        return f"{user_slice}.slice/session-".encode() in CGROUPS.read_bytes()
     return False
 
 

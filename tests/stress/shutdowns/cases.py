@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ from typing import Any
 from tests.stress.fleet.hosts import LOGIN, run
 from tests.stress.shutdowns import ways
 from tests.stress.shutdowns.machines import DROP_IN, LOGIND, ROUTE, Machines, until
-from tests.support.known_faults import known_fault
 
 POWER_BUTTON = f"busctl call {LOGIND} PowerOff b false"  # logind handles ACPI's event in the same way
 REBOOT = f"busctl call {LOGIND} Reboot b false"
@@ -46,6 +44,7 @@ def last_save_survives(case: Case, machines: Machines, line: str) -> None:
     until("the first save", (machines.vm.root / "srv/out/step-1.pt").exists)
     _heed_warning(case, machines, log.read_text)
     if case.loses_network:
+        until("the warning about root's session", lambda: "bypasses logind" in " ".join(log.read_text().split()))
         until("the first copy", lambda: "step-1" in machines.at_home("spore restore run7 first >&2; ls first || true"))
     machines.as_root(case.before)
     machines.shut_down(case.shutdown)
@@ -55,10 +54,14 @@ def last_save_survives(case: Case, machines: Machines, line: str) -> None:
         run("cp", "-r", str(machines.vm.root / "mnt/runs"), str(machines.home.root / "mnt"))
         source = "--to /mnt/runs"
     restored = machines.at_home(f"spore restore run7 restored {source} >&2 && ls restored")
-    with known_fault("Shutdown without logind") if case.loses_network else nullcontext():
-        assert "step-2.pt" in restored
-        if case.network != "tunnel":  # on an overloaded machine, the tunnel may close before the state has passed
-            assert "preempted" in machines.at_home(f"spore runs {source}")
+    if case.loses_network and "step-2.pt" not in restored:
+        assert "step-1.pt" in restored
+        assert "files are safe" not in " ".join(log.read_text().split())
+        assert "preempted" not in machines.at_home("spore runs")
+        return
+    assert "step-2.pt" in restored
+    if case.network != "tunnel":  # on an overloaded machine, the tunnel may close before the state has passed
+        assert "preempted" in machines.at_home(f"spore runs {source}")
 
 
 def last_game_survives(case: Case, machines: Machines, line: str) -> None:

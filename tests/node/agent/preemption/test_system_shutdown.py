@@ -31,6 +31,22 @@ def test_only_a_delay_that_cuts_the_flush_short_is_a_warning(provider, flush_sec
     assert ("service delay" in warning) == warns
 
 
+@pytest.mark.parametrize(
+    ("provider", "cgroup", "warns"),
+    [
+        ("nebius", "user.slice/user-0.slice/session-4.scope", True),
+        ("gcp", "user.slice/user-0.slice/session-4.scope", True),
+        ("", "user.slice/user-0.slice/session-4.scope", False),
+        ("nebius", "user.slice/user-1000.slice/session-4.scope", False),
+        ("nebius", "system.slice/spore.service", False),
+    ],
+)
+def test_an_agent_that_may_outlast_the_network_is_a_warning(provider, cgroup, warns, tmp_path, monkeypatch) -> None:
+    (tmp_path / "cgroup").write_text(f"0::/{cgroup}\n")
+    monkeypatch.setattr("node.base.host.init_system.CGROUPS", tmp_path / "cgroup")
+    assert ("service install" in SystemShutdown(provider, _delay_seconds=90).warning(25)) == warns
+
+
 @pytest.mark.parametrize(("ephemeral", "seconds"), [(True, [30, 60, 90]), (False, [90, 60, 90])])
 def test_a_notice_never_outlasts_the_power(ephemeral: bool, seconds: list[int]) -> None:
     """The node of `spore run --to` is not ephemeral, and only GCP would tell it of a preemption."""
