@@ -20,7 +20,6 @@ import yaml
 from tests.support.clusters.netns import Machines, machines
 from tests.support.clusters.recipes import installed, only_child, validator
 from tests.support.components.command_line import until
-from tests.support.known_faults import known_fault
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -53,6 +52,10 @@ def manifests() -> str:
 def pod_of(manifests: str, kind: str) -> Spec:
     (found,) = [each for each in yaml.safe_load_all(manifests) if each["kind"] == kind]
     return dict(found["spec"]["template"]["spec"])
+
+
+def warned_of(text: str) -> list[str]:
+    return re.findall(r"^# WARNING: (\S+)", text, re.MULTILINE)
 
 
 def test_the_chart_matches_the_kubernetes_schemas(manifests: str, tmp_path: Path) -> None:
@@ -117,7 +120,8 @@ def test_an_unquoted_one_is_installed_with_a_warning(tmp_path: Path) -> None:
     run = RUN | {"command": ["train", 1.0, "1", 2], "env": {"SHARE": 1.0}}
     done = helm("template", "spore", values=VALUES | {"runs": {"run7": run}}, chart=chart)
     (notes,) = [each["data"] for each in yaml.safe_load_all(done.stdout) if each["kind"] == "ConfigMap"]
-    assert re.findall(r"^WARNING: (\S+)", notes, re.MULTILINE) == ["runs.run7.command[1]", "runs.run7.env[SHARE]"]
+    paths = ["sidecar.env[SPORE_FLUSH_SECONDS]", "runs.run7.command[1]", "runs.run7.command[3]", "runs.run7.env[SHARE]"]
+    assert warned_of(notes) == paths
 
 
 @pytest.mark.ci
@@ -240,10 +244,20 @@ def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(mani
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("word", ["2.0", "no"])
-def test_an_unquoted_word_is_passed_as_typed_or_refused(tmp_path: Path, word: str) -> None:
+@pytest.mark.parametrize(
+    "word", ["2.0", "no", "On", "010", "0x10", "1.10", "1e3", "1_000", "~", "{a: b}", "2x", "'2.0'"]
+)
+def test_a_word_is_passed_as_typed_or_with_a_warning(tmp_path: Path, word: str) -> None:
     typed = tmp_path / "values.yaml"
-    typed.write_text(f"runs:\n  run7:\n    command: [train, {word}]\n")
-    done = helm("template", "spore", "--values", str(typed), values=VALUES | {"runs": {"run7": RUN}})
-    with known_fault("Unquoted Helm values"):
-        assert "in quotes" in done.stderr or pod_of(done.stdout, "Job")["containers"][0]["args"] == ["train", word]
+    typed.write_text(f"runs:\n  run7:\n    command: [train, {word}]\n    env: {{A: {word}}}\n")
+    done = helm("template", "spore", "--values", str(typed), values={"image": "spore", "runs": {"run7": RUN}})
+    is_as_typed = pod_of(done.stdout, "Job")["containers"][0]["args"] == ["train", word.strip("'")]
+    assert warned_of(done.stdout) == ([] if is_as_typed else ["runs.run7.command[1]", "runs.run7.env[A]"])
+
+
+@pytest.mark.ci
+def test_a_changed_key_is_a_warning_too(tmp_path: Path) -> None:
+    typed = tmp_path / "values.yaml"
+    typed.write_text(f"holders: {{cluster: 010, env: {{N: x}}}}\nruns:\n  1.10: {RUN | {'command': 'train'}}\n")
+    done = helm("template", "spore", "--values", str(typed), values={"image": "spore"})
+    assert warned_of(done.stdout) == ["holders[cluster]", "holders.env", "runs"]

@@ -24,7 +24,8 @@ holders:
   tolerations: []
 
 # One Job for each entry. The key is the run's name. An upgrade that changes a run's pod replaces its Job, and the run
-# continues from its newest checkpoint. In `command` and `env`, put numbers and words such as `no` in quotes.
+# continues from its newest checkpoint. In `command` and `env`, put numbers and words such as `no` in quotes. The
+# chart warns of each one without them.
 runs: {}
 #  run7:
 #    image: registry.example.com/trainer   # must contain spore: see BASE in deploy/spot/Dockerfile

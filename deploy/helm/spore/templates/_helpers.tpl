@@ -37,15 +37,36 @@ capabilities: {drop: [ALL]}
 {{- end }}
 
 {{/*
-A template cannot tell 1.0 from 1 (https://github.com/helm/helm/issues/8978), and trainers read one as "all" and the
-other as a count. An unquoted 1 is common and right, so this only warns.
+YAML turns 2.0 into 2, 010 into 8 and no into false before a template sees them, also in keys
+(https://github.com/helm/helm/issues/8978). An unquoted 1 is common and right, so this only warns. The lines are
+comments, because `helm template` prints the manifests without the notes.
 */}}
 {{- define "spore.warnOfUnquoted" -}}
 {{- range $key, $value := .values }}
-{{- if and (kindIs "float64" $value) (eq (toString $value) "1") }}
-WARNING: {{ $.path }}[{{ $key }}] is passed as 1. If you wrote 1.0, put it in quotes.
+{{- if and (kindIs "string" $key) (regexMatch "^(true|false|-?[0-9][0-9.e+-]*)$" (toString $key)) }}
+# WARNING: {{ $.path }} has the key {{ quote $key }}. If you wrote something else, put it in quotes.
+{{- end }}
+{{- if not (or (kindIs "string" $value) (kindIs "int64" $value)) }}
+# WARNING: {{ $.path }}[{{ $key }}] is passed as {{ include "spore.text" $value | quote }}. If you wrote something else, put it in quotes.
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* Takes a run's `name`, and its values as `run`. */}}
+{{- define "spore.warnOfRun" -}}
+{{- $words := kindIs "slice" .run.command | ternary .run.command (list .run.command) }}
+{{- include "spore.warnOfUnquoted" (dict "path" "runs" "values" (dict .name "")) }}
+{{- include "spore.warnOfUnquoted" (dict "path" (printf "runs.%s.command" .name) "values" $words) }}
+{{- include "spore.warnOfUnquoted" (dict "path" (printf "runs.%s.env" .name) "values" .run.env) }}
+{{- end }}
+
+{{- define "spore.warnOfSidecar" -}}
+{{- include "spore.warnOfUnquoted" (dict "path" "sidecar.env" "values" .Values.sidecar.env) }}
+{{- end }}
+
+{{- define "spore.warnOfHolders" -}}
+{{- include "spore.warnOfUnquoted" (dict "path" "holders" "values" (pick .Values.holders "cluster")) }}
+{{- include "spore.warnOfUnquoted" (dict "path" "holders.env" "values" .Values.holders.env) }}
 {{- end }}
 
 {{/* Python's getpass.getuser() needs USER if the image's /etc/passwd lacks the pod's user. */}}

@@ -22,6 +22,7 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
+{{- include "spore.warnOfHolders" . }}
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "spore.holderLabels" . | nindent 4 }}
