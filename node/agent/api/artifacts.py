@@ -24,11 +24,11 @@ from node.agent.agent import Agent
 from node.agent.api.directory_reader import DirectoryCopy
 from node.agent.api.live_reader import SnapshotCopy
 from node.agent.api.reader import open_copy
-from node.base.ipc.errors import ApiError
+from node.base.ipc.errors import ApiError, as_api_error
 from node.capture.directories.marks import is_directory
 from node.capture.live import marks
 from protocol.chunks import CHUNK_BYTES
-from protocol.errors import Code, reason_of
+from protocol.errors import Code
 from protocol.links.ranges import Span
 from protocol.names import called
 from protocol.values import Record
@@ -93,7 +93,7 @@ async def read_layout(record: Record, read: Callable[[Span], Awaitable[bytes]]) 
     """Read the listing at the end of a directory's archive."""
     footer_start = max(0, record.size - FOOTER_BYTES)
     footer = await read((footer_start, record.size))
-    try:
+    with as_api_error(StoreError):
         listing_start, _ = find_listing(record.size, lambda size, offset: footer)
         if record.size - listing_start > 2 * LISTING_BYTES_MAX:
             raise ApiError(f"{called(record.name)} cannot be read: its listing is too large", code=Code.DATA_DAMAGED)
@@ -103,8 +103,6 @@ async def read_layout(record: Record, read: Callable[[Span], Awaitable[bytes]]) 
             return tail[offset - listing_start : offset - listing_start + size]
 
         return await asyncio.to_thread(lambda: Layout(read_listing(record.size, read_tail)))
-    except StoreError as error:
-        raise ApiError(reason_of(error)) from error
 
 
 ReadPart = Callable[[Record], Awaitable[bytes]]

@@ -15,9 +15,9 @@ from node.agent.agent import Agent
 from node.agent.api.artifacts import stream_and_close
 from node.agent.api.extent_reader import Block, ExtentReader, Fill
 from node.agent.api.reader import open_copy
-from node.base.ipc.errors import ApiError
+from node.base.ipc.errors import as_api_error
 from protocol.chunks import CHUNK_BYTES
-from protocol.errors import SporeError, reason_of
+from protocol.errors import SporeError
 from protocol.links.ranges import Extent, Span
 from protocol.values import Record
 
@@ -69,10 +69,8 @@ class Downloads:
             return None
 
         async def fill(offset: int, view: memoryview) -> None:
-            try:
+            with as_api_error(SporeError, OSError):
                 await read(offset, view)
-            except (SporeError, OSError) as error:
-                raise ApiError(reason_of(error)) from error
 
         return fill
 

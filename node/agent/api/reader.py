@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from node.agent.agent import Agent
 from node.agent.api.verified_chunks import VerifiedChunks
-from node.base.ipc.errors import ApiError
+from node.base.ipc.errors import ApiError, as_api_error
 from node.peers.content.range_reader import SourceFailedError
 from node.peers.content.remote_ranges import RemoteReader
 from protocol.chunks import CHUNK_BYTES, chunk_count
@@ -47,11 +47,9 @@ async def _want(agent: Agent, record: Record) -> Reason:
 
 async def _open_arriving(agent: Agent, record: Record) -> Copy | None:
     """Open a stored copy, or start a download and open its staging files. None if the download ended first."""
-    try:
+    with as_api_error(StoreError):
         if (stored := await asyncio.to_thread(agent.blobstore.open_blob, record.digest)) is not None:
             return Copy(agent, record, stored, staged=False)
-    except StoreError as error:
-        raise ApiError(reason_of(error)) from error
     download, pause, copy = asyncio.ensure_future(_want(agent, record)), ARRIVAL_POLL_SECONDS[0], None
     try:
         while not download.done():
@@ -98,7 +96,7 @@ async def _pause(download: asyncio.Future[Reason], seconds: float) -> float:
 async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
     """Open an artifact's content, fetching it if necessary. Also returns whether it is a temporary download."""
     blobstore = agent.blobstore
-    try:
+    with as_api_error(StoreError):
         for _ in range(PUBLISH_POLLS):
             if (blob := await asyncio.to_thread(blobstore.open_blob, record.digest)) is not None:
                 return blob, False
@@ -107,8 +105,6 @@ async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
             if (blob := await asyncio.to_thread(blobstore.open_staged, record)) is not None:
                 return blob, True
             await asyncio.sleep(PUBLISH_POLL_SECONDS)  # this node is a holder, and is still publishing it
-    except StoreError as error:
-        raise ApiError(reason_of(error)) from error
     raise ApiError(
         f"{called(record.name)} was fetched but removed before it was read; try again", code=Code.UNAVAILABLE
     )

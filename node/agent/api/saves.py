@@ -12,9 +12,9 @@ from node.agent.api import responses as r
 from node.agent.api.artifacts import ReadPart, load_listing, read_part
 from node.agent.api.extent_reader import Block, ExtentReader
 from node.agent.api.snapshots import newest_record
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from protocol import shell
-from protocol.errors import Code, SporeError, reason_of
+from protocol.errors import Code, SporeError
 from protocol.links.ranges import Extent
 from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
@@ -206,10 +206,8 @@ def directory_of(
     """Return the metadata and the tar archive of a directory whose files are stored separately. Raises ApiError."""
     ordered = [files[path] for path in sorted(files, key=lambda path: path.encode(errors="surrogateescape"))]
     members = tuple(_member_of(file.entry) for file in ordered)
-    try:
+    with as_api_error(SporeError):
         check_entries(members)
-    except SporeError as error:
-        raise ApiError(reason_of(error)) from error
     layout = Layout(ArchiveListing(members))
     facts: r.Get = {
         "name": name,

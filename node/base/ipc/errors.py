@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from protocol.errors import Code, Reason, SporeError
+from protocol.errors import Code, Reason, SporeError, reason_of
 
 EXIT_DONE = 0  # success
 EXIT_NOT_ACHIEVED = 1  # not achieved: a timeout, not durable, damaged, or not found
@@ -52,6 +54,15 @@ class AgentStartingError(NoAgentError):
     """An agent is starting and does not listen yet."""
 
     code = Code.AGENT_STARTING
+
+
+@contextmanager
+def as_api_error(*kinds: type[Exception], exit_code: int = EXIT_NOT_ACHIEVED) -> Iterator[None]:
+    """Turn the exceptions of these types into an ApiError with the same message and code."""
+    try:
+        yield
+    except kinds as error:
+        raise ApiError(reason_of(error), exit_code) from error
 
 
 def require_linux() -> None:

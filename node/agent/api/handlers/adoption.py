@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 from node.agent.agent import Agent
 from node.agent.api.handlers.backup import HINT
 from node.agent.api.lookup import ask_core
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.runs import RUNNING
 from node.external.backup.streams.archive import Inventory
 from node.reader.backups.ssh_index import noted
 from protocol import events as e
 from protocol import shell
 from protocol.composites import is_index
-from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.holds import hold_of
 from protocol.names import called, is_composite
 from protocol.retention.backup_controls import known_controls, newest_controls, stream_or_run_of
@@ -98,11 +98,9 @@ class AdoptionHandler:
         damages: list[str] = []
         warnings: list[str] = []
         for uploads in taking:
-            try:
+            with as_api_error(SporeError):
                 snapshots, damage = await uploads.streams.snapshots(name)
                 inventory = await uploads.streams.exchange_controls(name)
-            except SporeError as error:
-                raise ApiError(reason_of(error)) from error
             ancestry = {record.key: record for each in snapshots for record in each.ancestry}
             records = {record.key: record for each in reversed(snapshots) for record in each.records}
             if any(called(record.name) != name for record in records.values()):

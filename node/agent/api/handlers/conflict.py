@@ -16,14 +16,14 @@ from node.agent.api.put_source import Meta
 from node.agent.api.responses import version_of
 from node.agent.api.snapshots import described, stream_names
 from node.base.files.stability import has_log, probe_file
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
 from node.capture.directories.marks import original_of
 from node.capture.live import marks
 from protocol import effects as f
 from protocol import events as e
 from protocol.effects import INLINE_BYTES_MAX
-from protocol.errors import Code, reason_of
+from protocol.errors import Code
 from protocol.names import PEERS_FOLDER, beside_path, is_folder_path, is_hidden, kind_in, name_apart
 from protocol.replication.control_records import pin_name
 from protocol.values import CONFLICT_OF, Place, Record
@@ -127,10 +127,8 @@ class ConflictHandler:
         if status is not None and replicas.state_of(name).path != path:
             aside = await self._set_aside(replace(index, name=name), path)
             await self._remove_saved(path, aside or name, status)
-        try:
+        with as_api_error(StoreError):
             await replicas.place_at(name, path)
-        except StoreError as error:
-            raise ApiError(reason_of(error)) from error
         return {**described(agent, index), "path": str(agent.store.root / path), "set_aside": aside}
 
     async def _remove_saved(self, path: str, aside: str, status: os.stat_result) -> None:

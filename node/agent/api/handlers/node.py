@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 from node.agent.agent import Agent
 from node.agent.api.lookup import ask_core
 from node.agent.enrollment.invitations import token_rows
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.peers.pki.identity import IdentityError
 from node.peers.pki.rotation import state
 from node.peers.pki.tokens import TokenStoreDamagedError
 from protocol import events as e
 from protocol import shell
-from protocol.errors import Code, reason_of
+from protocol.errors import Code
 from protocol.gossip.documents import Meta
 from protocol.gossip.removed_nodes import removal_meta, removed_name, revoked_name
 from protocol.names import check_node
@@ -56,10 +56,8 @@ class NodeHandler:
     async def renew(self) -> Renewal:
         """Reload the identity, which `spore rotate` may have changed, then renew the certificate."""
         agent = self.agent
-        try:
+        with as_api_error(IdentityError):
             await asyncio.to_thread(agent.contexts.reload)
-        except IdentityError as error:
-            raise ApiError(reason_of(error)) from error
         if failure := await agent.renew():
             raise ApiError(failure)
         identity = agent.contexts.identity

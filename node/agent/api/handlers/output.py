@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from node.agent.agent import Agent
 from node.agent.api.artifacts import read_part
 from node.agent.api.output_reader import OutputReader, Piece
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.runs import require_run_name
 from node.capture.streams.output import OutputSession
 from node.capture.streams.writer import StreamError, wait_for_copies
-from protocol.errors import SporeError, reason_of
+from protocol.errors import SporeError
 from protocol.streams.output import hosts_of, output_stream
 from protocol.values import Record
 from storage.segments.text import harmless
@@ -116,10 +116,8 @@ class OutputHandler:
                     await self._close(intake)
                 return session
 
-        try:
+        with as_api_error(SporeError):
             session = await asyncio.shield(store())  # a client that times out must not interrupt a commit
-        except SporeError as error:
-            raise ApiError(reason_of(error)) from error
         if ended and session.head is not None:
             await self._await_copies(session.head, timeout_seconds)
         return {}

@@ -31,7 +31,7 @@ from node.agent.api.put_source import (
     stated_source,
 )
 from node.agent.api.waiting import wait_for_holders
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import PutRequest
 from node.capture.root.cut_files import cut_meta
 from node.capture.root.incoming_puts import PUT_BYTES_MIN, IncomingPut
@@ -41,7 +41,7 @@ from protocol import events as e
 from protocol.chunks import digest_of
 from protocol.clock import HLC_MAX
 from protocol.effects import INLINE_BYTES_MAX
-from protocol.errors import Code, reason_of
+from protocol.errors import Code
 from protocol.fleet import FILE_KIND, Kind
 from protocol.names import called, folder_name, name_of
 from protocol.replication.exposure import is_too_much
@@ -243,12 +243,10 @@ class PutHandler:
                 blocks = [content] if isinstance(content, bytes) else _blocks(content, loop)
             # With the version's own mtime, the private copy can later be published without being copied again.
             mtime_ns = None if request.origin else number_in(stated_meta(request), MODIFIED)
-            try:
+            with as_api_error(StoreError):
                 if request.folder:
                     return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks, mtime_ns)
                 return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode, mtime_ns)
-            except StoreError as error:
-                raise ApiError(reason_of(error)) from error
 
     async def _adopt(self, request: PutRequest, accepted: Accepted) -> r.Put:
         """Record an artifact under its original origin and timestamp. Its bytes are already stored here."""

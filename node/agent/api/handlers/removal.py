@@ -17,7 +17,7 @@ from node.agent.api.handlers.erasure import ErasureHandler, confirm
 from node.agent.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
 from node.agent.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
 from node.agent.maintenance.trash import ask_each, glob_matches, is_glob
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.folder_names import record_names
 from node.capture.context import procedures
 from node.capture.directories.marks import is_directory
@@ -118,10 +118,8 @@ class RemovalHandler:
             )
             remove = shell.command("spore", "rm", name)
             raise ApiError(f"{message}; `{remove}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
-        try:
+        with as_api_error(StreamError):
             await ask_all(agent, [*map(holding.released, protections), *events])
-        except StreamError as error:
-            raise ApiError(reason_of(error)) from error
         newest = (newest_record(agent, name) or index).digest.hex()
         return {"name": name, "state": "expired", "digest": index.digest.hex(), "newest": newest, "set_apart": []}
 
@@ -278,14 +276,12 @@ class RemovalHandler:
             self._check_holds(each)
         if plain or not has_parts:  # first, because the core may refuse, and a retirement cannot be undone
             await ask_core(self.agent, partial(e.Remove, name=name, before_ms=before_ms))
-        try:
+        with as_api_error(StreamError):
             if has_parts:
                 await self.agent.streams.delete(stream, below, before_ms)
             if self.ends_inputs:  # after the deletion, or members would place the holds again
                 holds = self.agent.core.streams.retirements.holds(stream)
                 await ask_all(self.agent, [holding.released(hold) for hold in holds if hold.label == INPUT_LABEL])
-        except StreamError as error:
-            raise ApiError(reason_of(error)) from error
 
     def _check_holds(self, stream: str, epoch: str = "", number: int | None = None) -> None:
         """Raise ApiError if a user holds a snapshot of a stream, or the given one."""

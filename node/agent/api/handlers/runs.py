@@ -14,13 +14,13 @@ from node.agent.api.run_history import ProtectionRow, protections_of
 from node.agent.api.stream_rows import StreamRows
 from node.agent.health.run_fit import fit_of
 from node.agent.preemption import system
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
 from node.capture.context.polling import poll_time
 from node.capture.streams import retiring
 from node.capture.streams.writer import StreamError
 from node.capture.watch.terms import AttemptTerms, Choice
-from protocol.errors import Code, reason_of, with_codes
+from protocol.errors import Code, with_codes
 from protocol.holds import Cause
 from protocol.retention.watch_retention import Suspect, WatchPolicy
 from protocol.runs.health import RunHealth, last_deletion_ms
@@ -166,10 +166,8 @@ class RunsHandler:
     async def _protect(self, name: str, history: list[Record], cause: Cause) -> None:
         stream, keep_last = stream_of(name), Summary.of(history[0]).keep_last
         policy = WatchPolicy(self.agent.core.streams, stream, history, keep_last, [Suspect(history, cause)])
-        try:
+        with as_api_error(StreamError):
             await retiring.decide(self.agent, stream, policy.decisions())
-        except StreamError as error:
-            raise ApiError(reason_of(error)) from error
 
     async def run_started(self, name: str, user: int) -> Empty:
         """Note that a command starts next, so that the snapshot which it starts from is protected."""

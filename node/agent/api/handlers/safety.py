@@ -27,13 +27,13 @@ from node.agent.safety.files import FileCheck
 from node.agent.safety.group import ask_members
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from node.agent.safety.unknown_content import unadopted
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.folder_names import record_name
 from node.capture.root.barrier import ingest_barrier
 from node.external.bucket_jobs.job_watcher import existing_mounts
 from protocol import events as e
 from protocol import shell
-from protocol.errors import Code, Reason, code_in, reason_of
+from protocol.errors import Code, Reason, code_in
 from protocol.fleet import Kind, matches_any
 from protocol.names import called, folder_name
 from protocol.replication.user_files import IN_ROOT_MARK
@@ -266,10 +266,8 @@ class SafetyHandler:
     async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> NotedPlace:
         from node.agent.safety.earlier_runs import note_place
 
-        try:
+        with as_api_error(StoreError):
             await self.agent.watches.set_place(path, user, forget, name, snapshot)
-        except StoreError as error:
-            raise ApiError(reason_of(error)) from error
         return {} if forget else await note_place(self.agent, path, user)
 
     async def unknown_content(self, root: str) -> list[UnknownContent]:

@@ -12,11 +12,11 @@ from node.agent.api.lookup import ask_core
 from node.agent.enrollment.configuration import require_issuer
 from node.agent.enrollment.invitations import Terms, create_token, join_command, token_row, token_rows, with_quota
 from node.agent.enrollment.ssh_session import Login, SshError
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.config.tunnel_routes import port_for
 from node.peers.pki.tokens import TokenError, TokenStoreDamagedError
 from protocol import shell
-from protocol.errors import Code, reason_of
+from protocol.errors import Code
 from protocol.guests.quotas import changed_quota, set_quota
 from protocol.scope import ScopeError, check_quota, token_of
 
@@ -68,10 +68,8 @@ class TokenHandler:
             remedy = f"run `{configure}` with its private one"
             raise ApiError(f"{agent.node} has no address, so no node would dial it; {remedy}", EXIT_USAGE)
         port = port or port_for(f"{agent.contexts.identity.ca_pin} {agent.node}")  # clusters may share a machine
-        try:
+        with as_api_error(SshError):
             return await agent.ssh_tunnels.open(Login(host, list(map(str, ssh_arguments)), port, path, auth_socket))
-        except SshError as error:
-            raise ApiError(reason_of(error)) from error
 
     async def close_ssh_tunnel(self, host: str) -> list[SshTunnel]:
         if not await self.agent.ssh_tunnels.close(host):
@@ -88,22 +86,18 @@ class TokenHandler:
             await asyncio.sleep(0.1)
         address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
         identity, revocations = agent.contexts.identity, dict(agent.revocations)
-        try:
+        with as_api_error(ScopeError, TokenError, TokenStoreDamagedError, exit_code=EXIT_USAGE):
             facts = await asyncio.to_thread(
                 create_token, identity, agent.fleet, terms, address=address, now=time.time(), revocations=revocations
             )
-        except (ScopeError, TokenError, TokenStoreDamagedError) as error:
-            raise ApiError(reason_of(error), EXIT_USAGE) from error
         await agent.enrollment.tokens.exchange()
         return facts
 
     async def tokens(self) -> list[TokenRow]:
         require_issuer(self.agent)
         await self.agent.enrollment.tokens.exchange()
-        try:
+        with as_api_error(TokenStoreDamagedError):
             rows = await asyncio.to_thread(token_rows, self.agent.token_store, time.time(), self.agent.exposures)
-        except TokenStoreDamagedError as error:
-            raise ApiError(reason_of(error)) from error
         return [self._with_quota(row) for row in rows]
 
     def _with_quota(self, row: TokenRow) -> TokenRow:
@@ -111,10 +105,8 @@ class TokenHandler:
 
     async def update_token(self, token: str, quota_bytes: int) -> TokenQuota:
         """Set the quota of the guest token whose id begins with `token`. Its guests may outlast its entry."""
-        try:
+        with as_api_error(ScopeError, exit_code=EXIT_USAGE):
             check_quota(quota_bytes)
-        except ScopeError as error:
-            raise ApiError(reason_of(error), EXIT_USAGE) from error
         known = {row["id"] for row in await self.tokens() if row["guest"]}
         known.update(map(token_of, self.agent.core.members.guests.values()))
         meant = [token_id for token_id in known if token and token_id.startswith(token.lower())]
@@ -129,9 +121,7 @@ class TokenHandler:
         agent = self.agent
         require_issuer(agent)
         await agent.enrollment.tokens.exchange()
-        try:
+        with as_api_error(TokenError, TokenStoreDamagedError, exit_code=EXIT_USAGE):
             token_id, entry = await asyncio.to_thread(agent.token_store.revoke, token)
-        except (TokenError, TokenStoreDamagedError) as error:
-            raise ApiError(reason_of(error), EXIT_USAGE) from error
         await agent.enrollment.tokens.exchange()
         return self._with_quota(token_row(token_id, entry, time.time(), agent.exposures))

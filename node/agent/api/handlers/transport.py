@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
 from node.agent.agent import Agent
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
 from node.peers.transports.rsync_export import SHARES, NothingToExportError
 from node.peers.transports.selection import P2P_HTTP
 from protocol.effects import Report
-from protocol.errors import Code, Reason, reason_of
+from protocol.errors import Code, Reason
 from protocol.values import Digest
 
 if TYPE_CHECKING:
@@ -38,10 +38,8 @@ class TransportHandler:
         if priority not in SHARES:
             raise ApiError(f"there is no priority {priority!r}; use one of {', '.join(SHARES)}", EXIT_USAGE)
         lender = self.agent.transport_setup.lender
-        try:
+        with as_api_error(NothingToExportError):
             rows = await asyncio.to_thread(lambda: list(lender.lend(bytes.fromhex(digest), priority)))
-        except NothingToExportError as error:
-            raise ApiError(reason_of(error)) from error
         size = cast("Export", rows[0])["size"]
         self.agent.report(Report("info", "lent", f"{digest[:12]} ({size} bytes) is exported to {to} over SSH"))
         for row in rows:

@@ -16,7 +16,7 @@ from node.agent.api.handlers.retired import RetiredHandler, from_own_trash
 from node.agent.api.remains import remains_of
 from node.agent.api.stream_rows import StreamRows
 from node.agent.safety.repair import DIFFERS, confirm_snapshot, lost_among, verify_ended
-from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
 from node.base.ipc.runs import DIRECTORY
 from node.base.render.advice import about_down_nodes
@@ -92,10 +92,8 @@ class WatchHandler:
         return row
 
     async def unwatch(self, name: str, user: int) -> WatchRow:
-        try:
+        with as_api_error(StoreError):
             watch = await self.agent.watches.unwatch(name, user)
-        except StoreError as error:
-            raise ApiError(reason_of(error)) from error
         return self.row(watch.registration.name, user) | {"path": watch.registration.path}
 
     async def watches(self, user: int = 0, only: str = "") -> list[WatchRow]:
@@ -279,10 +277,8 @@ class WatchHandler:
         index = self._readable(name, snapshot, user)
         if is_shared(index):
             raise ApiError(f"{short_name(name)} is a save of several hosts, which no watch continues", EXIT_USAGE)
-        try:
+        with as_api_error(StoreError):
             await self.agent.watches.restored(name, path, index, user)
-        except StoreError as error:
-            raise ApiError(reason_of(error)) from error
         noted = await note_place(self.agent, path, user)
         return {"name": short_name(name), "snapshot": snapshot, **noted}
 
