@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
-from node.base.render.text import plain
+from node.base.render.text import print_note, print_warning
 from node.cli.options import UserPath
 
 if TYPE_CHECKING:
@@ -49,10 +49,10 @@ def view_of(stores: Sequence[Path]) -> StoreView:
     for root in store.reader.roots:
         if os.path.exists(root / OWN_FOLDER / "store") and not os.path.exists(root / CATALOG):
             message = (
-                f"spore: {root} has no catalog, so its runs are unnamed. Its databases and other artifacts are not "
+                f"{root} has no catalog, so its runs are unnamed. Its databases and other artifacts are not "
                 "listed or verified; copy them from it and its peers/ as ordinary files"
             )
-            click.echo(plain(message), err=True)
+            print_note(message)
     return store
 
 
@@ -65,6 +65,6 @@ def opened(stores: Sequence[Path], to: str | None) -> Iterator[tuple[StoreView, 
         raise CommandError("use only one of --store and --to", EXIT_USAGE)
     store = view_of(stores)
     for path, trouble in store.reader.troubles.items():
-        click.echo(plain(f"spore: warning: {path}: {trouble}"), err=True)
+        print_warning(f"{path}: {trouble}")
     with serving(store) as served:
         yield store, served

@@ -11,7 +11,7 @@ from typing import Any
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.base.ipc.runs import FINISHED, require_run_name
-from node.base.render.text import plain
+from node.base.render.text import print_note
 from protocol.errors import Code
 
 POLL_SECONDS = 0.5
@@ -100,8 +100,3 @@ def _local_time(seconds: float) -> str:
     """Format a Unix time that another node has stated."""
     bounded = min(max(seconds, 0.0), 1e11)  # a guest may state any time
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(bounded))
-
-
-def print_note(message: str) -> None:
-    """Print a remark of spore to standard error, so that standard output has only the command's text."""
-    print(f"spore: {plain(message)}", file=sys.stderr, flush=True)

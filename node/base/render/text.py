@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Sized
 from typing import Any
 
 from protocol.errors import with_codes
@@ -25,6 +26,27 @@ def print_result(value: Any, as_json: bool, message: str) -> None:
         print_json(value)
     else:
         print(plain(message))
+
+
+def print_to_stderr(line: str) -> None:
+    """Print a line without its control characters to standard error, unless that is closed."""
+    if sys.stderr is not None:
+        print(plain(line), file=sys.stderr, flush=True)
+
+
+def print_note(message: str) -> None:
+    """Print a remark of spore to standard error, so that standard output has only the command's result."""
+    print_to_stderr(f"spore: {message}")
+
+
+def print_warning(message: str) -> None:
+    print_note(f"warning: {message}")
+
+
+def print_omitted(rows: Sized, template: str) -> None:
+    """Say how many rows a list of `LISTED_MAX` has left out, if any. Their number fills the template."""
+    if len(rows) > LISTED_MAX:
+        print(template.format(len(rows) - LISTED_MAX))
 
 
 def print_json_rows(rows: Iterable[Fields]) -> None:

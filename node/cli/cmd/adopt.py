@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING
 import click
 
 from node.base.ipc.errors import CommandError
-from node.base.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
+from node.base.render.text import (
+    LISTED_MAX,
+    counted,
+    in_bytes,
+    plain,
+    print_json,
+    print_omitted,
+    print_table,
+    print_to_stderr,
+)
 from node.cli.options import UserPath, command
 from node.commands.workflows.errors import row_code
 from protocol.errors import Code
@@ -44,11 +53,11 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
         _print_summary(delivery, complete=not errors)
     if stale := [row for row in delivery.rows if row["newer"] and not row["why"]]:
         more = f", and so may {len(stale) - 1:,} more" * (len(stale) > 1)
-        click.echo(plain(f"warning: {stale[0]['name']} may be outdated{more}: {stale[0]['newer']}"), err=True)
+        print_to_stderr(f"warning: {stale[0]['name']} may be outdated{more}: {stale[0]['newer']}")
     for row in delivery.rows:
         if row["name"] in delivery.marked and not row["why"]:
             warning = f"warning: {row['name']} had expired or was deleted; if you deleted it, `spore rm` it again"
-            click.echo(plain(warning), err=True)
+            print_to_stderr(warning)
     failed = [plain(f"{row['name']}: {row['why']}") for row in delivery.rows if row["why"]]
     if len(errors) > LISTED_MAX:
         errors[LISTED_MAX:] = [f"and {len(errors) - LISTED_MAX:,} more"]
@@ -67,8 +76,7 @@ def _print_summary(delivery: Delivery, *, complete: bool) -> None:
         print_table(["name", "origin", "size", "copies", "error"], cells, right=["size", "copies"])
     elif complete and not delivery.foreign:
         print("nothing to adopt: live nodes have every artifact")
-    if len(rows) > LISTED_MAX:
-        print(f"… and {len(rows) - LISTED_MAX:,} more; --json lists all")
+    print_omitted(rows, "… and {:,} more; --json lists all")
     if brought:
         size = in_bytes(sum(row["size"] for row in brought))
         print(f"{counted(len(brought), 'artifact')} adopted, {size}; `spore risk` lists those that are not durable yet")

@@ -1,6 +1,5 @@
 """`spore config`: show and change the hosts file of the whole cluster."""
 
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -8,7 +7,16 @@ from typing import Any
 import click
 
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
-from node.base.render.text import counted, moment, plain, print_json, print_json_rows, print_table
+from node.base.render.text import (
+    counted,
+    moment,
+    plain,
+    print_json,
+    print_json_rows,
+    print_result,
+    print_table,
+    print_to_stderr,
+)
 from node.cli.options import SECONDS, ask, command, is_confirmed, may_prompt
 from protocol import shell
 from protocol.errors import Code
@@ -79,7 +87,7 @@ def config(
 
 def _warn(effects: list[dict[str, Any]]) -> None:
     for effect in effects:
-        print(f"warning: {plain(effect['message'])}", file=sys.stderr)
+        print_to_stderr(f"warning: {effect['message']}")
 
 
 def _confirm(effects: list[dict[str, Any]], asks: bool) -> None:
@@ -97,10 +105,7 @@ def _print_text(facts: dict[str, Any], published: bool, as_json: bool) -> int:
 
 
 def _print_value(key: str, value: str, as_json: bool) -> int:
-    if as_json:
-        print_json({"key": key, "value": value})
-    else:
-        print(plain(value))
+    print_result({"key": key, "value": value}, as_json, value)
     return 0
 
 
@@ -134,7 +139,7 @@ def _print_change(facts: dict[str, Any] | None, waited: bool, as_json: bool) -> 
         raise CommandError(facts["lost"], code=Code.CONFLICT)
     if not as_json:
         for warning in (*facts["warnings"], *facts["not_applied"]):
-            print(f"warning: {plain(warning)}", file=sys.stderr)
+            print_to_stderr(f"warning: {warning}")
         nodes = counted(sum(len(facts[state]) for state in ("have", "waiting", "down")), "node")
         unchanged = "" if facts["changed"] else "nothing was changed; "
         print(f"{unchanged}configuration {facts['version']} is in force on {len(facts['have'])} of {nodes}")

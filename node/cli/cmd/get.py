@@ -8,7 +8,14 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import counted, in_bytes, plain, print_json
+from node.base.render.text import (
+    counted,
+    in_bytes,
+    plain,
+    print_json,
+    print_note,
+    print_warning,
+)
 from node.cli.cmd.restore import parse_moment
 from node.cli.options import ask, command
 from node.commands.workflows.resolution import resolve, takes_short_names
@@ -81,7 +88,7 @@ def get(
             message = f"{name} is a directory; `{remedy}` downloads its contents"
             raise CommandError(message, code=Code.INVALID_NAME) from None
         facts, target = fetch_below(name, output, directory)
-        click.echo(f"spore: {STALE_FILES}", err=True)
+        print_note(STALE_FILES)
     if output == "-":
         return
     if as_json:
@@ -112,12 +119,10 @@ def _restore(name: str, output: str | None, version: str, directory: Path, as_js
     if os.path.lexists(target) and not (target.is_dir() and set(os.listdir(target)) <= {RESTORING}):
         message = f"{target} already exists; name a new directory with -o, or update it with {advice}"
         raise CommandError(message, EXIT_USAGE, code=Code.CONFLICT)
-
-    def warn(text: str) -> None:
-        click.echo(f"spore: warning: {plain(text)}", err=True)
-
-    done = restore(directory, name, target, SnapshotChoice(salvage=True), LocalPolicy(records=directory), warn=warn)
-    done.require_whole(warn)
+    done = restore(
+        directory, name, target, SnapshotChoice(salvage=True), LocalPolicy(records=directory), warn=print_warning
+    )
+    done.require_whole(print_warning)
     if as_json:
         print_json(
             {"name": name, "snapshot": done.snapshot, "size": done.bytes, "files": done.files, "path": str(target)}

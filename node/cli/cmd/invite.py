@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from node.base.render.text import counted, in_time, plain, print_result
+from node.base.render.text import (
+    counted,
+    in_time,
+    print_result,
+    print_to_stderr,
+)
 from node.cli.cmd.init import dir_option
 from node.cli.cmd.token import new_token, terms_options
 from node.cli.options import ask, command
@@ -130,7 +135,7 @@ def _warn_of_home(directory: Path, facts: dict[str, Any], as_json: bool) -> None
         print(f"{token.addresses[0]} is a private address; {advice}", file=sys.stderr)
     unmatched = read_warnings(directory, facts["guest"]["read"]) if facts.get("guest") else ()
     for warning in (*disk_warnings(directory, token.issuer, dir_option(directory)), *unmatched):
-        print(plain(warning), file=sys.stderr)
+        print_to_stderr(warning)
 
 
 def _print_run_command(variables: dict[str, str]) -> None:

@@ -5,7 +5,10 @@ from typing import Any
 
 import click
 
-from node.base.render.text import plain, print_json_rows, print_table
+from node.base.render.text import (
+    print_json_rows,
+    print_table,
+)
 from node.cli.options import ask, command
 
 
@@ -24,9 +27,7 @@ def limit(words: tuple[str, ...], directory: Path, as_json: bool) -> None:
     if as_json:
         print_json_rows(rows)
         return
-    print_table(
-        ["egress", "at most", "set by"], [(plain(r["egress"]), _rate(r), r["by"]) for r in rows], right=["at most"]
-    )
+    print_table(["egress", "at most", "set by"], [(r["egress"], _rate(r), r["by"]) for r in rows], right=["at most"])
 
 
 def _node_and_rate(words: tuple[str, ...]) -> tuple[str, str]:

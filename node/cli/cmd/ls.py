@@ -8,7 +8,13 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError
-from node.base.render.text import in_bytes, plain, print_json_rows, print_table, short
+from node.base.render.text import (
+    in_bytes,
+    print_json_rows,
+    print_note,
+    print_table,
+    short,
+)
 from node.cli.options import command
 from node.commands.workflows.resolution import resolve
 
@@ -56,7 +62,7 @@ def _meant(directory: Path, glob: str) -> str:
             return glob
     found = resolve(directory, glob)
     if found.message:
-        click.echo(plain(f"spore: {found.message}"), err=True)
+        print_note(found.message)
     return found.name if found.name.endswith("/") else escape(found.name or glob)
 
 

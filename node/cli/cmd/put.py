@@ -12,7 +12,17 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
+from node.base.render.text import (
+    LISTED_MAX,
+    counted,
+    in_bytes,
+    in_time,
+    plain,
+    print_json,
+    print_note,
+    print_table,
+    short,
+)
 from node.cli.options import SECONDS, command
 from node.commands.workflows.progress import Position, ProgressLine, ReplicationProgress, watching
 
@@ -67,7 +77,7 @@ def put(
         _print(answers, time.monotonic() - started)
     _print_replaced([answer["replaced"] for answer in answers if answer.get("replaced")])
     for warning in dict.fromkeys(answer["warning"] for answer in answers if "warning" in answer):
-        click.echo(f"spore: {plain(warning)}", err=True)
+        print_note(warning)
     _fail([(s, o) for s, o in zip(sources, outcomes, strict=True) if isinstance(o, CommandError)])
 
 
@@ -152,10 +162,10 @@ def _print(answers: list[dict[str, Any]], seconds: float) -> None:
 
 def _print_replaced(replaced: list[dict[str, Any]]) -> None:
     for each in replaced[:LISTED_MAX]:
-        click.echo(f"spore: {plain(each['message'])}", err=True)
+        print_note(each["message"])
     if len(replaced) > LISTED_MAX:
         more = counted(len(replaced) - LISTED_MAX, "more file")
-        click.echo(f"spore: {more} replaced a version from another source path; --json lists all", err=True)
+        print_note(f"{more} replaced a version from another source path; --json lists all")
 
 
 def _fail(failed: list[tuple[Source, CommandError]]) -> None:

@@ -21,8 +21,10 @@ from node.base.render.text import (
     plain,
     print_json,
     print_json_rows,
+    print_note,
     print_result,
     print_table,
+    print_warning,
 )
 from node.cli.options import SECONDS, UserPath, ask, command
 from node.cli.stores import locations, opened, store_option
@@ -122,7 +124,7 @@ def restore(
     elif release is not None:
         with node_of(holds=True) as data:
             facts = ask(data, "release", name=watched, label=release)
-        print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is no longer held")
+        print_result(facts, as_json, f"snapshot {facts['snapshot']} of {facts['name']} is no longer held")
     elif rollback is None:
         with node_of(needs_current=choice.at is None and not snapshot) as data:
             _restore(data, directory, watched, target, choice, keep_extra, as_json, only)
@@ -147,8 +149,8 @@ def _target(name: str, path: Path | None, to: str | None, is_written: bool) -> P
 
 
 def _print_rollback(facts: dict[str, Any], as_json: bool) -> None:
-    start = plain(facts["checkpoint"] or f"snapshot {facts['snapshot']}")
-    print_result(facts, as_json, f"the next attempt of {plain(facts['name'])} continues from {start}")
+    start = facts["checkpoint"] or f"snapshot {facts['snapshot']}"
+    print_result(facts, as_json, f"the next attempt of {facts['name']} continues from {start}")
 
 
 def _node_of(directory: Path, to: str | None, name: str, **purpose: bool) -> AbstractContextManager[Path]:
@@ -157,7 +159,7 @@ def _node_of(directory: Path, to: str | None, name: str, **purpose: bool) -> Abs
         return nullcontext(directory)
     from node.run.agent.bucket_access import node_for_run
 
-    return node_for_run(directory, to, name, lambda text: click.echo(f"spore: {plain(text)}", err=True), **purpose)
+    return node_for_run(directory, to, name, print_note, **purpose)
 
 
 class Choice(NamedTuple):
@@ -195,7 +197,7 @@ def _list(data: Path, name: str, as_json: bool, with_retired: bool) -> None:
 
     rows = [*kept_snapshots(data, name), *RunSaves(data, name).listed()]
     if with_retired:  # last, so that a snapshot which is retired in between is not missed
-        rows += retired_snapshots(data, name, _warn)
+        rows += retired_snapshots(data, name, print_warning)
     rows = rows or ask(data, "snapshots", name=name)  # reports an unknown name
     _print_snapshots([*{row["snapshot"]: row for row in rows}.values()], as_json)
 
@@ -225,7 +227,7 @@ def _from_stores(
     store.require_outside(target)
     doubt = "" if choice.snapshot else store.doubt(name) if is_directory else store.gap(name)
     if doubt:  # first, because missing files end the command with their own error
-        _warn(f"this may not be the current snapshot of {name}: {doubt}")
+        print_warning(f"this may not be the current snapshot of {name}: {doubt}")
     if versions:
         if only:
             raise CommandError("--only applies to runs and watched directories", EXIT_USAGE)
@@ -249,7 +251,7 @@ def _hold(directory: Path, name: str, label: str, choice: Choice) -> dict[str, A
 
 
 def _print_hold(facts: dict[str, Any], as_json: bool) -> None:
-    print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is held as {facts['label']}")
+    print_result(facts, as_json, f"snapshot {facts['snapshot']} of {facts['name']} is held as {facts['label']}")
     if not facts["confirmed"]:
         message = "too few holders have confirmed the hold, so the snapshot may still be pruned; see `spore peers`"
         raise CommandError(message, code=Code.PEER_UNREACHABLE)
@@ -269,7 +271,7 @@ def _restore(
     from node.run.hosts.restored_saves import RunSaves
 
     saves = RunSaves(directory, name, records)
-    result = saves.restore(target, *choice, keep_extra, _warn, Selection(only) if only else None)
+    result = saves.restore(target, *choice, keep_extra, print_warning, Selection(only) if only else None)
     _report(result, target, as_json)
 
 
@@ -280,7 +282,6 @@ def _follow(
     from node.commands.restore.selection import Selection
     from node.run.agent.bucket_access import node_following
     from node.run.hosts.restored_saves import RunSaves
-    from node.run.logs import print_note
     from protocol.streams.summary import short_name
 
     pattern = short_name(name)
@@ -288,7 +289,7 @@ def _follow(
         raise CommandError("name the PATH that gets a subdirectory for each match", EXIT_USAGE)
     selection = Selection(only) if only else None
     say = lru_cache(WARNINGS_MAX)(print_note)
-    warn = lru_cache(WARNINGS_MAX)(_warn)
+    warn = lru_cache(WARNINGS_MAX)(print_warning)
 
     def restore_one(match: str, target: Path) -> "Restored":
         return RunSaves(data, match, directory).restore(
@@ -313,7 +314,7 @@ def _report(result: "Restored", target: Path, as_json: bool) -> None:
         print_json(asdict(result) | {"path": str(target)})
     else:
         _print_restored(result, target)
-    result.require_whole(_warn)
+    result.require_whole(print_warning)
 
 
 def _print_restored(result: "Restored", target: Path) -> None:
@@ -346,11 +347,7 @@ def _name_other_directories(data: Path, name: str, options: list[str]) -> None:
             folder = row["name"].removeprefix(prefix)
             target = f"./{folder}" if folder.startswith("-") else folder
             line = shell.command("spore", "restore", row["name"], target, *options)
-            click.echo(plain(f"spore: the run also has {row['path']}; restore it with: {line}"), err=True)
-
-
-def _warn(message: str) -> None:
-    click.echo(f"spore: warning: {plain(message)}", err=True)
+            print_note(f"the run also has {row['path']}; restore it with: {line}")
 
 
 def parse_moment(text: str | None) -> float | None:

@@ -86,7 +86,7 @@ def _print_risk(rows: list[dict[str, Any]], status: dict[str, Any]) -> None:
     accepted = [row for row in rows if row["digest"]]
     unsaved = {row["name"]: row["why"] for row in rows if not row["digest"]}  # `status` is of a later moment
     status = status | {"databases": status.get("databases", {}) | unsaved}
-    total = {"artifacts": len(accepted), "bytes": sum(row["size"] for row in accepted)}
+    total = _totals(accepted)
     print(f"if this node died now you would lose {loss(total, status)}")
     _print_unkept([row for row in accepted if not row["copies"]])
 
@@ -109,7 +109,7 @@ def _print_unkept(rows: list[dict[str, Any]]) -> None:
     """Warn about unreplicated artifacts whose only copy is the user's own file. Older agents omit the field `kept`."""
     linked = [row for row in rows if row.get("kept") == "link"]
     if linked:
-        total = {"artifacts": len(linked), "bytes": sum(row["size"] for row in linked)}
+        total = _totals(linked)
         print(f"{amount(total)} kept as hard links: modifying such a file before it is replicated loses that version")
     for row in rows:
         if row.get("kept") == "file":
@@ -129,7 +129,11 @@ def _print_cluster_risk(rows: list[dict[str, Any]], only_copy: str) -> None:
     cells = [(r["name"], in_bytes(r["size"]), r["origin"], f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
     print_table(["name", "size", "origin", "remote", "why"], cells, right=["size"], spare=["origin", "size"])
     lost = [row for row in rows if row["lost"]]
-    total = {"artifacts": len(lost), "bytes": sum(row["size"] for row in lost)}
+    total = _totals(lost)
     print(f"{amount(total)} with no live copy, {counted(len(rows) - len(lost), 'artifact')} with too few copies")
     if len(rows) >= CLUSTER_RISKS_MAX:
         print("the list is truncated: these artifacts are most at risk")
+
+
+def _totals(rows: list[dict[str, Any]]) -> dict[str, int]:
+    return {"artifacts": len(rows), "bytes": sum(row["size"] for row in rows)}

@@ -20,8 +20,10 @@ from node.base.render.text import (
     in_time,
     plain,
     print_json,
+    print_note,
     print_result,
     print_table,
+    print_to_stderr,
     short,
 )
 from node.cli.options import SECONDS, command, is_confirmed, may_prompt
@@ -202,7 +204,7 @@ def _purge(client: Client, pattern: str, run_inputs: bool, options: _Options) ->
     problems = [f"{row['name']} was not deleted: {row['why']}" for row in facts["refused"]]
     problems += [f"{row['name']} may still have copies: {row['why']}" for row in facts["remaining"]]
     for problem in problems:
-        click.echo(plain(f"spore: {problem}"), err=True)
+        print_note(problem)
     if problems:
         message = "copies may remain; an upgraded node erases a purged name when it learns of the purge"
         raise CommandError(message, code=row_code([*facts["refused"], *facts["remaining"]][0], Code.CONFLICT))
@@ -216,7 +218,7 @@ def _meant(directory: Path, text: str, error: CommandError, options: _Options) -
     found = resolve(directory, text)
     if found.name in ("", text):
         raise CommandError(plain(found.message), error.exit_code, code=error.code) if found.message else error
-    click.echo(plain(f"spore: {text} is {found.name}"), err=True)
+    print_note(f"{text} is {found.name}")
     if options.asks and not options.dry_run:
         _ask(plain(f"Delete {found.name} on every node, including the original files? [y/N] "))
     elif not (options.dry_run or (options.yes and found.match == "path")):
@@ -341,7 +343,7 @@ def _remove_one_version(client: Client, version: str, name: str, options: _Optio
         if other not in batch:
             roll_back = shell.command("spore", "rm", other, "--version", "newest")
             remedy = f"replace it, or, if it has an earlier version, run `{roll_back}`"
-            click.echo(plain(f"warning: {other} still has the removed content; {remedy}"), err=True)
+            print_to_stderr(f"warning: {other} still has the removed content; {remedy}")
 
 
 def _shown(row: Fields) -> str:

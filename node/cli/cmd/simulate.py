@@ -12,7 +12,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
+from node.base.render.text import (
+    LISTED_MAX,
+    counted,
+    in_bytes,
+    in_time,
+    plain,
+    print_json,
+    print_omitted,
+    print_table,
+)
 from node.cli.options import SECONDS, UserPath, command
 from node.cli.views import write_plot
 from node.commands.workflows.progress import LOGGED_SECONDS, Position, ProgressLine
@@ -31,6 +40,7 @@ CONVERGENCE = ("converged", "converged_seconds", "obstacles", "simulated_seconds
 FIELDS = (*MEASURES, "passed", "losses", "perils", "remedies", "shrunk", "figures", *CONVERGENCE)
 WHAT_IF = "rehearsal"
 Texts = tuple[str, ...]
+OMITTED = "… and {} more; --json lists all"
 SIMULATED = "simulated seconds"
 EXPLAIN_SECONDS = 60.0
 
@@ -278,7 +288,7 @@ def _print_report(facts: dict[str, Any]) -> None:
     print(f"\n{_convergence(facts).capitalize()}.")
     for obstacle in facts["obstacles"][:LISTED_MAX]:
         print(f"obstacle: {plain(obstacle['why'])}")
-    _print_rest(facts["obstacles"])
+    print_omitted(facts["obstacles"], OMITTED)
     _print_losses(facts)
     _print_further_failures(facts)
     sys.stdout.flush()  # the reruns that follow can take a while
@@ -309,12 +319,7 @@ def _print_losses(facts: dict[str, Any]) -> None:
         right=["size", "accepted at"],
         spare=["accepted at", "size"],
     )
-    _print_rest(facts["losses"])
-
-
-def _print_rest(listed: list[Any]) -> None:
-    if len(listed) > LISTED_MAX:
-        print(f"… and {len(listed) - LISTED_MAX} more; --json lists all")
+    print_omitted(facts["losses"], OMITTED)
 
 
 def _print_hosts(facts: dict[str, Any]) -> None:

@@ -32,6 +32,11 @@ def status(cluster: bool, directory: Path, as_json: bool) -> None:
         print_peers(facts.get("cluster_members", []))
 
 
+def _print_if_any(label: str, text: str | None) -> None:
+    if text:
+        print(f"{label:8} {plain(text)}")
+
+
 def _print_totals(totals: dict[str, Any]) -> None:
     disks = f"{in_bytes(totals['used_bytes'])} of {in_bytes(totals['capacity_bytes'])} used"
     print(f"cluster  {totals['alive']} of {totals['known']} nodes, {totals['stores']} stores, {disks}")
@@ -56,8 +61,7 @@ def _print_status(facts: dict[str, Any]) -> None:
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
     for line in problem_lines(problems_in(facts), shown=20):
         print(line)
-    if facts.get("release"):
-        print(f"version  {plain(facts['release'])}")
+    _print_if_any("version", facts.get("release"))
     print(f"known    {amount(facts)}")
     _print_risk(facts)
     _print_disk(facts["disk"], facts.get("delivery", {}).get("without_space", 0))
@@ -103,15 +107,14 @@ def _print_risk(facts: dict[str, Any]) -> None:
     if facts.get("unprotected", {}).get("files"):
         left = facts["unprotected"]
         print(f"not safe {counted(left['files'], 'file')}, {in_bytes(left['bytes'])}  (see `spore risk`)")
-    if facts.get("ephemeral") and facts.get("ephemeral_by"):
-        print(f"spot     {plain(facts['ephemeral_by'])}")
+    if facts.get("ephemeral"):
+        _print_if_any("spot", facts.get("ephemeral_by"))
     for coming in facts.get("notices", {}).get("coming", ()):
         print(f"notice   {plain(coming['why'])}")
 
 
 def _print_delivery(facts: dict[str, Any], shown: int = 10) -> None:
-    if notice := facts.get("role_notice"):
-        print(f"role     {plain(notice)}")
+    _print_if_any("role", facts.get("role_notice"))
     delivery = facts.get("delivery", {})
     if delivery.get("undelivered"):
         wanted = counted(delivery["wanted"], "wanted file")
@@ -142,8 +145,7 @@ def _print_disk(disk: dict[str, Any], without_space: int) -> None:
         print(f"         {in_bytes(disk['trash_bytes'])} of trash, which is emptied when space is short")
     if disk.get("excess_bytes"):
         print(f"         {in_bytes(disk['excess_bytes'])} over the cap: surplus replicas will be evicted")
-    if note := disk.get("trouble") or disk.get("advice"):
-        print(f"         {plain(note)}")
+    _print_if_any("", disk.get("trouble") or disk.get("advice"))
 
 
 def _print_root(store: dict[str, Any]) -> None:
@@ -199,8 +201,7 @@ def _next_copy(place: dict[str, Any]) -> str:
 
 
 def _print_health(facts: dict[str, Any]) -> None:
-    if facts.get("issuers"):
-        print(f"issuers  {plain(facts['issuers'])}")
+    _print_if_any("issuers", facts.get("issuers"))
     if facts.get("draining"):
         print(f"drained  this node accepts no replicas; {plain(facts.get('drain_why') or 'it may be stopped')}")
     for name, why in sorted(facts.get("transports", {}).items()):

@@ -9,7 +9,13 @@ from typing import Any, TypeVar
 import click
 
 from node.base.ipc.errors import NoAgentError
-from node.base.render.text import in_time, plain, print_json_rows, print_result, print_table
+from node.base.render.text import (
+    in_time,
+    print_json_rows,
+    print_result,
+    print_table,
+    print_to_stderr,
+)
 from node.cli.options import SECONDS, ask, command
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
@@ -72,7 +78,7 @@ def token(action: str | None, which: str | None, directory: Path, as_json: bool,
         from node.commands.workflows.certificates import token_id
 
         row = _ask(directory, "revoke_token", token=token_id(which))
-        stay = f"; the nodes that joined with it stay: {plain(', '.join(row['nodes']))}" if row["nodes"] else ""
+        stay = f"; the nodes that joined with it stay: {', '.join(row['nodes'])}" if row["nodes"] else ""
         print_result(row, as_json, f"token {row['id']} is revoked{stay}")
     else:
         facts = new_token(directory, **terms)
@@ -105,7 +111,7 @@ def new_token(
         from node.commands.restore.exposure import warnings_for_token
 
         for line in warnings_for_token(directory, facts["guest"]):
-            print(plain(line), file=sys.stderr)
+            print_to_stderr(line)
     return facts
 
 

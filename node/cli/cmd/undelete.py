@@ -9,7 +9,18 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
+from node.base.render.text import (
+    LISTED_MAX,
+    Fields,
+    counted,
+    in_bytes,
+    moment,
+    plain,
+    print_json,
+    print_note,
+    print_table,
+    short,
+)
 from node.cli.options import command
 from protocol.errors import Code
 
@@ -59,7 +70,7 @@ def _meant(directory: Path, text: str, error: CommandError) -> str:
     if len(names) != 1:
         similar = " or ".join((names or sorted(named))[:LISTED_MAX])
         raise CommandError(plain(f"{error.message}; did you mean {similar}?"), code=error.code) if similar else error
-    click.echo(plain(f"spore: {text} is {names[0]}"), err=True)
+    print_note(f"{text} is {names[0]}")
     return names[0]
 
 
@@ -110,4 +121,4 @@ def _outcome(row: Fields) -> str:
 
 def _print_not_asked(nodes: Iterable[Fields]) -> None:
     for each in list(nodes)[:LISTED_MAX]:
-        click.echo(plain(f"spore: the trash of {each['node']} was not searched: {each['why']}"), err=True)
+        print_note(f"the trash of {each['node']} was not searched: {each['why']}")

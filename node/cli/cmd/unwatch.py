@@ -28,9 +28,9 @@ def unwatch(target: str, forget: bool, directory: Path, as_json: bool) -> None:
         if is_path or target in watched:
             path = ask(directory, "unwatch", name=path if is_path else target)["path"]
         answer = ask(directory, "place", path=path, forget=True)
-        print_result(answer, as_json, f"`spore safe` no longer checks {plain(path)}")
+        print_result(answer, as_json, f"`spore safe` no longer checks {path}")
         return
     row = ask(directory, "unwatch", name=path if is_path else target)
     name = plain(row["name"])
     remove = shell.command("spore", "rm", f"watch/{name}")
-    print_result(row, as_json, f"{plain(row['path'])} is no longer watched; `{remove}` deletes its snapshots")
+    print_result(row, as_json, f"{row['path']} is no longer watched; `{remove}` deletes its snapshots")

@@ -7,7 +7,11 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
-from node.base.render.text import plain, print_json
+from node.base.render.text import (
+    plain,
+    print_json,
+    print_note,
+)
 from node.cli.options import SECONDS, command
 from node.commands.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from node.commands.workflows.resolution import takes_short_names
@@ -42,7 +46,7 @@ def wait(
         with Client(directory) as client, watching(directory, line, ReplicationProgress(name, copies)):
             facts = client.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=timeout)
     if "warning" in facts:
-        click.echo(plain(f"spore: {name}: {facts['warning']}"), err=True)
+        print_note(f"{name}: {facts['warning']}")
     durable = facts.get("durable", True)
     if outside and durable:
         left = timeout and max(LAST_SECONDS, began + timeout - time.monotonic())

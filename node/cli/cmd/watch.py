@@ -7,7 +7,17 @@ from typing import Any
 import click
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
-from node.base.render.text import ago, counted, in_bytes, plain, print_json, print_json_rows, print_table
+from node.base.render.text import (
+    ago,
+    counted,
+    in_bytes,
+    plain,
+    print_json,
+    print_json_rows,
+    print_table,
+    print_to_stderr,
+    print_warning,
+)
 from node.cli.options import SECONDS, UserPath, ask, command
 from protocol.errors import Code
 
@@ -46,9 +56,9 @@ def watch(
 
     row = ask(directory, "watch", path=os.path.realpath(path), name=called, keep_last=keep_last or 0)
     if "warning" in row:
-        click.echo(f"spore: warning: {plain(row['warning'])}", err=True)
+        print_warning(row["warning"])
     for line in warnings_for_watch(directory, row["name"], row["path"]):
-        click.echo(plain(line), err=True)
+        print_to_stderr(line)
     taken = ask(directory, "snapshot", name=row["name"], timeout_seconds=timeout if wait else FIRST_LOOK_SECONDS)
     if as_json:
         print_json(row | taken | {"path": row["path"]})

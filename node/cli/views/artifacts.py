@@ -6,7 +6,15 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from node.base.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_table
+from node.base.render.text import (
+    LISTED_MAX,
+    amount,
+    counted,
+    in_bytes,
+    plain,
+    print_omitted,
+    print_table,
+)
 from protocol import shell
 
 
@@ -22,8 +30,7 @@ def print_unprotected(facts: dict[str, Any]) -> None:
     shown = groups[:LISTED_MAX]
     cells = [(_where(group), f"{group['files']:,}", in_bytes(group["bytes"]), _why(group)) for group in shown]
     print_table(["where", "files", "size", "why"], cells, right=["files", "size"])
-    if len(groups) > LISTED_MAX:
-        print(f"and {len(groups) - LISTED_MAX:,} more: `spore risk --unprotected --json` lists all")
+    print_omitted(groups, "and {:,} more: `spore risk --unprotected --json` lists all")
     for group in shown:
         if "remedy" in group:
             print(f"to replace the symlink {plain(group['example'])} with its target:\n  {plain(group['remedy'])}")
@@ -101,5 +108,4 @@ def print_reasons(heading: str, rows: list[dict[str, Any]], where: str = "--json
     if rows:
         listed = [(row["name"], in_bytes(row["size"]), row["why"]) for row in rows[:LISTED_MAX]]
         print_table([heading, "size", "why"], listed, right=["size"])
-    if len(rows) > LISTED_MAX:
-        print(f"… and {len(rows) - LISTED_MAX:,} more; {where} lists them")
+    print_omitted(rows, "… and {:,} more; " + where + " lists them")

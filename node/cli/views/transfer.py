@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
-from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
-from node.commands.workflows.transfer_progress import note
+from node.base.render.text import (
+    LISTED_MAX,
+    counted,
+    in_bytes,
+    in_time,
+    plain,
+    print_json,
+    print_note,
+    print_table,
+)
 from node.external.bucket_jobs.jobs import TransferJob
 from node.external.bucket_jobs.reports import Report
 from protocol import shell
@@ -81,6 +89,6 @@ def _print_rest(order: TransferJob, report: Report, moved: int, words: list[str]
         words.append(f"no name matches {order.match}")
     print(plain("; ".join(words)), flush=True)
     for message in messages[:LISTED_MAX]:
-        note(message)
+        print_note(message)
     if len(messages) > LISTED_MAX:
-        note(f"and {len(messages) - LISTED_MAX:,} more; --report and --json list all")
+        print_note(f"and {len(messages) - LISTED_MAX:,} more; --report and --json list all")

@@ -15,8 +15,9 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgentError
+from node.base.render.text import print_note
 from node.commands.workflows.errors import read_limit
-from node.commands.workflows.transfer_progress import Progress, note
+from node.commands.workflows.transfer_progress import Progress
 from node.external.bucket_jobs import local
 from node.external.bucket_jobs.job_status import ANSWER_SECONDS, RETURN_SECONDS, JobStatus
 from node.external.bucket_jobs.jobs import EVERYTHING, STOPPED, Failure, State, TransferError, TransferJob
@@ -85,7 +86,7 @@ def run_transfer(options: Options) -> None:
 def _run(options: Options, stack: ExitStack) -> None:
     order = _job(options)
     if order is None:
-        note(f"nothing has failed in {options.retry}")
+        print_note(f"nothing has failed in {options.retry}")
         return
     line = _connect(options.directory, needed=order.artifacts or bool(order.nodes))
     if line is not None:
@@ -168,7 +169,7 @@ def _connect(directory: Path, needed: bool) -> AgentRpc | None:
         if needed:
             raise CommandError(message, error.exit_code, code=error.code) from None
         if not isinstance(error, NoAgentError):
-            note(f"this node's upload rate limits do not apply: {message}")
+            print_note(f"this node's upload rate limits do not apply: {message}")
         return None
 
 
@@ -222,7 +223,7 @@ def _run_on_nodes(order: TransferJob, line: AgentRpc, options: Options) -> Outco
     """Run the job on the nodes. If it was already running, run it again afterwards: its listing may be outdated."""
     place, standing, is_new = _submit(order, line)
     if options.background:
-        note("the nodes have started; run the same command without --background to see their progress")
+        print_note("the nodes have started; run the same command without --background to see their progress")
         return None
     earlier, failures = _watch(place, standing, line, options)
     if is_new or order.dry or any(failure.name == EVERYTHING for failure in failures):
@@ -239,7 +240,7 @@ def _submit(order: TransferJob, line: AgentRpc) -> tuple[str, JobStatus, bool]:
     placed = line.ask("order", order=order.plain())
     standing = JobStatus.read(line.ask("look", place=placed["place"]))
     if not placed["new"]:
-        note(f"this transfer is already under way, started by {standing.order.who}")
+        print_note(f"this transfer is already under way, started by {standing.order.who}")
     return placed["place"], standing, placed["new"]
 
 
@@ -262,7 +263,7 @@ def _watch(place: str, standing: JobStatus, line: AgentRpc, options: Options) ->
                 ):
                     break
         except KeyboardInterrupt:
-            note("stopping the nodes; the files already copied are kept")
+            print_note("stopping the nodes; the files already copied are kept")
             silent = standing.silent()
     # An interrupt may have left a partial message on the old connection.
     with closing(AgentRpc(options.directory)) as fresh:
@@ -272,7 +273,7 @@ def _watch(place: str, standing: JobStatus, line: AgentRpc, options: Options) ->
         failures.append(Failure(EVERYTHING, STOPPED))
     for node, why in standing.absent().items():
         if node not in silent and Failure(EVERYTHING, why, node) not in failures:
-            note(f"other nodes took over the share of {node}: {why}")
+            print_note(f"other nodes took over the share of {node}: {why}")
     return dict(standing.states), failures
 
 

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections import Counter
 from collections.abc import Iterator
 
-from node.base.render.text import LISTED_MAX, Fields, in_bytes, plain
+from node.base.render.text import (
+    LISTED_MAX,
+    Fields,
+    in_bytes,
+    plain,
+    print_to_stderr,
+)
 from node.external.mirror.endpoint.access import STATE
 
 
 def note(message: str) -> None:
-    print(f"note: {plain(message)}", file=sys.stderr)
+    print_to_stderr(f"note: {message}")
 
 
 def place_of(row: Fields) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from collections.abc import Callable
 from functools import wraps
 from glob import escape
@@ -13,7 +12,7 @@ from typing import Any, NamedTuple
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError, CommandError
-from node.base.render.text import plain
+from node.base.render.text import plain, print_note
 from protocol.errors import Code
 
 MISSING = (Code.NOT_FOUND, Code.INVALID_NAME)
@@ -55,7 +54,7 @@ def full_name(directory: Path, text: str, error: CommandError, *, vouches: bool 
     if vouches and found.match == "suffix" and os.path.lexists(text):
         message = f"the local {text} is not an artifact; `spore put` stores it, or did you mean {found.name}?"
         raise CommandError(message, code=Code.NOT_FOUND)
-    print(plain(f"spore: {text} is {found.name}"), file=sys.stderr)
+    print_note(f"{text} is {found.name}")
     return found.name
 
 
@@ -68,7 +67,7 @@ def full_glob(directory: Path, glob: str, error: CommandError) -> str:
     found = resolve(directory, folder) if folder and error.code in MISSING else Resolved("")
     if not found.name.endswith("/") or found.name == folder:
         raise error
-    print(plain(f"spore: {folder} is {found.name}"), file=sys.stderr)
+    print_note(f"{folder} is {found.name}")
     return escape(found.name) + glob.removeprefix(folder)
 
 

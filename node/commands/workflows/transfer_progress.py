@@ -1,18 +1,13 @@
-"""The progress and the notes of `spore transfer`, on stderr."""
+"""The progress of `spore transfer`, on stderr."""
 
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 
-from node.base.render.text import counted, in_bytes, in_time, plain
+from node.base.render.text import counted, in_bytes, in_time
 from node.commands.workflows.progress import LOGGED_SECONDS, Display, RateMeter
 from node.external.bucket_jobs.jobs import FAILED, MOVING, State
 from node.external.bucket_jobs.reports import totals
-
-
-def note(message: str) -> None:
-    print(f"spore: {plain(message)}", file=sys.stderr)
 
 
 class Progress:

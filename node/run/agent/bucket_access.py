@@ -26,6 +26,7 @@ from node.base.ipc import runs
 from node.base.ipc.address import default_folder
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError, require_linux
+from node.base.render.text import print_note
 from node.commands.restore.retired import retired_snapshots
 from node.commands.restore.workflow import advice_on_damage
 from node.commands.workflows.adopt import adopt_stream
@@ -45,7 +46,7 @@ from node.run.agent.bucket import (
     prepare_node,
     run_names,
 )
-from node.run.logs import print_log, print_note
+from node.run.logs import print_log
 from protocol import shell
 from protocol.errors import Code, SporeError
 from protocol.streams.output import output_stream

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.api.cleanup_rows import describe, unreadable
 from node.base.ipc.errors import CommandError
+from node.base.render.text import print_note
 from node.commands.workflows.offline_views import records_view
 from node.external.backup.streams.archive import StreamArchive
 from node.external.backup.streams.targets import BucketTarget
@@ -19,7 +20,6 @@ from node.external.objectstore.opening import open_bucket
 from node.reader.backups.layout import PARTS, folder_of
 from node.run.agent.bucket import BucketLease, purge_trash, run_names
 from node.run.agent.bucket_access import bucket_at
-from node.run.logs import print_note
 from protocol.chunks import Hasher
 from protocol.clock import COUNTER_BITS
 from protocol.composites import Meta

@@ -14,7 +14,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import plain
+from node.base.render.text import print_note, print_warning
 from node.commands.workflows.free_space import require_space
 from node.commands.workflows.get.resuming import KEPT_BYTES_MIN, KeptFiles, kept_files
 from node.commands.workflows.progress import Position, ProgressLine
@@ -154,8 +154,7 @@ def fetch_newest(
             if error.code is not Code.UNAVAILABLE or time.monotonic() > until:
                 raise
             if not warned:
-                notice = f"waiting until its holder is back, or known to be down: {plain(error.message)}"
-                print(f"spore: {notice}", file=sys.stderr)
+                print_note(f"waiting until its holder is back, or known to be down: {error.message}")
         else:
             return _save(incoming, output, save_snapshot)
         warned = True
@@ -181,7 +180,7 @@ def _save(incoming: _Incoming, output: str | None, save_snapshot: SaveSnapshot |
     header, files = incoming.header, None
     target = Path(output or header["name"].rpartition("/")[2])
     if "warning" in header:
-        print(f"spore: warning: {plain(header['warning'])}", file=sys.stderr)
+        print_warning(header["warning"])
     if save_snapshot is not None and "snapshot" in header:
         return _save_parts(incoming, target, save_snapshot)
     with closing(incoming), _as_command_error(target, is_file=not header.get("folder")):
