@@ -13,7 +13,6 @@ from typing import Any
 import click
 
 from node.base.ipc.address import FOLDER_VARIABLE, default_folder
-from node.base.ipc.client import Client
 from node.base.ipc.errors import require_linux
 from node.base.render import WIDE
 
@@ -135,9 +134,3 @@ def command(*examples: str, wide: bool = False) -> Callable[[Callable[..., Any]]
         return made
 
     return define
-
-
-def ask(directory: Path, request: str, /, **arguments: Any) -> Any:
-    """Send one request to the agent, on a new connection, and return its response."""
-    with Client(directory) as client:
-        return client.ask(request, **arguments)

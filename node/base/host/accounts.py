@@ -3,6 +3,7 @@
 import os
 import pwd
 from functools import cache
+from pathlib import Path
 
 from protocol.errors import Code, Reason
 
@@ -19,3 +20,8 @@ def permission_denied() -> Reason:
         f"cannot be read by the agent's user {account}; run the agent as the owner of the files "
         "(with Ansible, set spore_agent_user), or make them readable",
     )
+
+
+def xdg_folder(variable: str, default: str) -> Path:
+    """Return one of the user's base directories (XDG Base Directory Specification)."""
+    return Path(os.path.expanduser(os.environ.get(variable) or default))

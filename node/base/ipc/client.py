@@ -8,7 +8,8 @@ from __future__ import annotations
 import io
 import socket
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -51,11 +52,8 @@ class Client(FramedConnection):
 
     def watches(self, only: str) -> Any:
         """List at least the watches that `only` selects. An older agent lists all."""
-        try:
+        with suppress_unsupported():
             return self.ask("watches", only=only)
-        except AgentResponseError as error:
-            if error.code is not Code.UNSUPPORTED_REQUEST:
-                raise
         return self.ask("watches")
 
     def request(self, command: str, arguments: dict[str, Any]) -> None:
@@ -85,6 +83,22 @@ def response_error(line: dict[str, Any]) -> AgentResponseError:
     """Return the exception for an error response. A code that only a newer agent knows becomes `UNSPECIFIED`."""
     code = Code.__members__.get(error_code(line).upper(), Code.UNSPECIFIED)
     return AgentResponseError(line["error"], line.get("exit", EXIT_NOT_ACHIEVED), code=code)
+
+
+def ask(directory: Path, request: str, /, **arguments: Any) -> Any:
+    """Send one request to the agent, on a new connection, and return its response."""
+    with Client(directory) as client:
+        return client.ask(request, **arguments)
+
+
+@contextmanager
+def suppress_unsupported() -> Iterator[None]:
+    """Leave the block if the agent is too old for a request or for one of its arguments."""
+    try:
+        yield
+    except AgentResponseError as error:
+        if error.code is not Code.UNSUPPORTED_REQUEST:
+            raise
 
 
 def patient(directory: Path, seconds: float) -> Client:

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import in_time, print_json_rows, print_table
-from node.cli.options import UserPath, ask, command
+from node.cli.options import UserPath, command
 from node.cli.views import write_plot
 from protocol.clock import DATED_MS_MIN
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.host.accounts import xdg_folder
 from node.base.ipc.address import default_folder
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
@@ -83,7 +84,7 @@ def _script(ctx: click.Context, shell: str) -> str:
 
 def _script_path(shell: str) -> Path:
     """Return where the completion script is saved, so that new shells need not start Python. fish autoloads it."""
-    config = Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
+    config = xdg_folder("XDG_CONFIG_HOME", "~/.config")
     return config / ("fish/completions/spore.fish" if shell == "fish" else f"spore/completion.{shell}")
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.base.render.text import (
     counted,
@@ -17,7 +18,7 @@ from node.base.render.text import (
     print_table,
     print_to_stderr,
 )
-from node.cli.options import SECONDS, ask, command, is_confirmed, may_prompt
+from node.cli.options import SECONDS, command, is_confirmed, may_prompt
 from protocol import shell
 from protocol.errors import Code
 

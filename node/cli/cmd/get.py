@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from node.base.ipc.client import Client
+from node.base.ipc.client import Client, ask
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.base.render.text import (
     counted,
@@ -17,7 +17,7 @@ from node.base.render.text import (
     print_warning,
 )
 from node.cli.cmd.restore import parse_moment
-from node.cli.options import ask, command
+from node.cli.options import command
 from node.commands.workflows.resolution import resolve, takes_short_names
 from protocol import shell
 from protocol.errors import Code

@@ -7,9 +7,10 @@ from pathlib import Path
 import click
 
 from node.base.ipc.address import default_folder
+from node.base.ipc.client import ask
 from node.cli.cmd.completion import offer
 from node.cli.cmd.token import TOKEN_SECONDS
-from node.cli.options import ask, command, folder_argument
+from node.cli.options import command, folder_argument
 from node.commands.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
 from protocol import shell
 

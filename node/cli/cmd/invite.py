@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from node.base.ipc.client import ask
 from node.base.render.text import (
     counted,
     in_time,
@@ -15,7 +16,7 @@ from node.base.render.text import (
 )
 from node.cli.cmd.init import dir_option
 from node.cli.cmd.token import new_token, terms_options
-from node.cli.options import ask, command
+from node.cli.options import command
 from protocol import shell
 
 if TYPE_CHECKING:

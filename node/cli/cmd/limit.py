@@ -5,11 +5,12 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import (
     print_json_rows,
     print_table,
 )
-from node.cli.options import ask, command
+from node.cli.options import command
 
 
 # JSON: list[LimitRow]

@@ -3,8 +3,9 @@
 from pathlib import Path
 from typing import Any
 
+from node.base.ipc.client import ask
 from node.base.render.text import in_bytes, plain, print_json_rows, print_table, yes
-from node.cli.options import ask, command
+from node.cli.options import command
 
 
 # JSON: list[Peer]

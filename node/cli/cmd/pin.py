@@ -4,8 +4,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import print_result
-from node.cli.options import ask, command
+from node.cli.options import command
 from node.commands.workflows.resolution import takes_short_names
 
 

@@ -5,9 +5,10 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import counted, plain, print_json, print_table, yes
-from node.cli.options import UserPath, ask, command
+from node.cli.options import UserPath, command
 from node.commands.workflows.resolution import takes_short_names
 
 

@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
+from node.base.ipc.client import ask
 from node.base.render.text import print_json_rows, print_table, yes
-from node.cli.options import ask, command
+from node.cli.options import command
 
 
 # JSON: list[RecommendationRow]

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import print_result
 from node.cli.cmd.revoke import ended_tokens
-from node.cli.options import ask, command
+from node.cli.options import command
 from protocol import shell
 
 

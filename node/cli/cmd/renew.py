@@ -3,9 +3,10 @@
 import time
 from pathlib import Path
 
+from node.base.ipc.client import ask
 from node.base.ipc.errors import NoAgentError
 from node.base.render.text import print_result
-from node.cli.options import ask, command
+from node.cli.options import command
 
 
 # JSON: Renewal

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from node.base.ipc.address import default_folder
-from node.base.ipc.client import Client
+from node.base.ipc.client import Client, ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.ipc.runs import DIRECTORY
 from node.base.render.text import (
@@ -26,7 +26,7 @@ from node.base.render.text import (
     print_table,
     print_warning,
 )
-from node.cli.options import SECONDS, UserPath, ask, command
+from node.cli.options import SECONDS, UserPath, command
 from node.cli.stores import locations, opened, store_option
 from protocol import shell
 from protocol.errors import Code

@@ -5,8 +5,9 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import print_result
-from node.cli.options import ask, command
+from node.cli.options import command
 from protocol.errors import SAME_TOKEN
 
 

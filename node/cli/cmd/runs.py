@@ -6,9 +6,10 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.ipc.runs import resumed_after_edits
 from node.base.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
-from node.cli.options import ask, command
+from node.cli.options import command
 from node.cli.stores import locations, opened, store_option
 from protocol import shell
 

@@ -6,10 +6,11 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.problems import problem_lines, problems_in
 from node.base.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 from node.cli.cmd.peers import print_peers
-from node.cli.options import ask, command
+from node.cli.options import command
 from node.cli.views.artifacts import loss, undurable_changes
 from protocol import shell
 

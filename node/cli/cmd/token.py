@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.ipc.errors import NoAgentError
 from node.base.render.text import (
     in_time,
@@ -16,7 +17,7 @@ from node.base.render.text import (
     print_table,
     print_to_stderr,
 )
-from node.cli.options import SECONDS, ask, command
+from node.cli.options import SECONDS, command
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
 F = TypeVar("F", bound=Callable[..., Any])

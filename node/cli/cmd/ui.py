@@ -10,8 +10,9 @@ from pathlib import Path
 import click
 
 from node.base.ipc.address import user_name
+from node.base.ipc.client import ask
 from node.base.render.text import print_json
-from node.cli.options import ask, command
+from node.cli.options import command
 from protocol import shell
 
 BROWSER_SECONDS = 10.0  # how long the redirect file is kept for a browser that is starting

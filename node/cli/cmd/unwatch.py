@@ -5,8 +5,9 @@ from pathlib import Path
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import plain, print_result
-from node.cli.options import ask, command
+from node.cli.options import command
 from protocol import shell
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import (
     ago,
@@ -18,7 +19,7 @@ from node.base.render.text import (
     print_to_stderr,
     print_warning,
 )
-from node.cli.options import SECONDS, UserPath, ask, command
+from node.cli.options import SECONDS, UserPath, command
 from protocol.errors import Code
 
 FIRST_LOOK_SECONDS = 1.0  # most first scans end by then, so that the command can name what it excludes

@@ -5,8 +5,9 @@ from typing import Any
 
 import click
 
+from node.base.ipc.client import ask
 from node.base.render.text import ago, counted, in_bytes, plain, print_json, print_table, short
-from node.cli.options import ask, command
+from node.cli.options import command
 from node.cli.views.artifacts import print_conflict_copies
 from node.commands.workflows.resolution import takes_short_names
 

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 
+from node.base.host.accounts import xdg_folder
 from node.commands.workflows.mirror_output import note
 from node.commands.workflows.task_settings import TaskSettings
 from node.external.bucket_jobs.local import download
@@ -71,7 +72,7 @@ def task_pairs(
 
 
 def cache_folder() -> Path:
-    folder = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache")) / "spore/buckets"
+    folder = xdg_folder("XDG_CACHE_HOME", "~/.cache") / "spore/buckets"
     folder.mkdir(parents=True, exist_ok=True)
     return folder
 

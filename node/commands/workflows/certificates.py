@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.agent.enrollment.invitations import Terms, create_token, token_row, token_rows, with_quota
-from node.base.ipc.client import Client
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
 from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
@@ -139,7 +139,8 @@ def other_issuers(directory: Path, node: str) -> list[str]:
 
 def nodes_behind(directory: Path) -> list[str]:
     """Return the nodes that have not renewed since the last rotation step, if the local agent can be asked."""
-    with suppress(CommandError, IdentityError, OSError), Client(directory) as client:
-        seen = {row["node"]: row.get("authorities", "") for row in client.ask("peers") if row["state"] != "removed"}
+    with suppress(CommandError, IdentityError, OSError):
+        peers = ask(directory, "peers")
+        seen = {row["node"]: row.get("authorities", "") for row in peers if row["state"] != "removed"}
         return behind(Identity.load(directory, now=time.time()), seen)
     return []

@@ -12,8 +12,8 @@ from typing import Any
 import click
 
 from node.base.ipc.address import LINE_BYTES_MAX
-from node.base.ipc.client import Client
-from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.ipc.client import ask, suppress_unsupported
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
 from node.config import FILE_BYTES_MAX, HOSTS_FILE_NAME, ConfigError, inspect_fleet, parse_fleet
 from node.config.editing import EditError, keys_of, value_at, with_value, without_value
@@ -46,8 +46,7 @@ class ConfigCommands:
         self._note = note
 
     def read(self, version: str = "") -> Facts:
-        with Client(self._directory) as client:
-            facts: Facts = client.ask("config", version=version)
+        facts: Facts = ask(self._directory, "config", version=version)
         return facts
 
     def get(self, key: str) -> str:
@@ -84,8 +83,7 @@ class ConfigCommands:
         text, number = (
             (wanted["text"], wanted["version"]) if version else (wanted["parent_text"], wanted["version"] - 1)
         )
-        with Client(self._directory) as client:
-            states = {peer["node"]: peer["state"] for peer in client.ask("peers")}
+        states = {peer["node"]: peer["state"] for peer in ask(self._directory, "peers")}
         return self.change(lambda now: _with_members(text, now, states), f"rollback to {number}")
 
     def edit(self) -> Facts | None:
@@ -128,21 +126,16 @@ class ConfigCommands:
         if effects:
             self._confirm(effects)
         said = (self._note or note).encode(errors="replace").decode()[:NOTE_CHARACTERS_MAX]
-        with Client(self._directory) as client:
-            facts: Facts = client.ask(
-                "config_apply", packed=packed, base=base, note=said, timeout_seconds=self._wait_seconds
-            )
+        facts: Facts = ask(
+            self._directory, "config_apply", packed=packed, base=base, note=said, timeout_seconds=self._wait_seconds
+        )
         return facts | {"effects": effects}
 
     def _effects(self, packed: str) -> list[Facts]:
         """Return the existing files that a hosts file would delete or strand. An older agent cannot count them."""
-        try:
-            with Client(self._directory) as client:
-                effects: list[Facts] = client.ask("config_effects", packed=packed)
-        except AgentResponseError as error:
-            if error.code is not Code.UNSUPPORTED_REQUEST:
-                raise
-            return []
+        effects: list[Facts] = []
+        with suppress_unsupported():
+            effects = ask(self._directory, "config_effects", packed=packed)
         return effects
 
     def diff(self, other: str | None) -> tuple[list[str], list[Facts]]:

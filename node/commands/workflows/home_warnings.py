@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from node.base.ipc.client import Client
+from node.base.ipc.client import ask
 from node.base.ipc.errors import NoAgentError
 from node.base.render.text import in_bytes
 from node.capture.watch.registry import FILE_NAME, read_registrations
@@ -36,8 +36,7 @@ def disk_warnings(directory: Path, node: str, dir_option: list[str]) -> Iterator
         if fleet.host(node).excluded:
             return
         try:
-            with Client(directory) as client:
-                disk = client.ask("status")["disk"]
+            disk = ask(directory, "status")["disk"]
             action = "run"
         except NoAgentError:
             disk = _measure(directory, fleet, node)
@@ -83,8 +82,7 @@ def read_warnings(directory: Path, patterns: Sequence[str]) -> Iterator[str]:
             warning = f"warning: --read {pattern.removeprefix('*/')} matches"
             superset = pattern.removesuffix("/*").replace("/", "/*", 1) + "*"
             try:
-                with Client(directory) as client:
-                    rows = client.ask("browse", glob=superset, limit=CANDIDATES_MAX)
+                rows = ask(directory, "browse", glob=superset, limit=CANDIDATES_MAX)
             except NoAgentError:
                 yield f"{warning} nothing that is watched here; the agent is stopped, so no other name was checked"
                 continue

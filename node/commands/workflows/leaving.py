@@ -15,7 +15,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from node.base.ipc.address import SECOND_NODES, SOCKET_NAME, SUCCESSOR
-from node.base.ipc.client import Client
+from node.base.ipc.client import Client, ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows import shutdown_delay, systemctl, systemd
 from node.commands.workflows.background import PEERS_SECONDS, ensure_agent
@@ -106,9 +106,8 @@ def _removable_unit(directory: Path) -> Unit | None:
 
 def _require_issuer(directory: Path, identity: Identity, issuers: dict[str, str]) -> None:
     """Refuse to leave unless another issuer is up. It removes this node, and the cluster needs its CA key."""
-    with Client(directory) as client:
-        if any(peer["node"] in issuers and peer["state"] == "alive" for peer in client.ask("peers")):
-            return
+    if any(peer["node"] in issuers and peer["state"] == "alive" for peer in ask(directory, "peers")):
+        return
     if issuers:
         message = f"leaving needs a running issuer; start {' or '.join(issuers)}"
     else:
@@ -138,8 +137,8 @@ def _hand_over(
             message = f"this node has not left: {count} artifacts would remain on ephemeral nodes only; add a node"
             raise CommandError(message, code=Code.EPHEMERAL_ONLY)
     except BaseException:
-        with suppress(CommandError), Client(directory) as client:
-            client.ask("drain", undo=True)
+        with suppress(CommandError):
+            ask(directory, "drain", undo=True)
         raise
 
 

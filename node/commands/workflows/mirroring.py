@@ -15,7 +15,7 @@ from operator import methodcaller
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from node.base.ipc.client import Client
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import Fields, plain
 from node.commands.workflows.background import agent_at, is_laptop
@@ -190,8 +190,8 @@ def run_mirrors(action: str | None, names: Sequence[str], directory: Path) -> tu
         else:
             _pause(mirror, action == "pause")
     targets = []
-    with suppress(CommandError), Client(directory) as client:
-        targets = client.ask("targets")
+    with suppress(CommandError):
+        targets = ask(directory, "targets")
     return [_status(mirror) for mirror in registered(*folders_of(directory))], targets
 
 

@@ -10,7 +10,7 @@ from glob import escape
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from node.base.ipc.client import Client
+from node.base.ipc.client import ask
 from node.base.ipc.errors import AgentResponseError, CommandError
 from node.base.render.text import plain, print_note
 from protocol.errors import Code
@@ -31,11 +31,10 @@ def resolve(directory: Path, text: str) -> Resolved:
     """Ask the agent for the full name of a text. An older agent knows only exact names."""
     path = os.path.abspath(text)
     path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
-    with Client(directory) as client:
-        try:
-            answer = client.ask("resolve", text=text, path=path, exists=os.path.lexists(path))
-        except AgentResponseError:
-            return Resolved(text)
+    try:
+        answer = ask(directory, "resolve", text=text, path=path, exists=os.path.lexists(path))
+    except AgentResponseError:
+        return Resolved(text)
     return Resolved(answer["name"], answer["match"], answer["stream"], answer["message"])
 
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from node.base.ipc.client import Client
-from node.base.ipc.errors import AgentResponseError, CommandError
+from node.base.ipc.client import Client, suppress_unsupported
+from node.base.ipc.errors import CommandError
 from protocol.errors import NO_REASON, Code
 
 
@@ -16,11 +16,8 @@ def request_verdict(client: Client, arguments: dict[str, Any], scope: dict[str, 
     scope = scope or {"elsewhere": []}
     released = {name: value for name, value in scope.items() if name not in ("near", "beside")}
     for newer in (scope, released, {}):
-        try:
+        with suppress_unsupported():
             return dict(client.ask("safe", **arguments, **newer))
-        except AgentResponseError as refusal:
-            if refusal.code is not Code.UNSUPPORTED_REQUEST:
-                raise
     if "ending" in arguments or "local" in arguments:
         message = "the running agent is too old for --with; restart it to upgrade it"
         raise CommandError(message, code=Code.UNSUPPORTED_REQUEST)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from node.base.host.accounts import xdg_folder
 from node.base.ipc.address import user_name
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
@@ -153,7 +154,7 @@ def _unit_of_mount(point: str) -> str:
 
 
 def _config() -> Path:
-    return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
+    return xdg_folder("XDG_CONFIG_HOME", "~/.config")
 
 
 def _word(text: str) -> str:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from node.base.ipc.client import Client
+from node.base.ipc.client import Client, ask, suppress_unsupported
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.adopt.submit import Delivery
 
@@ -30,5 +30,4 @@ def adopt_stream(directory: Path, name: str) -> bool:
 
     Returns False if the buckets were listed and have no such stream. Raises CommandError in any other case.
     """
-    with Client(directory) as client:
-        return bool(client.ask("adopt_stream", name=name)["found"])
+    return bool(ask(directory, "adopt_stream", name=name)["found"])

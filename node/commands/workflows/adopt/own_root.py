@@ -4,23 +4,21 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.base.ipc.errors import AgentResponseError, CommandError
+from node.base.ipc.client import suppress_unsupported
+from node.base.ipc.errors import CommandError
 from node.commands.workflows.adopt.submit import Delivery
 from node.commands.workflows.put.pipeline import Pipeline, Terms
 from node.commands.workflows.put.sources import Source
-from protocol.errors import NO_REASON, Code, reason_of
+from protocol.errors import NO_REASON, reason_of
 
 
 def adopt_unknown_content(delivery: Delivery, source: Path) -> None:
     """Put what `spore safe` reports as unknown, if `source` is the agent's root. Raises CommandError."""
     client = delivery.client
     unknown = []
-    try:
+    with suppress_unsupported():
         unknown = client.ask("unknown_content", root=str(source.resolve()))
         delivery.rows += client.ask("adopt_survivors", root=str(source.resolve()))
-    except AgentResponseError as error:
-        if error.code is not Code.UNSUPPORTED_REQUEST:
-            raise
     sources = [Source(source / row["path"], *row["name"].split("/", 1)) for row in unknown]
     pipeline = Pipeline(client.directory, Terms(), sources, lambda tally: None)
     pipeline.run()

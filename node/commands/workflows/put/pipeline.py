@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from node.base.ipc.address import attached, widen
-from node.base.ipc.client import Client, response_error
+from node.base.ipc.client import Client, ask, response_error
 from node.base.ipc.errors import CommandError
 from node.commands.workflows.put.sources import Opened, Source, SourceError, opened
 from storage.portable.framing import request_line
@@ -70,8 +70,8 @@ class Pipeline:
     @cached_property
     def passes_descriptors(self) -> bool:
         """Whether the agent reads large files from their descriptors. Released agents refuse the question."""
-        with suppress(CommandError, OSError), Client(self._directory) as client:
-            return bool(client.ask("descriptors")["usable"])
+        with suppress(CommandError, OSError):
+            return bool(ask(self._directory, "descriptors")["usable"])
         return False
 
 
