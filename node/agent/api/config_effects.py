@@ -11,12 +11,16 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from node.agent.api.snapshots import described, is_folder_snapshot, visible_artifacts
+from node.agent.api.snapshots import (
+    described,
+    reads_as_directory,
+    visible_artifacts,
+)
 from node.base.render.text import counted, in_bytes
 from node.capture.root.checkpoints.matcher import ANY_FILE
 from node.capture.root.patterns import KindPatterns
 from protocol.fleet import BUILT_IN_KINDS, Fleet, Kind
-from protocol.names import called, is_folder
+from protocol.names import called
 from protocol.retention.expiry_preview import ExpiryPreview, may_expire_more
 from protocol.values import Record
 
@@ -64,7 +68,7 @@ class _Stranding:
         if successor is None or successor.namespace != kind.namespace:
             return True
         path = called(record.name).split("/", 2 if kind.namespace == "node" else 1)[-1]
-        is_directory = is_folder(record.name) or is_folder_snapshot(record)
+        is_directory = reads_as_directory(record)
         was_matched = self._paths_before.kind_of(path, is_directory) == kind.name
         return was_matched and self._paths_after.kind_of(path, is_directory) != kind.name
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import closing, suppress
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -12,6 +11,7 @@ from node.agent.agent import Agent
 from node.agent.api.lookup import kept_versions, require_plain
 from node.agent.api.reader import open_blob, release_blob
 from node.base.ipc.errors import ApiError
+from node.base.render.text import moment
 from node.capture.directories.marks import is_directory
 from node.capture.live import marks
 from protocol.clock import modified_ns, stamp_ms
@@ -83,7 +83,7 @@ def _seconds(record: Record) -> float:
 
 
 def _moment(record: Record) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(_seconds(record)))
+    return moment(_seconds(record))
 
 
 class Segments:

@@ -17,6 +17,7 @@ from node.agent.api.snapshots import (
     in_one_piece,
     is_folder_snapshot,
     newest_record,
+    reads_as_directory,
     stream_names,
     visible_artifacts,
 )
@@ -221,7 +222,7 @@ async def _candidates(agent: Agent, glob: str, step_of: Callable[[Record], str])
     async for page in visible_artifacts(agent, pattern):
         records = [listed.record for listed in page]
         if glob.endswith("/"):
-            records = [each for each in records if is_folder(each.name) or is_folder_snapshot(each) or step_of(each)]
+            records = [each for each in records if reads_as_directory(each) or step_of(each)]
         yield records
     if not pattern.endswith("*"):  # a final star has matched the shards too
         async for page in visible_artifacts(agent, f"{pattern}/*"):

@@ -32,10 +32,15 @@ DIGEST_DIGITS = 12  # as the command line's tables show a digest
 Meta = tuple[tuple[str, str | int], ...]
 
 
+def sent_meta(request: PutRequest) -> Meta:
+    """Parse all meta fields of a put. Raises ValueError and RecursionError."""
+    return as_meta(json.loads(request.meta or "[]"))
+
+
 def stated_meta(request: PutRequest) -> Meta:
     """Return the metadata for the mtime and checkpoint rotation that the client sent with a put. Raises ApiError."""
     try:
-        stated = as_meta(json.loads(request.meta or "[]"))
+        stated = sent_meta(request)
     except (ValueError, RecursionError) as error:
         raise ApiError(f"put: 'meta' is not a list of fields: {error}", EXIT_USAGE) from error
     modified = number_in(stated, MODIFIED)
@@ -64,7 +69,7 @@ def put_meta(root: Path, source: Path, name: str, per_node: bool) -> Meta:
 
 def stated_source(request: PutRequest) -> Path | None:
     """Return the source path that the client sent with a put. A very long path arrives truncated and not absolute."""
-    stated = unquote_to_bytes(text_in(as_meta(json.loads(request.meta or "[]")), SOURCE_FIELD))
+    stated = unquote_to_bytes(text_in(sent_meta(request), SOURCE_FIELD))
     return Path(os.fsdecode(stated)) if stated and b"\0" not in stated else None
 
 

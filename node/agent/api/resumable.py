@@ -8,10 +8,10 @@ from __future__ import annotations
 import re
 from fnmatch import fnmatchcase
 
-from node.agent.api.snapshots import is_folder_snapshot
+from node.agent.api.snapshots import reads_as_directory
 from node.capture.root.checkpoints.matcher import ANY_FILE, is_named_like_a_save
 from protocol.fleet import Fleet
-from protocol.names import called, is_composite, is_folder
+from protocol.names import called, is_composite
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import SNAPSHOT_MARK, Record
 
@@ -39,7 +39,7 @@ def suitability(record: Record, glob: str, holds_checkpoints: bool) -> int:
     is_asked = not asked.endswith("*") or bool(_LOG.fullmatch(asked.strip("*")))
     if _LOG.fullmatch(last):
         return SIDE_FILE if is_asked else NEVER
-    if is_folder(record.name) or is_folder_snapshot(record):
+    if reads_as_directory(record):
         return DIRECTORY
     if _SIDE_FILE.fullmatch(last):
         return SIDE_FILE if is_asked or not (holds_checkpoints or "checkpoint" in glob) else NEVER

@@ -12,7 +12,7 @@ from node.base.ipc.folder_names import record_name
 from node.capture.directories.marks import is_directory
 from node.capture.live.marks import LARGE_MARK
 from protocol.clock import stamp_ms
-from protocol.composites import artifact_name, is_index
+from protocol.composites import Position, artifact_name, is_index
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import INDEX_KIND, called, folder_name, is_composite, is_folder
 from protocol.placement.lanes import in_filter
@@ -60,6 +60,22 @@ def newest_record(agent: Agent, name: str) -> Record | None:
 def is_folder_snapshot(record: Record) -> bool:
     """Whether a record is a snapshot that takes the place of a directory's archive."""
     return is_shared(record) or is_directory(record)
+
+
+def is_directory_artifact(record: Record) -> bool:
+    """Whether a version is one host's directory, stored as an archive or as a snapshot."""
+    return is_folder(record.name) or is_directory(record)
+
+
+def reads_as_directory(record: Record) -> bool:
+    """Whether a version is a directory artifact, or a checkpoint of several hosts."""
+    return is_directory_artifact(record) or is_shared(record)
+
+
+def record_at(agent: Agent, stream: str, snapshot: str) -> Record | None:
+    """Return the record that a snapshot's id names, or None if the id is malformed or unknown."""
+    position = Position.parse(snapshot)
+    return agent.core.streams.at(stream, position) if position else None
 
 
 def _outranks(agent: Agent, share: Record, version: Record) -> bool:

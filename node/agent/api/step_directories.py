@@ -20,7 +20,11 @@ from node.agent.api.lookup import best_matches, is_whole, is_within_reach
 from node.agent.api.permissions import require_readable
 from node.agent.api.resumable import may_be_shard, step_directory_of
 from node.agent.api.saves import ReadExtents, SharedFile, directory_of
-from node.agent.api.snapshots import is_folder_snapshot, newest_record, visible_artifacts
+from node.agent.api.snapshots import (
+    newest_record,
+    reads_as_directory,
+    visible_artifacts,
+)
 from node.base.ipc.errors import ApiError
 from node.base.ipc.folder_names import record_name
 from node.capture.root.checkpoints.matcher import is_named_like_a_save
@@ -80,7 +84,7 @@ async def newest_artifact_or_step(agent: Agent, glob: str) -> str:
     """Like `newest_matching`, but return a step directory in place of one of its shards."""
     matches = await best_matches(agent, glob, with_steps=True)
     steps = [step_directory_of(agent.fleet, record, glob) for record in matches]
-    folders = [record for record in matches if is_folder(record.name) or is_folder_snapshot(record)]
+    folders = [record for record in matches if reads_as_directory(record)]
     saves_folders = {dirname(called(record.name)) for record in folders}
     unreachable = []
     for at, (record, step) in enumerate(zip(matches, steps, strict=True)):

@@ -23,7 +23,7 @@ from node.agent.api.lookup import newest_of, newest_version, require_plain, vers
 from node.agent.api.permissions import require_readable
 from node.agent.api.reader import open_copy, other_holders
 from node.agent.api.saves import meant_save, members_of, read_shared
-from node.agent.api.snapshots import newest_record
+from node.agent.api.snapshots import is_directory_artifact, newest_record
 from node.agent.api.step_directories import digest_of, files_of_step, newest_artifact_or_step, read_step
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.directories.marks import is_directory
@@ -268,7 +268,7 @@ class GetHandler:
             return await members_of(self.agent, save)
         record = newest_of(self.agent, name)
         record = record if is_directory(record) else newest_version(self.agent, name)
-        if not (is_folder(record.name) or is_directory(record)):
+        if not is_directory_artifact(record):
             raise ApiError(f"{name} is a file, not a directory; see `spore where`", code=Code.INVALID_REQUEST)
         if (away := await self._remote_listing(record)) is not None:
             layout, _ = away
@@ -282,7 +282,7 @@ class GetHandler:
         parts = name.split("/")
         for count in range(len(parts) - 1, 1, -1):
             known = newest_record(self.agent, folder_name("/".join(parts[:count])))
-            if known is not None and (is_folder(known.name) or is_directory(known)):
+            if known is not None and is_directory_artifact(known):
                 return known, "/".join(parts[count:])
         return None
 

@@ -10,10 +10,11 @@ from node.agent.agent import Agent
 from node.agent.api.handlers.retired import RetiredHandler
 from node.agent.api.run_history import id_of
 from node.agent.api.run_saves import meant_saves
+from node.agent.api.snapshots import record_at
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.capture.context import procedures
 from protocol import shell
-from protocol.composites import Position, is_index
+from protocol.composites import is_index
 from protocol.errors import Code
 from protocol.holds import INPUT_LABEL, LABEL, Cause, Hold
 from protocol.retention import confirmation, save_rollback
@@ -135,8 +136,7 @@ class HistoryHandler:
             message = f"there is no snapshot of {short_name(name)}; `spore watch` lists the watched directories"
             raise ApiError(message, code=Code.NOT_FOUND)
         if snapshot:
-            position = Position.parse(snapshot)
-            index = view.at(stream_of(name), position) if position else None
+            index = record_at(self.agent, stream_of(name), snapshot)
         else:
             index = next(filter(view.is_available, known), None)
         if index is None or not is_index(index.name) or view.whole(index) is None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, TypedDict
 
 from node.agent.agent import Agent
-from node.agent.api.snapshots import as_file, newest_record
+from node.agent.api.snapshots import as_file, is_directory_artifact, newest_record
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.folder_names import record_name
 from node.base.ipc.runs import require_run_name
@@ -15,11 +15,10 @@ from protocol.clock import version_ms
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
 from protocol.leases.procedures import catch_up_with_listings
-from protocol.names import NAME_BYTES_MAX, is_folder
+from protocol.names import NAME_BYTES_MAX
 from protocol.runs import inputs
 from protocol.runs.inputs import Input
 from protocol.shares.records import is_shared
-from protocol.streams import marks
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, stream_of
 from protocol.values import Record, State, text_in
@@ -121,7 +120,7 @@ class InputsHandler:
         if record.kind == WATCH_KIND:
             kind, newest = "watch", next(iter(snapshots_of(self.agent.core.streams, used.name)), None)
         else:
-            kind = "directory" if is_folder(record.name) or marks.is_directory(record) else "file"
+            kind = "directory" if is_directory_artifact(record) else "file"
             newest = self._newest_artifact(used.name)
         return {
             "name": used.name,

@@ -17,10 +17,10 @@ from node.agent.api.snapshots import (
     copies_of,
     described,
     holdings_of,
-    is_folder_snapshot,
     is_replaced,
     listed_streams,
     newest_record,
+    reads_as_directory,
     save_facts,
     split_holders,
     stream_names,
@@ -31,7 +31,7 @@ from node.capture.directories.marks import original_of, written_on
 from protocol.clock import modified_ns
 from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
-from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite, is_folder
+from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite
 from protocol.replication.links import links_to
 from protocol.retention.shrinking import protection_ends
 from protocol.streams.durability import is_durable
@@ -158,7 +158,7 @@ class ListingHandler:
             "kind": record.kind,
             "state": "incomplete" if save.get("incomplete") else record.state.name.lower(),
             "set_apart_from": original_of(record),
-            "folder": is_folder(record.name) or is_folder_snapshot(record) or (is_stream and record.kind == WATCH_KIND),
+            "folder": reads_as_directory(record) or (is_stream and record.kind == WATCH_KIND),
         }
         return {**row, "stream": True, **save} if is_stream else row
 

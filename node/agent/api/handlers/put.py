@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import sqlite3
 import sys
@@ -26,6 +25,7 @@ from node.agent.api.put_source import (
     notice,
     put_meta,
     replaces_other_source,
+    sent_meta,
     source_meta,
     stated_meta,
     stated_source,
@@ -58,7 +58,6 @@ if TYPE_CHECKING:
 
 LARGE_PUTS = 4  # streams ingested concurrently; each uses up to three threads with a chunk each
 REPEATS_MAX = 16  # repeated puts that ask their holders at a time; more could fill a session's queue
-WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
 PRESSURE_SECONDS_MAX = 60.0  # the longest that back-pressure delays a put that waits for copies
 PRESSURE_POLL_SECONDS = 0.05
 META_SPARE_BYTES = 256  # for the fields that the core adds
@@ -91,8 +90,7 @@ class PutHandler:
             digest, plain = digest_of(content)
             small = Accepted(digest, plain, len(content), request.mode & 0o777, f.Inline(content), None, ())
             await self._look_up_together(name, digest)  # before the space check: other puts run meanwhile
-        while not self.agent.committer.space():  # noqa: ASYNC110 - no event signals free space
-            await asyncio.sleep(WAL_WAIT_SECONDS)  # wait first, so that stored bytes never wait for the WAL
+        await wal_space(self.agent)  # wait first, so that stored bytes never wait for the WAL
         accepted = small or await self._ingest(request, name, content)
         if request.origin:
             return await self._adopt(request, accepted)
@@ -320,7 +318,7 @@ def _adopted(request: PutRequest, accepted: Accepted) -> Record:
     if accepted.digest.hex() != request.digest:
         raise ValueError(f"the bytes of {request.name} are damaged, or changed since {request.origin} accepted them")
     name, origin = as_name(request.name), as_node(request.origin)
-    meta = as_meta(json.loads(request.meta or "[]"))
+    meta = sent_meta(request)
     mode = request.mode & 0o777
     return Record(name, request.hlc, origin, accepted.digest, accepted.blake3, accepted.size, mode, meta=meta)
 

@@ -15,7 +15,15 @@ from node.agent.api.cleanup_rows import describe, unreadable
 from node.agent.api.downloads import Downloads
 from node.agent.api.handlers.erasure import ErasureHandler, confirm
 from node.agent.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
-from node.agent.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
+from node.agent.api.snapshots import (
+    described,
+    is_directory_artifact,
+    is_plain,
+    is_save,
+    newest_record,
+    newest_snapshot,
+    visible_artifacts,
+)
 from node.agent.maintenance.trash import ask_each, glob_matches, is_glob
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.folder_names import record_names
@@ -31,7 +39,7 @@ from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.holds import INPUT_LABEL
 from protocol.leases.procedures import catch_up
-from protocol.names import called, folder_name, is_composite, is_folder, kind_in
+from protocol.names import called, folder_name, is_composite, kind_in
 from protocol.replication.links import links_to, newest_with
 from protocol.retention import cleanup, deleting
 from protocol.retention.save_retention import outlives_expiry
@@ -207,7 +215,7 @@ class RemovalHandler:
         async for record in self._listed(plain if is_glob(plain) else f"{escape(plain)}/*"):
             if not is_glob(plain):
                 yield self._row(record, "prefix")
-            elif plain == pattern or is_folder(record.name) or is_directory(record):
+            elif plain == pattern or is_directory_artifact(record):
                 yield self._row(record, "glob")
 
     def _outlives_expiry(self, record: Record) -> bool:
@@ -220,7 +228,7 @@ class RemovalHandler:
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
         facts = described(self.agent, record)
-        folder = is_folder(record.name) or is_directory(record)
+        folder = is_directory_artifact(record)
         row = r.MatchRow(name=facts["name"], digest=facts["digest"], size=facts["size"], folder=folder, match=match)
         return {**row, "stream": True} if is_composite(record.name) else row
 

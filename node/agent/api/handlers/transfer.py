@@ -18,10 +18,14 @@ from node.agent.agent import Agent
 from node.agent.api.artifacts import ArtifactReader, open_artifact, read_span
 from node.agent.api.lookup import require_plain
 from node.agent.api.permissions import require_readable
-from node.agent.api.snapshots import as_file, described, visible_artifacts
+from node.agent.api.snapshots import (
+    as_file,
+    described,
+    is_directory_artifact,
+    visible_artifacts,
+)
 from node.base.ipc.address import peer_user, user_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
-from node.capture.directories.marks import is_directory
 from node.external.bucket_jobs import job_records
 from node.external.bucket_jobs.job_status import ANSWER_SECONDS, JobStatus
 from node.external.bucket_jobs.jobs import State, TransferError, TransferJob
@@ -31,7 +35,7 @@ from node.external.objectstore.configured import site_of_bucket, with_settings
 from node.external.objectstore.locations import read_location
 from protocol.errors import Code, code_of
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
-from protocol.names import called, is_folder
+from protocol.names import called
 from protocol.placement.prices import price, price_from, site_of
 from protocol.shares.records import is_shared
 from storage.manifest.queries import InvalidQueryError, Listed
@@ -155,7 +159,7 @@ class RpcConnection:
         while not rows and (page := await anext(self._pages, None)) is not None:
             for record in (as_file(self._context, listed.record) for listed in page):
                 holders = sorted({held.node for held in manifest.holdings(record.digest) if held.present})
-                name = called(record.name) + ".tar" * (is_folder(record.name) or is_directory(record))
+                name = called(record.name) + ".tar" * is_directory_artifact(record)
                 rows.append([name, described(self._context, record)["size"], record.digest.hex(), record.name, holders])
         return {"page": rows}
 

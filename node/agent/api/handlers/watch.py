@@ -14,6 +14,7 @@ from node.agent.agent import Agent
 from node.agent.api.downloads import Blocks, Downloads
 from node.agent.api.handlers.retired import RetiredHandler, from_own_trash
 from node.agent.api.remains import remains_of
+from node.agent.api.snapshots import record_at
 from node.agent.api.stream_rows import StreamRows
 from node.agent.safety.repair import DIFFERS, confirm_snapshot, lost_among, verify_ended
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
@@ -327,8 +328,7 @@ class WatchHandler:
 
     def _part_of_artifact(self, stream: str, snapshot: str, digest: str) -> Record:
         """Find a part of a directory of many files, or a live file's segment, which outlives its snapshots."""
-        position = Position.parse(snapshot)
-        index = self.agent.core.streams.at(stream, position) if position else None
+        index = record_at(self.agent, stream, snapshot)
         record = None
         if index is not None and is_index(index.name) and is_directory(index):
             record = self._part_of(stream, index, digest) if digest else index
@@ -341,8 +341,7 @@ class WatchHandler:
         return record
 
     def _readable(self, name: str, snapshot: str, user: int) -> Record:
-        position = Position.parse(snapshot)
-        index = self.agent.core.streams.at(stream_of(name), position) if position else None
+        index = record_at(self.agent, stream_of(name), snapshot)
         if index is None or not is_index(index.name):
             raise ApiError(f"this snapshot of {short_name(name)} is no longer kept", code=Code.SUPERSEDED)
         save = self.agent.core.streams.save_of(index)
