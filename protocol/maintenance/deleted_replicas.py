@@ -43,10 +43,11 @@ class DeletedReplicas:
         """
         if not self.ctx.holds(place.digest):
             return
-        extensions = [record for record in records_at(self.ctx, place.path) if contains(record, place.digest)]
+        records = records_at(self.ctx, place.path)
+        extensions = [record for record in records if contains(record, place.digest)]
         versions = list(dict.fromkeys([*claims(self.ctx, place), *extensions]))
-        if place.published and not versions:
-            self._note_dropped_version(place.path)
+        if place.published and records and not versions:
+            self._note_dropped_version(records[0])
         deleted = list(filter(self.ctx.deleted, versions))
         if deleted and self.ctx.host.nfs_group:  # a root peer may have removed it before its name was restored
             versions = deleted
@@ -58,12 +59,11 @@ class DeletedReplicas:
             if (place.published or would_return or is_restored) and place.path in self.policy.paths(record):
                 self.note(record.name, record.hlc)
 
-    def _note_dropped_version(self, path: str) -> None:
+    def _note_dropped_version(self, newest: Record) -> None:
         """Record a deletion that preceded spore's own. The rescued file would otherwise block a restore of its name."""
-        for newest in records_at(self.ctx, path)[:1]:
-            if newest.deleted_version is not None:
-                deleted_hlc, _ = newest.deleted_version
-                self.note(newest.name, deleted_hlc)
+        if newest.deleted_version is not None:
+            deleted_hlc, _ = newest.deleted_version
+            self.note(newest.name, deleted_hlc)
 
     def reconcile(self, record: Record) -> None:
         """Before an eviction, record a deletion that no event reported, or that the user has moved the file back."""

@@ -116,8 +116,8 @@ def _unpack_rows(f: Packed) -> m.RowsMessage:
             unpack_holdings(as_list(f[1], ROWS_MAX, "holdings")),
             tuple(unpack_member(x) for x in as_list(f[2], ROWS_MAX, "members")),
         ),
-        backlog=len(f) > 3 and f[3] is True,  # older releases omit it
-        routine=len(f) > 4 and f[4] is True,
+        backlog=_has_flag(f, 3),
+        routine=_has_flag(f, 4),
     )
 
 
@@ -139,8 +139,8 @@ def _unpack_hello(f: Packed) -> m.Hello:
         fold=_unpack_fold(f[3]),
         incarnation=as_int(f[4], INCARNATION_MAX, "incarnation"),
         instance=as_int(f[5], SEQ_MAX, "instance"),
-        folders=len(f) > 6 and f[6] is True,  # older releases omit it
-        tables=len(f) > 7 and f[7] is True,
+        folders=_has_flag(f, 6),
+        tables=_has_flag(f, 7),
         release=f[8][:RELEASE_CHARACTERS_MAX] if len(f) > 8 and isinstance(f[8], str) else "",
         features=as_text(f[9], 1_000, "features") if len(f) > 9 and isinstance(f[9], str) else "",
     )
@@ -155,7 +155,7 @@ def _unpack_prints(f: Packed) -> m.Prints:
 
 def _unpack_offer(f: Packed) -> m.Offer:
     parcels = _unpack_offer_items(f[1])
-    pull = len(f) > 3 and f[3] is True  # older releases omit it, and always upload
+    pull = _has_flag(f, 3)  # older releases omit it, and always upload
     return m.Offer(as_int(f[0], SEQ_MAX, "transfer"), parcels, as_int(f[2], SEQ_MAX, "answers"), pull)
 
 
@@ -169,9 +169,9 @@ def _unpack_take(f: Packed) -> m.Take:
     missing = tuple(_unpack_stripes(s) for s in as_list(f[2], OFFER_ITEMS_MAX, "missing"))
     if len(refused) != len(missing):
         raise WireError("invalid reply to an offer: its lists of refusals and missing chunks differ in length")
-    rooms = f[3] if len(f) > 3 and isinstance(f[3], list) else []  # older releases omit it
+    rooms = f[3] if _has_list(f, 3) else []
     is_valid = len(rooms) == len(refused) and all(room is None or type(room) is int for room in rooms)
-    numbers = f[4] if len(f) > 4 and isinstance(f[4], list) and len(f[4]) == len(refused) else []
+    numbers = f[4] if _has_list(f, 4) and len(f[4]) == len(refused) else []
     limits = tuple(Limit(number) if number in list(Limit) else Limit.NONE for number in numbers)
     return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing, tuple(rooms) if is_valid else (), limits)
 
@@ -196,6 +196,11 @@ def _unpack_indirect_query(f: Packed) -> m.IndirectQuery:
 
 def _key(f: Packed) -> RecordKey:
     return RecordKey(as_name(f[0]), as_int(f[1], HLC_MAX, "hlc"), as_node(f[2]))
+
+
+def _has_flag(f: Packed, index: int) -> bool:
+    """Whether an optional flag is set. Older releases omit it."""
+    return len(f) > index and f[index] is True
 
 
 def _has_list(f: Packed, index: int) -> bool:
@@ -319,7 +324,7 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
         m.Lacking,
         1,
         lambda x: [list(x.fingerprints), *([True] if x.backlog else [])],
-        lambda f: m.Lacking(_fingerprints(f[0]), backlog=len(f) > 1 and f[1] is True),
+        lambda f: m.Lacking(_fingerprints(f[0]), backlog=_has_flag(f, 1)),
     ),
     11: (m.Prints, 3, lambda x: [x.first, x.end, list(x.fingerprints)], _unpack_prints),
     37: (m.TableWanted, 2, tables.pack_wanted, tables.unpack_wanted),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 
 
 def parent_of(path: str) -> str:
@@ -17,6 +17,14 @@ def with_parents(path: str) -> list[str]:
     """Return `["a", "a/b", "a/b/c"]` for "a/b/c"."""
     names = path.split("/")
     return ["/".join(names[:count]) for count in range(1, len(names) + 1)]
+
+
+def with_all_parents(paths: Iterable[str]) -> set[str]:
+    """Return these paths and all directories that contain them, including the watched one."""
+    found: set[str] = set()
+    for path in paths:
+        found.update(("", *with_parents(path)))
+    return found
 
 
 def is_within(path: str, top: str) -> bool:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from node.base.files.paths import is_within, parent_of, with_parents
+from node.base.files.paths import is_within, parent_of, with_all_parents
 from node.capture.watch.removals import ROTATION_SECONDS
 from node.capture.watch.scan import FolderChanges
 from node.capture.watch.settings import Settings
@@ -43,7 +43,7 @@ class FormerCheckpoints:
         `checkpoints` has the changed directories that are recognized, and `folders` has the changes outside them.
         """
         index = self._listing.index
-        plain = _with_all_parents([*folders, *map(parent_of, filter(None, checkpoints))])
+        plain = with_all_parents([*folders, *map(parent_of, filter(None, checkpoints))])
         # An earlier release may have left a mark on a directory that no longer changes.
         for path in list(index.incomplete):
             is_folder = path in plain or path in self._listing.folders
@@ -134,11 +134,3 @@ class FormerCheckpoints:
         if is_log_in_checkpoint(name):
             return False
         return name in self._listing.folders.get(folder, ()) or is_temp_file(name) or may_be_save(joined(folder, name))
-
-
-def _with_all_parents(folders: Iterable[str]) -> set[str]:
-    """Return these directories and all that contain them, including the watched one."""
-    found: set[str] = set()
-    for folder in folders:
-        found.update(("", *with_parents(folder)))
-    return found

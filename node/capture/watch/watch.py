@@ -16,7 +16,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from node.base.files.inotify import Notifications
-from node.base.files.paths import is_within_any, with_parents
+from node.base.files.paths import is_within_any, with_all_parents
 from node.base.host.batching import until_batch
 from node.capture.context.context import DISK_ERRORS, AgentContext
 from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
@@ -549,7 +549,5 @@ def _still_pending(pending: dict[str, Reason], earlier: dict[str, Reason]) -> di
 
     Any other path was written after the request. Waiting for it could go on forever in a busy directory.
     """
-    containing: set[str] = set()
-    for path in earlier:
-        containing.update(("", *with_parents(path)))
+    containing = with_all_parents(earlier)
     return {path: why for path, why in pending.items() if path in containing or is_within_any(path, earlier)}

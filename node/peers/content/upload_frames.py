@@ -20,6 +20,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from node.peers.content.compression import Compressor
 from node.peers.content.http1 import ChunkedBody
@@ -101,17 +102,17 @@ class FrameReader:
     def next(self) -> Frame:
         kind = self._read(1)[0]
         if kind == _SMALL:
-            return Small(*_SMALL_HEAD.unpack(self._read(_SMALL_HEAD.size)))
+            return Small(*self._fields(_SMALL_HEAD))
         if kind == _CHUNK:
-            return Chunk(*_CHUNK_HEAD.unpack(self._read(_CHUNK_HEAD.size)))
+            return Chunk(*self._fields(_CHUNK_HEAD))
         if kind == _LARGE:
-            return Large(*_LARGE_HEAD.unpack(self._read(_LARGE_HEAD.size)))
+            return Large(*self._fields(_LARGE_HEAD))
         if kind == _LIST:
-            return self._list_page(*_LIST_HEAD.unpack(self._read(_LIST_HEAD.size)))
+            return self._list_page(*self._fields(_LIST_HEAD))
         if kind == _CLOSE:
             return Close()
         if kind == _GONE:
-            return self._gone(*_GONE_HEAD.unpack(self._read(_GONE_HEAD.size)))
+            return self._gone(*self._fields(_GONE_HEAD))
         if kind == _END:
             self._body.finish()
             return End()
@@ -130,6 +131,9 @@ class FrameReader:
         why = bytearray(length)
         self._body.read_into(memoryview(why))
         return Gone(digest, sentence_of(why.decode(errors="replace") or "it is gone"))
+
+    def _fields(self, head: struct.Struct) -> tuple[Any, ...]:
+        return head.unpack(self._read(head.size))
 
     def _read(self, count: int) -> memoryview:
         view = self._head[:count]

@@ -77,10 +77,15 @@ def state(identity: Identity) -> RotationState:
     """Return the state of the rotation, as `spore rotate --json` prints it."""
     return {
         "signing": identity.ca_pin,
-        "certificate": next(ca_pin(ca) for ca in identity.authorities if issued_by(identity.certificate_pem, ca)),
+        "certificate": _signer_pin(identity),
         "authorities": [{"pin": ca_pin(ca), "not_after": describe_ca(ca).not_after} for ca in identity.authorities],
         "next": (identity.folder / CA_NEXT_KEY).exists(),
     }
+
+
+def _signer_pin(identity: Identity) -> str:
+    """Return the pin of the CA that has signed this node's certificate."""
+    return next(ca_pin(ca) for ca in identity.authorities if issued_by(identity.certificate_pem, ca))
 
 
 def renewed_name(node: str) -> str:
@@ -91,7 +96,7 @@ def renewed_name(node: str) -> str:
 def known_authorities(identity: Identity) -> str:
     """Return the key hash prefixes of the CAs that this node trusts, starting with its own certificate's signer."""
     pins = [ca_pin(ca) for ca in identity.authorities]
-    signer = next(ca_pin(ca) for ca in identity.authorities if issued_by(identity.certificate_pem, ca))
+    signer = _signer_pin(identity)
     return " ".join(pin[:PIN_CHARACTERS] for pin in sorted(pins, key=lambda pin: (pin != signer, pin)))
 
 
