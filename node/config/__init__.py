@@ -30,7 +30,6 @@ __all__ = [
     "Problem",
     "apply_environment",
     "apply_host_environment",
-    "check_report",
     "converted",
     "few_issuers",
     "foreign_documents",
@@ -81,11 +80,6 @@ def load_fleet(path: str | os.PathLike[str]) -> Fleet:
 def parse_fleet(text: str | bytes, filename: str = HOSTS_FILE_NAME) -> Fleet:
     """Parse the text of a hosts file. Raises ConfigError."""
     return _usable(inspect_fleet(text, filename))
-
-
-def check_report(path: str | os.PathLike[str]) -> str:
-    """Return the output of `spore check` for a hosts file or a node's data directory."""
-    return inspect_file(path).report()
 
 
 def inspect_file(path: str | os.PathLike[str]) -> Inspection:

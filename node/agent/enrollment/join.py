@@ -289,7 +289,7 @@ def _ask_at(
     try:
         context = pinned_join_context(fetched.body, token.ca_pin, issuer, clock)
     except PeerRejectedError as refusal:
-        raise IssuerRequestError(f"{address}: {refusal.message}", distrusted=True) from refusal
+        raise IssuerRequestError(f"{address}: {refusal.message}") from refusal
     except (CertificateError, UnicodeDecodeError) as error:
         raise IssuerRequestError(f"{address} is not an issuer: {error}") from error
     source = source_address(split_address(address)[0])

@@ -163,7 +163,6 @@ class Frame:
         self.log = panel.log
         self.y_max = panel.y_max
         values = [at for curve in panel.curves for at, _ in curve.points] or [1.0]
-        self.low = 1.0 if panel.log else 0.0
         self.high = 10.0 ** ceil(log10(max(10.0, *values))) if panel.log else max(1.0, *values)
 
     def x(self, value: float) -> float:

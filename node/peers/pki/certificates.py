@@ -70,7 +70,6 @@ class CertificateFacts:
     not_after: int
     joined_at: int
     ephemeral: bool
-    fingerprint_sha256: str
     scope: GuestScope | None = None
 
     def __str__(self) -> str:
@@ -163,7 +162,6 @@ def describe(certificate: bytes) -> CertificateFacts:
             not_after=int(parsed.not_valid_after_utc.timestamp()),
             joined_at=not_before + BACKDATED_SECONDS if joined_at is None else joined_at,
             ephemeral=any(unit.value == _EPHEMERAL for unit in units),
-            fingerprint_sha256=parsed.fingerprint(hashes.SHA256()).hex(),
             scope=scope,
         )
     except (ValueError, x509.ExtensionNotFound) as error:

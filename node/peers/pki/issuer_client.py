@@ -20,13 +20,9 @@ STEP_SECONDS = 10.0  # for connecting, and for each read
 
 
 class IssuerRequestError(SporeError):
-    """A request failed. `distrusted` means that the server is not the expected node."""
+    """A request failed."""
 
     code = Code.ISSUER_UNAVAILABLE
-
-    def __init__(self, message: str, *, distrusted: bool = False) -> None:
-        super().__init__(message)
-        self.distrusted = distrusted
 
 
 class StalledRequestError(IssuerRequestError):
@@ -51,7 +47,7 @@ def post_to_node(contexts: IdentityContexts, node: str, address: str, path: str,
         try:
             contexts.check(certificate, expected_node=node)
         except PeerRejectedError as refusal:
-            raise IssuerRequestError(refusal.message, distrusted=True) from refusal
+            raise IssuerRequestError(refusal.message) from refusal
 
     return ask(address, contexts.client(WEB_ALPN), "POST", path, body, check=check)
 
@@ -87,7 +83,7 @@ def _explained(address: str) -> Iterator[None]:
         yield
     except (PeerRejectedError, ssl.SSLCertVerificationError) as error:
         message = explain_handshake_error(error).message
-        raise IssuerRequestError(f"{address} is not the issuer: {message}", distrusted=True) from error
+        raise IssuerRequestError(f"{address} is not the issuer: {message}") from error
     except ConnectTimeoutError as error:
         raise IssuerRequestError(f"{address} does not answer") from error
     except TimeoutError as error:

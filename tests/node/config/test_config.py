@@ -15,7 +15,6 @@ from node.config import (
     ConfigError,
     Problem,
     apply_environment,
-    check_report,
     inspect_file,
     inspect_fleet,
     load_fleet,
@@ -278,15 +277,17 @@ def test_the_hash_is_the_same_in_every_process() -> None:
 def test_a_data_directory_is_accepted_in_place_of_its_hosts_file(tmp_path: Path) -> None:
     (tmp_path / "distributed_hosts.yaml").write_text("cluster: c\nhosts: {a: }\n")
     assert load_fleet(tmp_path).cluster == "c"
-    assert check_report(tmp_path).endswith(
-        f"usable. Cluster c, 1 host, 4 kinds, hash {load_fleet(tmp_path).hash[:12]}."
+    assert (
+        inspect_file(tmp_path)
+        .report()
+        .endswith(f"usable. Cluster c, 1 host, 4 kinds, hash {load_fleet(tmp_path).hash[:12]}.")
     )
 
 
 def test_a_report_lists_findings_then_the_verdict(tmp_path: Path) -> None:
     path = tmp_path / "x.yaml"
     path.write_text("cluster: C\nhosts: {a: }\nsync_routing: {exclude_from_sync: [zz]}\n")
-    lines = check_report(path).splitlines()
+    lines = inspect_file(path).report().splitlines()
     assert lines[0] == f"error: {path}:1: cluster: 'C' is not a cluster name. Write c."
     assert lines[1].startswith(f"warning: {path}:3: sync_routing.exclude_from_sync.0: ")
     assert lines[2] == f"{path}: 1 error; not usable."
