@@ -11,11 +11,7 @@ from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from node.agent.api.snapshots import (
-    described,
-    reads_as_directory,
-    visible_artifacts,
-)
+from node.agent.api.snapshots import described, reads_as_directory, visible_artifacts
 from node.base.render.text import counted, in_bytes
 from node.capture.root.checkpoints.matcher import ANY_FILE
 from node.capture.root.patterns import KindPatterns

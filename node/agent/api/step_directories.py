@@ -20,11 +20,7 @@ from node.agent.api.lookup import best_matches, is_whole, is_within_reach
 from node.agent.api.permissions import require_readable
 from node.agent.api.resumable import may_be_shard, step_directory_of
 from node.agent.api.saves import ReadExtents, SharedFile, directory_of
-from node.agent.api.snapshots import (
-    newest_record,
-    reads_as_directory,
-    visible_artifacts,
-)
+from node.agent.api.snapshots import newest_record, reads_as_directory, visible_artifacts
 from node.base.ipc.errors import ApiError
 from node.base.ipc.folder_names import record_name
 from node.capture.root.checkpoints.matcher import is_named_like_a_save

@@ -8,14 +8,7 @@ import click
 
 from node.base.ipc.client import Client, ask
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.base.render.text import (
-    counted,
-    in_bytes,
-    plain,
-    print_json,
-    print_note,
-    print_warning,
-)
+from node.base.render.text import counted, in_bytes, plain, print_json, print_note, print_warning
 from node.cli.cmd.restore import parse_moment
 from node.cli.options import command
 from node.commands.workflows.resolution import resolve, takes_short_names

@@ -6,10 +6,7 @@ from typing import Any
 import click
 
 from node.base.ipc.client import ask
-from node.base.render.text import (
-    print_json_rows,
-    print_table,
-)
+from node.base.render.text import print_json_rows, print_table
 from node.cli.options import command
 
 

@@ -8,13 +8,7 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError
-from node.base.render.text import (
-    in_bytes,
-    print_json_rows,
-    print_note,
-    print_table,
-    short,
-)
+from node.base.render.text import in_bytes, print_json_rows, print_note, print_table, short
 from node.cli.options import command
 from node.commands.workflows.resolution import resolve
 

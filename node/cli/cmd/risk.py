@@ -109,8 +109,8 @@ def _print_unkept(rows: list[dict[str, Any]]) -> None:
     """Warn about unreplicated artifacts whose only copy is the user's own file. Older agents omit the field `kept`."""
     linked = [row for row in rows if row.get("kept") == "link"]
     if linked:
-        total = _totals(linked)
-        print(f"{amount(total)} kept as hard links: modifying such a file before it is replicated loses that version")
+        total = amount(_totals(linked))
+        print(f"{total} kept as hard links: modifying such a file before it is replicated loses that version")
     for row in rows:
         if row.get("kept") == "file":
             print(f"{plain(row['name'])}: modifying or deleting the file before it is replicated loses that version")

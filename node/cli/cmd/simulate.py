@@ -12,16 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.base.render.text import (
-    LISTED_MAX,
-    counted,
-    in_bytes,
-    in_time,
-    plain,
-    print_json,
-    print_omitted,
-    print_table,
-)
+from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_omitted, print_table
 from node.cli.options import SECONDS, UserPath, command
 from node.cli.views import write_plot
 from node.commands.workflows.progress import LOGGED_SECONDS, Position, ProgressLine

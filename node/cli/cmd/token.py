@@ -10,13 +10,7 @@ import click
 
 from node.base.ipc.client import ask
 from node.base.ipc.errors import NoAgentError
-from node.base.render.text import (
-    in_time,
-    print_json_rows,
-    print_result,
-    print_table,
-    print_to_stderr,
-)
+from node.base.render.text import in_time, print_json_rows, print_result, print_table, print_to_stderr
 from node.cli.options import SECONDS, command
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon

@@ -7,11 +7,7 @@ import click
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
-from node.base.render.text import (
-    plain,
-    print_json,
-    print_note,
-)
+from node.base.render.text import plain, print_json, print_note
 from node.cli.options import SECONDS, command
 from node.commands.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from node.commands.workflows.resolution import takes_short_names

@@ -6,15 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from node.base.render.text import (
-    LISTED_MAX,
-    amount,
-    counted,
-    in_bytes,
-    plain,
-    print_omitted,
-    print_table,
-)
+from node.base.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_omitted, print_table
 from protocol import shell
 
 

@@ -2,16 +2,7 @@
 
 from __future__ import annotations
 
-from node.base.render.text import (
-    LISTED_MAX,
-    counted,
-    in_bytes,
-    in_time,
-    plain,
-    print_json,
-    print_note,
-    print_table,
-)
+from node.base.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_note, print_table
 from node.external.bucket_jobs.jobs import TransferJob
 from node.external.bucket_jobs.reports import Report
 from protocol import shell

@@ -277,11 +277,8 @@ def test_the_hash_is_the_same_in_every_process() -> None:
 def test_a_data_directory_is_accepted_in_place_of_its_hosts_file(tmp_path: Path) -> None:
     (tmp_path / "distributed_hosts.yaml").write_text("cluster: c\nhosts: {a: }\n")
     assert load_fleet(tmp_path).cluster == "c"
-    assert (
-        inspect_file(tmp_path)
-        .report()
-        .endswith(f"usable. Cluster c, 1 host, 4 kinds, hash {load_fleet(tmp_path).hash[:12]}.")
-    )
+    report = inspect_file(tmp_path).report()
+    assert report.endswith(f"usable. Cluster c, 1 host, 4 kinds, hash {load_fleet(tmp_path).hash[:12]}.")
 
 
 def test_a_report_lists_findings_then_the_verdict(tmp_path: Path) -> None:

@@ -18,12 +18,7 @@ from node.agent.agent import Agent
 from node.agent.api.artifacts import ArtifactReader, open_artifact, read_span
 from node.agent.api.lookup import require_plain
 from node.agent.api.permissions import require_readable
-from node.agent.api.snapshots import (
-    as_file,
-    described,
-    is_directory_artifact,
-    visible_artifacts,
-)
+from node.agent.api.snapshots import as_file, described, is_directory_artifact, visible_artifacts
 from node.base.ipc.address import peer_user, user_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.external.bucket_jobs import job_records

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from node.base.ipc.client import Client, ask, suppress_unsupported
+from node.base.ipc.client import Client, ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.adopt.submit import Delivery
 
