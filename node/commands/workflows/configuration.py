@@ -133,10 +133,10 @@ class ConfigCommands:
 
     def _effects(self, packed: str) -> list[Facts]:
         """Return the existing files that a hosts file would delete or strand. An older agent cannot count them."""
-        effects: list[Facts] = []
         with suppress_unsupported():
-            effects = ask(self._directory, "config_effects", packed=packed)
-        return effects
+            effects: list[Facts] = ask(self._directory, "config_effects", packed=packed)
+            return effects
+        return []
 
     def diff(self, other: str | None) -> tuple[list[str], list[Facts]]:
         """Return the changes of a file, of a published version, or of this node's file, and a file's effects."""
