@@ -23,10 +23,11 @@ from node.cli.options import command, folder_argument
 def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory: Path, as_json: bool) -> int:
     """Check this node's set-up and say what to correct.
 
-    Lists the cluster's problems, as `spore status` does. Then checks the configuration, certificates, ports,
+    Lists the cluster's problems, as `spore status` does. Then checks the configuration, certificates, ports, clocks,
     rate limits, versions and alerts. Exits 1 if it finds a problem, and 0 if there are at most warnings.
 
-    It connects to up to 32 nodes. To check this node's firewall, run the command on another node.
+    It connects to up to 32 nodes. A clock that differs by over 2 s is a warning, and by over 5 min a problem. To check
+    this node's firewall, run the command on another node.
 
     It also probes the optional features of the kernel and the file system with temporary files, and says what each
     missing one costs. A missing feature is neither a problem nor a warning.

@@ -78,6 +78,7 @@ def test_a_node_is_started_examined_and_taken_out(fleet: LocalFleet, monkeypatch
     report = spore("doctor", directory)
     assert report.returncode == 0, report.stdout
     assert "connected to a, b, c" in report.stdout
+    assert "this clock agrees with a, b, c" in report.stdout
 
     assert "a is the only issuer" in one_sentence(spore("leave", fleet.nodes["a"].folder).stderr)
     notes = written(fleet, "d", "notes.unknown", b"only here")

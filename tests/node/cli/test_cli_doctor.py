@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from node.commands.workflows.doctor.checks import diagnose
-from node.commands.workflows.doctor.examination import Examination, Probe, examine
+from node.commands.workflows.doctor.examination import Examination, Probe, clock_offset, examine
 from node.peers.pki.certificates import DAY_SECONDS
 from protocol.scope import GUEST_ROLE
 from tests.support.components.command_line import printed, spore
@@ -56,14 +56,14 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Examination:
             peer("spot", state="down", ephemeral=True, release="0.1"),
         ],
         limits=[UNLIMITED],
-        probes=[Probe("b", "10.0.0.2:7946"), Probe("c", "10.0.0.3:7946")],
+        probes=[Probe("b", "10.0.0.2:7946", "", 0.0), Probe("c", "10.0.0.3:7946", "", 0.5)],
     )
 
 
 def test_a_healthy_node_passes_every_check(healthy: Examination) -> None:
     findings = diagnose(healthy)
     assert {finding.level for _, finding in findings} == {"ok"}
-    assert len({check for check, _ in findings}) == 7
+    assert len({check for check, _ in findings}) == 8
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,8 @@ def test_a_healthy_node_passes_every_check(healthy: Examination) -> None:
         ({"probes": [Probe("d", "10.0.0.4:7000", "no answer")]}, "ports", "warning", "start its agent"),
         ({"problems": [FULL]}, "disks", "problem", "c is full [holder_full] run `spore du` on c"),
         ({"problems": [FULL | {"code": "later", "severity": "warning"}]}, "data", "warning", "[later]"),
-        ({"problems": [FULL | {"code": "clock_differs"}]}, "clocks", "problem", "[clock_differs]"),
+        ({"probes": [Probe("b", "", "", 0.0), Probe("c", "", "", 30.0)]}, "clocks", "warning", "service there"),
+        ({"probes": [Probe("b", "", "", -400.0), Probe("c", "", "", -400.0)]}, "clocks", "problem", "on this machine"),
         ({"problems": [FULL | {"code": "saves_do_not_fit"}]}, "runs", "problem", "[saves_do_not_fit]"),
         ({"limits": [UNLIMITED | {"bytes_per_second": 20_000_000}]}, "rate_limits", "warning", "20 MB/s by default"),
         ({"limits": [UNLIMITED | {"by": "spore limit"}]}, "rate_limits", "warning", "default` ends"),
@@ -91,6 +92,10 @@ def test_each_fault_has_one_finding_with_a_remedy(
     ((name, finding),) = [(name, finding) for name, finding in diagnose(found) if finding.level != "ok"]
     assert (name, finding.level, bool(finding.remedy)) == (check, level, True)
     assert says in f"{finding.message} {finding.remedy}"
+
+
+def test_a_slow_response_is_not_taken_for_a_wrong_clock() -> None:
+    assert [clock_offset(date, 100.5, 108.0) for date in (100, 108, 118, 89)] == [0, 0, 10, -10.5]
 
 
 def test_doctor_says_why_a_stopped_agent_would_not_start(tmp_path: Path) -> None:

@@ -15,10 +15,13 @@ from node.commands.workflows.doctor.examination import Examination, Probe
 from node.config.tunnel_routes import is_private
 from node.peers.pki.certificates import renewal_due
 from protocol import shell
+from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
 
 Level = Literal["ok", "warning", "problem"]
+CLOCK_WARNING_SECONDS = 2.0  # any time service does better
+CLOCK_PROBLEM_SECONDS = FUTURE_MS_MAX / 1000  # beyond this, the nodes' logical clocks no longer follow each other
 EXAMPLE_BYTES = 10 << 30  # a typical checkpoint, to illustrate a rate limit
 NAMED_MAX = 5  # node names in one finding
 
@@ -126,6 +129,26 @@ def _unreachable(found: Examination, probe: Probe) -> Finding:
     return Finding("warning", message, f"start its agent, or {check}")
 
 
+def _clocks(found: Examination) -> Iterator[Finding]:
+    """Compare the clocks directly, because a stopped or older agent does not list a wrong one as a problem."""
+    own = found.identity.node if found.identity else ""
+    offsets = {
+        p.node: p.clock_ahead_seconds for p in found.probes if p.clock_ahead_seconds is not None and p.node != own
+    }
+    wrong = {node: seconds for node, seconds in offsets.items() if abs(seconds) > CLOCK_WARNING_SECONDS}
+    if not wrong:
+        if offsets:
+            yield Finding("ok", f"this clock agrees with {_named(offsets)}")
+        return
+    worst = max(wrong.values(), key=abs)
+    message = (
+        f"the clock of {_named(wrong)} is up to {in_time(abs(worst))} {'ahead of' if worst > 0 else 'behind'} this one"
+    )
+    where = "there" if len(wrong) < len(offsets) else "on this machine" if len(wrong) > 1 else "on both machines"
+    level: Level = "problem" if abs(worst) >= CLOCK_PROBLEM_SECONDS else "warning"
+    yield Finding(level, message, f"turn on a time service {where}, such as with `timedatectl set-ntp true`")
+
+
 def _disks(found: Examination) -> Iterator[Finding]:
     if not (status := found.status):
         return
@@ -222,6 +245,7 @@ CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
     "config": _config,
     "certificates": _certificates,
     "ports": _ports,
+    "clocks": _clocks,
     "disks": _disks,
     "rate_limits": _rate_limits,
     "databases": _databases,

@@ -9,8 +9,9 @@ import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,7 @@ from protocol.errors import Code, Reason, reason_of
 from protocol.fleet import Fleet, split_address
 
 ANSWER_SECONDS = 10.0  # for the agent, and for each step of a probe
-PROBES_MAX = 32  # all at once; a fault of this node's network shows in any sample
+PROBES_MAX = 32  # all at once; a closed port or a wrong clock of this node shows in any sample
 Row = dict[str, Any]
 
 
@@ -49,6 +50,7 @@ class Probe:
     node: str
     address: str
     failure: str = ""
+    clock_ahead_seconds: float | None = None  # the least offset of its clock that explains the response
 
 
 @dataclass(slots=True)
@@ -146,16 +148,24 @@ def _addresses(found: Examination) -> list[tuple[str, str]]:
 
 
 def _probe(contexts: IdentityContexts, node: str, address: str) -> Probe:
-    """Connect as a member does, and make one request."""
+    """Connect as a member does, and read the node's clock from the `Date` header (RFC 9110, section 6.6.1)."""
     try:
         with closing(connect_https(split_address(address), contexts.client(WEB_ALPN), ANSWER_SECONDS)) as connection:
             assert isinstance(connection.sock, ssl.SSLSocket)
             contexts.check(connection.sock.getpeercert(binary_form=True), expected_node=node)
-            http_request(connection, "GET", "/v1/healthz", 0)
+            sent = time.time()
+            date = http_request(connection, "GET", "/v1/healthz", 0).headers.get("date", "")
     except TimeoutError:
         return Probe(node, address, "no answer")
     except (ssl.SSLError, ConnectionResetError, http.client.HTTPException) as error:
         return Probe(node, address, explain_handshake_error(error).message)
     except (OSError, ValueError) as error:
         return Probe(node, address, getattr(error, "strerror", None) or str(error))
+    with suppress(ValueError):
+        return Probe(node, address, "", clock_offset(parsedate_to_datetime(date).timestamp(), sent, time.time()))
     return Probe(node, address)
+
+
+def clock_offset(date: float, sent: float, received: float) -> float:
+    """Return how far a clock is certainly ahead, or behind if negative. `date` is its reading, in whole seconds."""
+    return max(0.0, date - received) + min(0.0, date + 1 - sent)
