@@ -39,7 +39,15 @@ from node.external.objectstore.comparison import is_same
 from node.external.objectstore.copies import preserve
 from node.external.objectstore.locations import OWN_FOLDER
 from node.external.objectstore.uploads import WHOLE_BYTES_MAX, upload
-from node.external.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, BucketUnusableError, Info
+from node.external.objectstore.values import (
+    ANYTHING,
+    BucketError,
+    BucketUnavailableError,
+    BucketUnusableError,
+    Info,
+    InMemory,
+    Source,
+)
 
 SCAN_SECONDS, SCAN_SHARE = 2.0, 20  # between scans: at least this long, and this multiple of a scan's CPU time
 BATCH_BYTES_MAX = 1 << 30  # bounds the temporary files of a mount over SSH
@@ -89,7 +97,9 @@ class MountPass:
         pending = {name: file.etag for name, file in self._files.items() if file.written}
         unfinished.store(self._bucket, self._scan["writer"], pending)
         left = self.outcome.left
-        self._upload({name: file for name, file in self._files.items() if file.touched and name not in left})
+        touched = {name: file for name, file in self._files.items() if file.touched}
+        self._upload({name: file for name, file in touched.items() if name not in left})
+        self._upload_as_scanned({name: file for name, file in touched.items() if self._files[name].touched})
         pending = {name: etag for name, etag in pending.items() if self._files[name].touched}
         unfinished.store(self._bucket, self._scan["writer"], pending)
 
@@ -147,6 +157,31 @@ class MountPass:
                 if file.etag != batch[name].etag:
                     self.outcome.changes[name] = CHANGED if batch[name].etag else NEW, file.size
         self.outcome.left.update(left)
+
+    def _upload_as_scanned(self, unstored: Files) -> None:
+        """Upload the scanned content of the markers that have changed since. They stay in `left` as being written.
+
+        That content can name only earlier files, so it is valid unless one of those has failed or vanished.
+        """
+        left = self.outcome.left
+        lacking = [name for name in unstored if left.get(name) not in (BEING_WRITTEN, BUSY)]
+        for name, content in self._scan["markers"].items():
+            if name not in unstored or left.get(name) != BEING_WRITTEN:
+                continue
+            file = unstored[name]
+            earlier = (other for other in lacking if _rank(unstored[other]) <= _rank(file))
+            if any(other.startswith(name.removesuffix(os.path.basename(name))) for other in earlier):
+                continue
+            try:
+                etag = _store(self._bucket, name, InMemory(bytes.fromhex(content)), os.urandom(16).hex(), file)
+            except (BucketUnavailableError, BucketUnusableError):
+                raise
+            except (BucketError, TransferError) as error:
+                left[name] = reason(error)
+                lacking.append(name)
+            else:
+                self._files[name] = file._replace(etag=etag)
+                self._directory.record({name: self._files[name]}, False)
 
 
 def too_large(bucket: Bucket, room_bytes: int) -> str:
@@ -208,7 +243,11 @@ def upload_files(bucket: Bucket, path_of: Callable[[str], str], files: Files, le
                 elif file.may_be_marker and os.path.dirname(name) in incomplete:
                     left[name] = WAITING
                 else:
-                    stored[name] = file._replace(etag=_store(bucket, name, opened, file))
+                    source = FileSource(opened.descriptor, name)
+                    version = (
+                        source.version if opened.entry.mark else os.urandom(16).hex()
+                    )  # its stat may prove nothing
+                    stored[name] = file._replace(etag=_store(bucket, name, source, version, file))
         except (BucketUnavailableError, BucketUnusableError):
             raise
         except (BucketError, TransferError, OSError) as error:
@@ -224,10 +263,8 @@ def upload_files(bucket: Bucket, path_of: Callable[[str], str], files: Files, le
     return stored
 
 
-def _store(bucket: Bucket, name: str, opened: SourceFile, file: MountedFile) -> str:
+def _store(bucket: Bucket, name: str, source: Source, version: str, file: MountedFile) -> str:
     """Upload a file unless the bucket has it. Return the ETag of the object that the file is equal to."""
-    source = FileSource(opened.descriptor, name)
-    version = source.version if opened.entry.mark else os.urandom(16).hex()  # without a mark, its stat proves nothing
     key = bucket.location.key(name)
     there = bucket.stat(key)
     if there and is_same(bucket, there, source, version):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, Mapping, NamedTuple, Sequence
 
 from node.external.mirror.endpoint.access import WRITE, Access
@@ -21,13 +21,14 @@ from node.external.mirror.endpoint.index import Row, SyncIndex, read_index
 from node.external.mirror.endpoint.moves import short_hash
 from node.external.mirror.endpoint.receiver import Receiver
 from node.external.mirror.endpoint.sender import Sender, SyncOptions
-from node.external.mirror.endpoint.source_file import BEING_WRITTEN
+from node.external.mirror.endpoint.source_file import BEING_WRITTEN, SourceFile
 from node.external.mirror.endpoint.state import existing_states, identity_of
 from node.external.mirror.endpoint.tree import FILE, LINK, Entry, Tree
 
 WHO = "mount"  # takes the place of a login in the owner, so that any machine can continue the mount
 OBJECT = "object"  # the `mark` of a row whose digest is an ETag
 MARKER_BYTES_MAX = 4096  # holds a step, a path or a checksum; a larger file is never postponed to another pass
+MARKERS_READ_MAX = 100  # per scan; the files that keep changing are among the newest
 
 
 class MountedFile(NamedTuple):
@@ -102,6 +103,7 @@ class MountPoint:
                     files[name] = self._described(name, status, has_log=not entry.mark)
                     if files[name].may_be_marker and began_ns < status.st_ctime_ns <= time.time_ns():
                         left[name] = BEING_WRITTEN  # the scan may have missed the files before it
+            markers = self._read_markers({name: file for name, file in files.items() if name not in left})
         rows = self._place.index.rows
         deleted = {name: row.digest for name, row in rows.items() if name not in files and row.mark == OBJECT}
         return {
@@ -109,11 +111,24 @@ class MountPoint:
             "deleted": deleted if everything else {},
             "has_deleted": deleted != {},
             "left": left,
+            "markers": markers,
             "links": [name for name, entry in self.tree.entries.items() if entry.kind == LINK],
             "count": len(files),
             "room": max(0, self.access.room_bytes(self.path)),
             "writer": short_hash(f"{os.uname().nodename} {self.owner} {identity_of(self.path)}"),
         }
+
+    def _read_markers(self, files: Mapping[str, MountedFile]) -> dict[str, str]:
+        """Return the content of the newest small files in hex, if they are still as the scan has found them."""
+        names = [name for name, file in files.items() if file.may_be_marker]
+        names.sort(key=lambda name: files[name].closed_ns)
+        contents = {}
+        for name in names[-MARKERS_READ_MAX:]:
+            with suppress(OSError), SourceFile(self._place.folder, name, growing=False) as opened:
+                content = os.pread(opened.descriptor, MARKER_BYTES_MAX + 1, 0)
+                if (len(content), os.fstat(opened.descriptor).st_ctime_ns) == (files[name].size, files[name].closed_ns):
+                    contents[name] = content.hex()
+        return contents
 
     def _described(self, name: str, status: os.stat_result, has_log: bool) -> MountedFile:
         stamp = self._place.stamp(status)

@@ -15,8 +15,7 @@ from node.external.mirror.endpoint.access import login_access
 from node.external.objectstore.locations import VOLUME, directory_location
 from node.external.objectstore.opening import open_bucket
 from node.external.objectstore.values import BucketDeniedError
-from tests.support.components.mirrors import write
-from tests.support.known_faults import known_fault
+from tests.support.components.mirrors import read, write
 
 DATA = bytes(100_000)
 
@@ -46,6 +45,10 @@ def pushed(out: Path, during_upload=lambda key: None) -> list[str]:
     return events
 
 
+def stored(out: Path) -> dict[str, bytes]:
+    return {name: content for name, content in read(out.parents[1] / "bucket").items() if not name.startswith(".")}
+
+
 def test_an_upload_ends_before_the_next_begins_even_if_the_times_mislead(out: Path) -> None:
     write(out, {"weights": DATA, "config": b"{}", "complete": b""})
     os.utime(out / "complete", (1, 1))
@@ -68,8 +71,25 @@ def test_a_failed_upload_delays_only_its_markers(out: Path, batch: int, monkeypa
 def test_a_marker_that_is_rewritten_during_a_pass_waits_for_its_new_data(out: Path) -> None:
     write(out, {"1.pt": DATA, "latest": b"1"})
     os.utime(out / "latest", (1, 1))
-    assert set(pushed(out, lambda key: write(out, {"2.pt": DATA, "latest": b"2"}))) == {"1.pt"}
+    assert pushed(out, lambda key: write(out, {"2.pt": DATA, "latest": b"2"})) == ["1.pt", "1.pt", "latest", "latest"]
+    assert stored(out) == {"1.pt": DATA, "latest": b"1"}
     assert pushed(out) == ["2.pt", "2.pt", "latest", "latest"]
+    assert stored(out) == read(out)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_rewritten_marker_waits_if_its_earlier_data_has_failed_or_vanished(out: Path, is_deleted: bool) -> None:
+    def rotate(key: str) -> None:
+        write(out, {"latest": b"2"})
+        if is_deleted:
+            (out / "1/weights").unlink(missing_ok=True)
+        elif key == "1/weights":
+            raise BucketDeniedError("denied")
+
+    write(out, {"0/weights": DATA, "1/weights": DATA, "latest": b"1"})
+    os.utime(out / "0/weights", (1, 1))
+    os.utime(out / "latest", (1, 1))
+    assert set(pushed(out, rotate)) == {"0/weights"}
 
 
 def test_a_marker_that_is_written_during_the_scan_waits(out: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,5 +111,4 @@ def test_a_small_file_that_changes_in_every_pass_is_uploaded(out: Path) -> None:
         os.utime(out / "progress", (1, 1))
         uploaded += pushed(out, lambda key: write(out, {"progress": b"2"}))
     assert "2.pt" in uploaded
-    with known_fault("Slow uploads to a mount"):
-        assert "progress" in uploaded
+    assert "progress" in uploaded
