@@ -89,6 +89,10 @@ class Keys:
         moment = time.gmtime(min(written_ms(version.hlc) // 1000, _YEAR_9999_SECONDS))
         return f"{self._versions(newest)}/{time.strftime('%Y%m%dT%H%M%SZ', moment)}-{version.origin}-{version.mark}"
 
+    def path_of_kept(self, key: str) -> str:
+        """Return the path of the newest version, given a key from `kept`."""
+        return key.removeprefix(self.versions).rpartition("/")[0]
+
     def newer(self, newest: str, version: Version) -> str:
         """Return the key of a version that cannot replace an older object. No lifecycle rule should expire it."""
         name = self.kept(newest, version).rpartition("/")[2]

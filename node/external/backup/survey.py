@@ -10,19 +10,20 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from node.external.backup.bucket_copy import BucketCopy
+from node.external.backup.objects import version_of
 from node.external.backup.sending import BucketIo
 from node.external.backup.streams.archive import StreamReader
 from node.external.objectstore.values import BucketError, Info
 from node.reader.backups.layout import DOCUMENT, REMOVED, SNAPSHOTS, STREAMS, decode, folder_of
 from protocol.clock import written_ms
 from protocol.fleet import WATCH_KIND, ExternalStorage, Kind
-from protocol.names import folder_name
+from protocol.names import folder_name, is_folder
 from protocol.replication.retention import TOMBSTONE_MS
-from protocol.retention.stranded import has_source, is_stranded
+from protocol.retention.stranded import has_source, is_stranded, replaces
 from protocol.values import Record, State
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ PAUSE_SECONDS_MAX = 24 * 3600.0
 LISTED_SECONDS = 0.1  # added for each listed object, so a million are listed about once a day
 READ_SECONDS = 5.0  # added for each object that needed requests of its own
 RECENT_SECONDS = 300  # the record and the copies of a younger object may still be on their way
+UPLOAD_SECONDS_MAX = 24 * 3600  # an object can appear this long after its time, which may be the start of its upload
 PAGE = 100  # objects that are compared at once: about 10 ms on the event loop
 FOUND_MAX = 10  # one command adopts all, so examples suffice
 REMEMBERED_MAX = 100_000  # objects that were read: about 30 MB if they are foreign, and 100 MB if not
@@ -48,6 +50,7 @@ class BucketSurvey:
         self._found: list[Record] = []
         self._records: dict[_Listed, Record | None] = {}  # the result of reading each object
         self._pause_seconds = PAUSE_SECONDS
+        self._cleared_at = 0.0  # the start of the last survey that found nothing, in Unix seconds
 
     def stranded(self) -> list[Record]:
         """Return the last survey's findings that still hold. This makes no request."""
@@ -69,6 +72,8 @@ class BucketSurvey:
 
     async def survey(self) -> None:
         """Raises BucketError."""
+        began_at = self._context.core.ctx.now_ms / 1000
+        unchecked_from = max(self._cleared_at - UPLOAD_SECONDS_MAX, began_at - TOMBSTONE_MS / 1000)
         copy = await self._sending.open()
         documents: dict[str, dict[str, float]] = {}  # their ages and those of their markers, by stream prefix and name
         found: list[Record] = []
@@ -83,15 +88,20 @@ class BucketSurvey:
                 folder, _, document = path.partition(f"/{SNAPSHOTS}")
                 if document and path.startswith(STREAMS) and not path.startswith(f"{STREAMS}{WATCH_KIND}_"):
                     documents.setdefault(f"{folder}/", {})[document] = age_seconds
-                elif age_seconds < RECENT_SECONDS or copy.keys.is_ours(path):
+                elif age_seconds < RECENT_SECONDS:
                     continue
-                elif not self._is_explained(path, info, was_replaced=path in replaced):
+                elif info.key.startswith(copy.keys.versions):
+                    if info.modified > unchecked_from:
+                        found += await self._check_file(copy, info, earlier)
+                elif not (copy.keys.is_ours(path) or self._is_explained(path, info, was_replaced=path in replaced)):
                     found += await self._check_file(copy, info, earlier)
         streams = {folder_of(name): name for name, _ in await self._context.manifest.queries.stream_stamps()}
         for folder, ages in documents.items():
             if len(found) < FOUND_MAX:
                 found += await self._check_stream(copy, folder, streams.get(folder), ages)
         self._found = found[:FOUND_MAX]
+        if not found:
+            self._cleared_at = began_at
 
     def _kinds(self) -> list[Kind]:
         fleet = self._context.fleet
@@ -132,7 +142,8 @@ class BucketSurvey:
         if entry in earlier:
             record = earlier.pop(entry)
         else:
-            self._pause_seconds += READ_SECONDS
+            if not listed.key.startswith(copy.keys.versions):  # a longer pause would only let more of those accumulate
+                self._pause_seconds += READ_SECONDS
             record = await self._sending.run(partial(_record_at, copy, listed.key))
         if len(self._records) < REMEMBERED_MAX:
             self._records[entry] = record
@@ -171,8 +182,7 @@ def _may_be_forgotten(kinds: list[Kind], age_seconds: float) -> bool:
 
 def _replaced_paths(copy: BucketCopy) -> set[str]:
     """Return the paths that have other versions too. An uploader that finds a later version stores its own there."""
-    folder = copy.keys.versions
-    return {info.key.removeprefix(folder).rpartition("/")[0] for info in copy.bucket.objects(folder)}
+    return {copy.keys.path_of_kept(info.key) for info in copy.bucket.objects(copy.keys.versions)}
 
 
 def _record_at(copy: BucketCopy, key: str) -> Record | None:
@@ -187,10 +197,36 @@ def _index_at(copy: BucketCopy, path: str) -> Record | None:
 
 
 def _is_replaced(copy: BucketCopy, key: str, record: Record) -> bool:
-    """Whether the bucket has a later deletion of a file, or a snapshot of it that is at least as new."""
-    documents = copy.keys.prefix + folder_of(record.name) + SNAPSHOTS
-    if any(info.key >= f"{documents}{record.hlc:016x}" for info in copy.bucket.objects(documents)):
-        return True
-    markers = copy.keys.removed(key, record).rpartition("/")[0]
-    tombstones = filter(None, (_record_at(copy, info.key) for info in copy.bucket.objects(f"{markers}/")))
-    return any(tombstone.name == record.name and tombstone.order > record.order for tombstone in tombstones)
+    """Whether the bucket has a deletion, a version or a snapshot that `adopt` would prefer to an object."""
+    records = filter(None, (_record_at(copy, other) for other in _related_keys(copy, key, record)))
+    for other in records:
+        is_related = other.name == record.name or other.name.startswith(f"{record.name}~")
+        if is_related and other.key != record.key and replaces(other, record):
+            return True
+    documents = folder_of(record.name) + SNAPSHOTS
+    for info in copy.bucket.objects(copy.keys.prefix + documents):
+        path = info.key.removeprefix(copy.keys.prefix)
+        if path >= f"{documents}{record.hlc:016x}":
+            index = _index_at(copy, path) if path.endswith(DOCUMENT) else None
+            if index is None or replaces(index, record):
+                return True
+    return False
+
+
+def _related_keys(copy: BucketCopy, key: str, record: Record) -> Iterator[str]:
+    """Yield the keys of a name's deletions. For a version below `versions/`, first yield those of the later versions.
+
+    Such a version may also have had a conflict copy, so the deletions of the name's copies count too.
+    """
+    is_kept = key.startswith(copy.keys.versions)
+    newest = copy.keys.prefix + copy.keys.path_of_kept(key) if is_kept else key
+    markers = copy.keys.removed(newest, record).rpartition("/")[0]
+    tombstones: Iterator[Info] = copy.bucket.objects(f"{markers}/")
+    if is_kept:
+        folder, _, name = copy.keys.kept(newest, version_of(record)).rpartition("/")
+        same_second = f"{folder}/{name.partition('-')[0]}"
+        yield newest
+        yield from (info.key for info in copy.bucket.objects(f"{folder}/") if info.key >= same_second)
+        stem = markers.removesuffix(".tar") if is_folder(record.name) else markers
+        tombstones = chain(tombstones, copy.bucket.objects(f"{stem}~"))
+    yield from (info.key for info in tombstones)

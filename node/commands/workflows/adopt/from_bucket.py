@@ -1,15 +1,15 @@
-"""Restores the newest version of each artifact in a backup bucket, unless it was deleted or the cluster has it.
+"""Restores each machine's last version of the artifacts in a bucket, unless it was deleted or the cluster has it.
 
 The command reads the bucket itself, with the user's credentials.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice, zip_longest
 from pathlib import Path
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
@@ -31,6 +31,7 @@ from node.external.objectstore.values import (
 )
 from node.reader.backups.layout import STREAMS
 from protocol.errors import Code
+from protocol.retention.stranded import replaces
 from protocol.values import Record, State
 
 THREADS = 16  # a listing has no metadata, so each object needs its own request
@@ -62,7 +63,8 @@ def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
 class _Restoration:
     def __init__(self, copy: BucketCopy, threads: ThreadPoolExecutor, line: ProgressLine) -> None:
         self._copy, self._threads, self._line = copy, threads, line
-        self._newest: dict[str, tuple[Record, Info]] = {}
+        self._versions: dict[str, dict[Record, Info]] = {}  # by name, those that no other version replaces
+        self._tombstones: dict[str, list[Record]] = {}
         self._errors: list[str] = []
         self._foreign: list[str] = []  # keys in the current batch that other programs wrote
 
@@ -74,28 +76,60 @@ class _Restoration:
             streams.update(folders_in(info.key.removeprefix(prefix) for info in page))
             page = [info for info in page if not info.key.startswith(prefix + STREAMS)]
             for record, info in filter(None, self._threads.map(self._described, page)):
-                if record.name not in self._newest or self._newest[record.name][0].order < record.order:
-                    self._newest[record.name] = record, replace(info, metadata={})
+                self._note(record, info)
             count += len(page)
             delivery.foreign += len(self._foreign)
             self._foreign.clear()
             self._line.show(Position(count, unit="objects"))
-        if not (self._newest or streams):
+        if not (self._versions or self._tombstones or streams):
             where = self._copy.bucket.location
             message = f"there is no spore backup at {where}; `spore transfer` downloads other objects"
             raise CommandError(message, code=Code.NOT_FOUND)
         snapshots, errors = adopt_streams(delivery, BucketTarget(self._copy.bucket), streams, self.show)
-        self._newest = {name: pair for name, pair in self._newest.items() if pair[0].hlc > snapshots.get(name, -1)}
-        records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
-        delivery.gone += len(self._newest) - len(records)
-        delivery.newer |= interrupted_uploads(self._copy.bucket, self._newest.values())
+        wanted = {versions[0].name: versions for versions in self._wanted(snapshots) if versions}
+        delivery.gone += len(self._tombstones.keys() - wanted.keys() - snapshots.keys())
+        newest = ((versions[0], self._info(versions[0])) for versions in wanted.values())
+        delivery.newer |= interrupted_uploads(self._copy.bucket, newest)
+        for records in zip_longest(*wanted.values()):  # the agent judges a version after it has the newer ones
+            self._submit(delivery, list(filter(None, records)))
+        return self._errors + errors
+
+    def _note(self, record: Record, info: Info) -> None:
+        if record.state is not State.LIVE:
+            self._tombstones.setdefault(record.name, []).append(record)
+            return
+        known = self._versions.get(record.name, {})
+        if not any(replaces(other, record) for other in known):
+            kept = {other: known[other] for other in known if not replaces(record, other)}
+            self._versions[record.name] = kept | {record: replace(info, metadata={})}
+
+    def _wanted(self, snapshots: Mapping[str, list[Record]]) -> Iterator[list[Record]]:
+        """Yield the versions to restore of each name, newest first. A conflict copy stands for its original."""
+        copies: dict[str, list[Record]] = {}
+        for record in chain(*self._versions.values(), *self._tombstones.values()):
+            if record.conflict_of or (record.state is State.DELETED and "~" in record.name):
+                copies.setdefault(record.name.partition("~")[0], []).append(record)
+        for name, versions in sorted(self._versions.items()):
+            others = [*self._tombstones.get(name, ()), *snapshots.get(name, ())]
+            newest = max(record.order for record in (*versions, *others))
+            own_copies = [copy for copy in copies.get(name.partition("~")[0], ()) if copy.name.startswith(f"{name}~")]
+            wanted = []
+            for version in sorted(versions, key=lambda record: record.order, reverse=True):
+                related = others if version.order == newest else others + own_copies
+                if not any(replaces(other, version) for other in related):
+                    wanted.append(version)
+            yield wanted
+
+    def _info(self, record: Record) -> Info:
+        return self._versions[record.name][record]
+
+    def _submit(self, delivery: Delivery, records: list[Record]) -> None:
         for first in range(0, len(records), PAGE):
             missing = delivery.missing(records[first : first + PAGE])
             small = [record for record in missing if record.size <= SMALL_BYTES]
             read = dict(zip(small, self._threads.map(self._read, small), strict=True))
             delivery.deliver(Attempt(r, iter([read.get(r) or self._object(r)])) for r in missing)
             self.show()
-        return self._errors + errors
 
     def show(self) -> None:
         self._line.show(Position(self._copy.bucket.control.received_bytes))
@@ -121,7 +155,7 @@ class _Restoration:
                 self.show()
 
             try:
-                self._copy.bucket.read(self._newest[record.name][1], counted)
+                self._copy.bucket.read(self._info(record), counted)
             except (BucketUnavailableError, BucketUnusableError):
                 raise
             except BucketError as error:
@@ -133,6 +167,6 @@ class _Restoration:
         """Download a small object, or return b"" so that the caller retries by streaming, which reports the error."""
         content = bytearray()
         with suppress(BucketError):
-            self._copy.bucket.read(self._newest[record.name][1], content.extend)
+            self._copy.bucket.read(self._info(record), content.extend)
             return bytes(content)
         return b""

@@ -173,19 +173,17 @@ def folders_in(keys: Iterable[str]) -> set[str]:
 
 def adopt_streams(
     delivery: Delivery, target: Readable, keys: Iterable[str], progress: Callable[[], None] = lambda: None
-) -> tuple[dict[str, int], list[str]]:
-    """Import the streams that have these keys. Returns a timestamp by name, and messages about damage.
-
-    A plain file up to that timestamp was assembled from its stream, and need not be imported.
-    """
-    newest, errors = {}, []
+) -> tuple[dict[str, list[Record]], list[str]]:
+    """Import the streams that have these keys. Returns the indexes of each live file, and messages about damage."""
+    indexes: dict[str, list[Record]] = {}
+    errors = []
     for folder in sorted(folders_in(keys)):
         reader = StreamReader(target, folder)
         inventory = reader.survey()
         listed = [key for key in (*inventory.snapshots, *inventory.unreadable) if not inventory.is_removed(key)]
         snapshots = [each for key, each in inventory.complete.items() if key in listed]
-        for each in [each for each in snapshots if is_paged(each.index)][:1]:
-            newest[called(each.index.name)] = each.index.hlc
+        for index in (each.index for each in snapshots if is_paged(each.index)):
+            indexes.setdefault(called(index.name), []).append(index)
         if not listed:
             delivery.marked.update(called(each.index.name) for each in inventory.snapshots.values())
         if listed and max(listed) not in inventory.complete:
@@ -196,7 +194,7 @@ def adopt_streams(
             ancestry += newest_controls(inventory.controls.values())
             StreamAdoption(delivery, _contents_in(reader, progress)).run(ancestry, [each.records for each in snapshots])
         delivery.gone += bool(inventory.snapshots) and not listed
-    return newest, errors
+    return indexes, errors
 
 
 def _contents_in(reader: StreamReader, progress: Callable[[], None]) -> Callable[[Record], Iterator[Content]]:

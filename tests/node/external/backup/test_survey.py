@@ -25,11 +25,11 @@ from protocol.alerts.values import Event, Problem
 from protocol.chunks import digest_of
 from protocol.fleet import LIVE, ExternalStorage, Kind
 from protocol.placement.backup import path_in
+from protocol.replication.conflicts import set_apart
 from protocol.replication.lineage import LINEAGE
 from protocol.values import NO_DIGEST, Record, State
 from tests.support.components.stream_backups import STREAM, records_of
 from tests.support.core.cores import NOW, Bench, fleet, holding
-from tests.support.known_faults import known_fault
 from tests.support.servers.buckets import STORES, Store
 
 pytestmark = pytest.mark.system
@@ -38,6 +38,8 @@ DAY = 24 * 3600
 GAMES = Kind("game", paths=("games/**",), namespace="node", strategy="broadcast")
 GAME = Record("game/gamma/games/1.npz", NOW << 16, "gamma", *digest_of(b"1"), 1)
 TOMBSTONE = Record(GAME.name, GAME.hlc + 1, "gamma", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+FORMER = replace(GAME, meta=((LINEAGE, "1" * 16),))
+REPLACEMENT = Record(GAME.name, GAME.hlc + 1, "gamma", *digest_of(b"2"), 1, meta=((LINEAGE, "2" * 16),))
 DATABASE = "game/gamma/games/play.db"
 SNAPSHOT = [replace(each, name=each.name.replace(STREAM, DATABASE), origin="gamma") for each in records_of(1, 0)]
 
@@ -67,14 +69,14 @@ class Surveyor:
         self.survey = BucketSurvey(self.agent, self.storage, sending)
         self.agent.external.buckets.each = {self.storage: SimpleNamespace(survey=self.survey)}
 
-    def upload(self, record: Record) -> None:
-        self.copy.put(record, path_in(self.storage, record, True), True, InMemory(b"1"))
+    def upload(self, record: Record, content: bytes = b"1") -> None:
+        self.copy.put(record, path_in(self.storage, record, True), True, InMemory(content))
 
-    def upload_snapshot(self) -> StreamArchive:
+    def upload_snapshot(self, records: list[Record] = SNAPSHOT) -> StreamArchive:
         archive = StreamArchive(BucketTarget(self.copy.bucket), folder_of(DATABASE))
-        for number, record in enumerate(SNAPSHOT):
+        for number, record in enumerate(records):
             archive.target.write(archive.folder + part_key(record.digest), InMemory(b"%d" % number))
-        archive.add_snapshot(Snapshot(tuple(SNAPSHOT)))
+        archive.add_snapshot(Snapshot(tuple(records)))
         return archive
 
     def learn(self, holder: str, *records: Record) -> None:
@@ -159,11 +161,63 @@ def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
 @pytest.mark.ci
 def test_a_version_that_a_replacement_machine_has_outranked_is_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
-    alpha.upload(replace(GAME, meta=((LINEAGE, "1" * 16),)))
-    alpha.learn("beta", Record(GAME.name, GAME.hlc + 1, "gamma", *digest_of(b"2"), 1, meta=((LINEAGE, "2" * 16),)))
-    problems = alpha.problems()
-    with known_fault("Unreported version in a bucket"):
-        assert problems
+    alpha.upload(FORMER)
+    alpha.learn("beta", REPLACEMENT)
+    alpha.upload(REPLACEMENT, b"2")  # as its holder does
+    assert alpha.problems()
+    assert alpha.problems(3 * DAY)
+    assert alpha.problems(6 * DAY)
+    alpha.learn("beta", set_apart(FORMER, "gamma"))
+    assert alpha.problems(6 * DAY) == []
+
+
+@pytest.mark.ci
+def test_a_version_whose_successor_was_lost_is_reported(copy: BucketCopy) -> None:
+    alpha = Surveyor(copy)
+    alpha.upload(FORMER)
+    alpha.learn("gamma", replace(REPLACEMENT, meta=FORMER.meta))
+    assert alpha.problems()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("deleted", [GAME.name, f"{GAME.name}~gamma"])
+def test_a_machines_versions_are_not_reported_after_a_deletion(copy: BucketCopy, deleted: str) -> None:
+    alpha = Surveyor(copy)
+    alpha.upload(replace(FORMER, hlc=GAME.hlc - 1))
+    alpha.upload(FORMER)
+    alpha.learn("beta", REPLACEMENT)
+    alpha.upload(REPLACEMENT, b"2")
+    alpha.problems()
+    assert alpha.survey.stranded() == [FORMER]
+    alpha.upload(replace(TOMBSTONE, name=deleted, hlc=GAME.hlc + 2))
+    assert alpha.problems() == []
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("writer", [FORMER, REPLACEMENT], ids=["same machine", "replacement"])
+def test_a_snapshot_replaces_only_its_own_machines_version(copy: BucketCopy, writer: Record) -> None:
+    alpha = Surveyor(copy)
+    snapshot = [*SNAPSHOT[:-1], replace(SNAPSHOT[-1], meta=(*SNAPSHOT[-1].meta, *writer.meta))]
+    alpha.upload(Record(DATABASE, GAME.hlc - 1, "gamma", *digest_of(b"3"), 1, meta=FORMER.meta), b"3")
+    alpha.upload_snapshot(snapshot)
+    alpha.upload(replace(REPLACEMENT, name=DATABASE, hlc=snapshot[-1].hlc, meta=()), b"2")
+    alpha.learn("beta", *snapshot)
+    assert bool(alpha.problems()) is (writer is REPLACEMENT)
+
+
+@pytest.mark.ci
+def test_old_versions_are_neither_reported_nor_read_again(copy: BucketCopy, monkeypatch) -> None:
+    alpha = Surveyor(copy)
+    successor = replace(REPLACEMENT, meta=FORMER.meta)
+    alpha.upload(FORMER)
+    alpha.upload(successor, b"2")
+    alpha.learn("beta", successor)
+    assert alpha.problems(2 * DAY) == []
+    monkeypatch.setattr(survey, "REMEMBERED_MAX", 0)
+    assert alpha.problems(2 * DAY) == []
+    monkeypatch.setattr(copy.bucket, "stat", Mock(wraps=copy.bucket.stat))
+    assert alpha.problems(2 * DAY) == []
+    assert copy.bucket.stat.call_count == 1  # the newest version
 
 
 @pytest.mark.ci
