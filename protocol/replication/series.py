@@ -275,15 +275,32 @@ class Series:
 
     def successors(self, record: Record) -> Iterator[Record]:
         """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
-        name, kind = self._saved_as(record), self.ctx.kind(record.name)
-        order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
-        for member in self.members(record) if _series_as_saved(name) else self.ctx.catalog.versions(name):
+        name = self._saved_as(record)
+        members = self.members(record) if _series_as_saved(name) else self.ctx.catalog.versions(name)
+        return filter(self._exists, self._later_saves(record, members))
+
+    def successors_among(self, record: Record, others: Iterable[Record]) -> Iterator[Record]:
+        """Like `successors`, but choose among versions that the manifest need not have."""
+        series = _series_as_saved(self._saved_as(record))
+        members = []
+        for other in others:
+            found = _series_as_saved(other.name)
+            if series and found and found[0] == series[0]:
+                members.append(other)
+        members.sort(key=lambda member: _order(member, _number(member.name)), reverse=True)
+        return self._later_saves(record, members)
+
+    def _later_saves(self, record: Record, members: Iterable[Record]) -> Iterator[Record]:
+        kind = self.ctx.kind(record.name)
+        order = _order(record, _number(self._saved_as(record)))
+        writer = self.ctx.writer(record.origin)
+        for member in members:
             entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
             if entry.order <= order:
                 return
             same_run = self.ctx.writer(member.origin) == writer or (kind is not None and kind.handover)
             complete = member.state is State.LIVE and OPEN_MARK not in member.meta
-            if same_run and complete and _supersedes(entry, record, order) and self._exists(member):
+            if same_run and complete and _supersedes(entry, record, order):
                 yield member
 
     def _saved_as(self, record: Record) -> str:
@@ -356,11 +373,6 @@ def _number(name: str) -> int:
 def _supersedes(member: SeriesEntry, record: Record, order: Order) -> bool:
     later = member.order > order and member.size * WHOLE_SHARE >= record.size
     return later and (member.key.hlc >= SCANNED_MAX or member.order[2] > order[2])
-
-
-def may_outlive_expiry(kind: Kind, name: str) -> bool:
-    """Whether a name is spared from `expire_after` for as long as it is the newest of its series."""
-    return not kind.expire_newest and _is_checkpoint(kind, name)
 
 
 def _is_checkpoint(kind: Kind, name: str) -> bool:

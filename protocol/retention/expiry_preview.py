@@ -33,14 +33,13 @@ class ExpiryPreview:
         now = policy.ctx
         ctx = Context(now.node, now.store, fleet, now.catalog, now_ms=now.now_ms, writers=now.writers)
         next_policy = Policy(ctx, policy.members, policy.backlog, policy.declarations)
-        self._series = next_policy.series
         self._view = StreamView(next_policy, anti_entropy)
 
     def deletes(self, newest: Record) -> bool:
         """Whether a name's newest version or snapshot would expire."""
         view = self._view
         if not is_composite(newest.name):
-            return self._series.expired(newest) and not is_held_version(view.ctx, newest)
+            return view.series.expired(newest) and not is_held_version(view.ctx, newest)
         name = called(newest.name)
         if (save := view.save_of(newest)) is not None:
             return save_retention.is_too_old(view, save) and not save_retention.outlives_expiry(view, name)

@@ -6,15 +6,17 @@ retired by one node for all. That node therefore needs all rows of its peers, an
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from protocol.clock import written_ms
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.names import called, folder_name
-from protocol.replication.series import may_outlive_expiry
 from protocol.retention.shrinking import has_protection
 from protocol.scope import is_guest
-from protocol.streams.marks import is_directory, is_paged, original_of
+from protocol.streams.directory_conflicts import copied_at, copied_from
+from protocol.streams.marks import as_archive, is_directory, is_paged, original_of
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
@@ -33,16 +35,29 @@ def has_expired(view: StreamView, newest: Record) -> bool:
 
 
 def is_too_old(view: StreamView, record: Record) -> bool:
-    """Whether a snapshot that can expire is older than `expire_after`, by this node's clock.
-
-    A directory that is named like a checkpoint cannot expire, because a series does not rank snapshots.
-    """
+    """Whether a snapshot that can expire is older than `expire_after`, by this node's clock."""
     kind = view.ctx.fleet.kind(record.kind)
     if kind is None or kind.expire_after_seconds is None or not (is_paged(record) or is_directory(record)):
         return False
-    if is_directory(record) and may_outlive_expiry(kind, folder_name(original_of(record) or called(record.name))):
+    if view.ctx.now_ms <= written_ms(record.hlc) + int(kind.expire_after_seconds * 1000):
         return False
-    return view.ctx.now_ms > written_ms(record.hlc) + int(kind.expire_after_seconds * 1000)
+    if not is_directory(record):
+        return True
+    snapshots = filter(is_directory, view.snapshots(called(record.name)))  # they may have different writers
+    return not any(_outlives_expiry(view, index) for index in (record, *snapshots))
+
+
+def _outlives_expiry(view: StreamView, index: Record) -> bool:
+    """Whether a directory is the checkpoint that its run would resume from. An archive or a snapshot can succeed it."""
+    save = as_archive(index)
+    if original := original_of(index):
+        writer, _, _ = copied_from(index).partition(" ")
+        save = replace(save, name=folder_name(original), hlc=copied_at(index), origin=writer)
+    if not view.series.outlives_expiry(save):
+        return False
+    folder, _, _ = called(index.name).rpartition("/")
+    beside = {as_archive(each): each for each in view.indexes(folder) if is_directory(each) and not original_of(each)}
+    return not any(view.is_durable(beside[later]) for later in view.series.successors_among(save, beside))
 
 
 def state_time(view: StreamView, newest: Record) -> list[Declare]:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 from protocol.composites import is_index
 from protocol.fleet import WATCH_KIND
-from protocol.names import called
+from protocol.names import called, folder_name
 from protocol.shares.records import is_shared
 from protocol.values import Record, number_in, text_in
 
@@ -36,6 +37,11 @@ def is_directory(record: Record) -> bool:
     return (
         DIRECTORY_MARK in record.meta and is_index(record.name) and record.kind != WATCH_KIND and not is_shared(record)
     )
+
+
+def as_archive(index: Record) -> Record:
+    """Describe a directory's snapshot with the name and size of its archive. The digest stays that of the index."""
+    return replace(index, name=folder_name(called(index.name)), size=size_of(index))
 
 
 def original_of(record: Record) -> str:

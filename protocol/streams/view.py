@@ -81,6 +81,7 @@ class StreamView:
         self._anti_entropy = anti_entropy
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
+        self.series = policy.series
         self.is_pinned = policy.declarations.is_pinned
         self.trash = Trash(self.ctx)
         # for each epoch that this node writes, the number of the newest index passed to `note_durable`, or -1

@@ -207,8 +207,8 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         LIVE,
         "expires the newest checkpoint if it is a directory of many files",
         "protocol/retention/live_expiry.py",
-        "if is_directory(record) and may_outlive_expiry(",
-        "if False and may_outlive_expiry(",
+        "if not view.series.outlives_expiry(save):",
+        "if True:",
         "-x tests/protocol/retention/test_live_expiry.py",
     ),
     Mutant(

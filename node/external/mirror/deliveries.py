@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from dataclasses import asdict
 from hashlib import sha256
@@ -22,7 +22,8 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND, Target
-from protocol.names import is_incomplete
+from protocol.names import called, folder_name, is_incomplete
+from protocol.streams.marks import as_archive, is_directory
 from protocol.values import OPEN_MARK, Record
 
 if TYPE_CHECKING:
@@ -97,16 +98,30 @@ class Deliveries:
         """Return the artifacts that this node must still send to the target, and how many were scanned."""
         due, seen = [], 0
         targets = self._context.fleet.targets.values()
-        for kind in kinds:
-            async for page in self._context.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
-                seen += len(page)
-                for record in (listed.record for listed in page if self._is_ours(listed.record)):
-                    receipt = self._context.core.ctx.current(receipt_name(target, record, targets))
-                    sent = dict(receipt.meta).get("stamp", -1) if receipt else -1
-                    delivered = isinstance(sent, int) and sent >= record.hlc
-                    if not delivered and is_complete(record, self._context.now_ms()):
-                        due.append(record)
+        async for record in self._artifacts(kinds):
+            seen += 1
+            if self._is_ours(record):
+                receipt = self._context.core.ctx.current(receipt_name(target, record, targets))
+                sent = dict(receipt.meta).get("stamp", -1) if receipt else -1
+                delivered = isinstance(sent, int) and sent >= record.hlc
+                if not delivered and is_complete(record, self._context.now_ms()):
+                    due.append(record)
         return due, seen
+
+    async def _artifacts(self, kinds: list[str]) -> AsyncIterator[Record]:
+        """Yield the newest version of each name. A directory from before `send_to` was set may be a snapshot."""
+        queries = self._context.manifest.queries
+        view = self._context.core.streams
+        for kind in kinds:
+            async for page in queries.all_artifacts(f"{kind}/*", PAGE):
+                for listed in page:
+                    yield listed.record
+        for name in sorted({called(index.name) for index in await queries.directory_indexes() if index.kind in kinds}):
+            await asyncio.sleep(0)
+            archive = view.ctx.current(folder_name(name))
+            for index in view.snapshots(name)[:1]:
+                if is_directory(index) and (archive is None or archive.order < index.order):
+                    yield as_archive(index)
 
     def _is_ours(self, record: Record) -> bool:
         context = self._context

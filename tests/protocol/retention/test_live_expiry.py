@@ -3,16 +3,17 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from protocol import effects as f
 from protocol.composites import Position, index_name, part_name
 from protocol.fleet import Kind
 from protocol.gossip.sync_progress import UP_TO_DATE_MS
 from protocol.retention.live_expiry import has_expired, state_time
-from protocol.streams.marks import DIRECTORY_MARK
+from protocol.streams.marks import BYTES, COPIED_AT, COPIED_FROM, COPY_OF, DIRECTORY_MARK
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.writer import EpochWriter
 from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, private, record
-from tests.support.known_faults import known_fault
 
 STREAM, LIMIT_MS = "game/x.db", 7_200_000
 PAGED = (("pages", "sqlite"),)
@@ -124,16 +125,48 @@ def test_a_directory_of_many_files_from_before_the_setting_expires():
     assert has_expired(alpha.core.streams, index)
 
 
+def checkpoint(bench, step, name="step-{}", origin="alpha", size=1_000, holders=PEERS, epoch="0", meta=()):
+    name = index_name(f"game/ckpt/{name.format(step)}", Position(epoch * 16, 0))
+    meta = (("needs", ""), DIRECTORY_MARK, (BYTES, size), *meta)
+    index = record(name, step, origin, NOW - 2 * LIMIT_MS + step, meta=meta)
+    bench.has(index, *(holding(peer, step) for peer in holders))
+    return index
+
+
 def test_a_checkpoint_of_many_files_stays_until_it_has_a_successor():
     alpha = witness(connected())
-
-    def checkpoint(step):
-        name = index_name(f"game/ckpt/step-{step}", Position("0" * 16, 0))
-        index = record(name, step, "alpha", NOW - 2 * LIMIT_MS + step, meta=(("needs", ""), DIRECTORY_MARK))
-        alpha.has(index, *(holding(peer, step) for peer in PEERS))
-        return index
-
-    older, newest = checkpoint(100), checkpoint(200)
+    older, newest = checkpoint(alpha, 100), checkpoint(alpha, 200)
     assert not has_expired(alpha.core.streams, newest)
-    with known_fault("New settings for many files"):
-        assert has_expired(alpha.core.streams, older)
+    assert has_expired(alpha.core.streams, older)
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [{"holders": ()}, {"origin": "beta"}, {"size": 400}, {"name": "eval-{}"}, {"name": "other/step-{}"}],
+    ids=str,
+)
+def test_a_successor_is_durable_whole_and_from_the_same_run(difference):
+    alpha = witness(connected())
+    older = checkpoint(alpha, 100)
+    checkpoint(alpha, 200, **difference)
+    assert not has_expired(alpha.core.streams, older)
+
+
+def test_an_archive_with_a_copy_succeeds_a_checkpoint_of_many_files():
+    alpha = witness(connected())
+    older = checkpoint(alpha, 100)
+    alpha.has(record("spore-folder/game/ckpt/step-200", 200, "alpha"))
+    assert not has_expired(alpha.core.streams, older)
+    alpha.told("gamma", holding("gamma", 200))
+    assert has_expired(alpha.core.streams, older)
+
+
+def test_another_writers_last_checkpoint_stays_under_either_name():
+    alpha = witness(connected())
+    theirs = checkpoint(alpha, 99, "step-100", origin="beta", epoch="1")
+    original = ((COPY_OF, "game/ckpt/step-100"), (COPIED_FROM, "beta "), (COPIED_AT, theirs.hlc))
+    ours = [checkpoint(alpha, 100), checkpoint(alpha, 101, "step-100~beta", meta=original)]
+    checkpoint(alpha, 200)
+    assert not any(has_expired(alpha.core.streams, index) for index in ours)
+    checkpoint(alpha, 300, origin="beta")
+    assert all(has_expired(alpha.core.streams, index) for index in ours)

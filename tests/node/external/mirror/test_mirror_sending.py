@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 
+from node.config import HOSTS_FILE_NAME
 from node.external.mirror.runs import SERIES, VERSIONS, belongs, fields, superseded
+from tests.support.clusters import many_files
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.support.components.command_line import spore
 from tests.support.components.mirrors import read, ssh_command, workspace, write
@@ -140,3 +142,16 @@ def test_complete_artifacts_are_delivered_even_after_their_origin_is_gone(tmp_pa
             started(fleet, "laptop")
             fleet.until(lambda: read(workspace(fleet, "laptop")) == complete, "the laptop has it", GENEROUS_SECONDS)
             assert not [line for line in lines(fleet, "keeper") if "at backup" in line]
+
+
+@pytest.mark.processes
+def test_a_new_target_gets_an_existing_directory_of_many_files(tmp_path: Path) -> None:
+    with running({"a": {}, "b": {}}, min_copies=1) as fleet:
+        many_files.saved(fleet, "a", write(tmp_path / "set", many_files.FILES), wait=1)
+        fleet.stop()
+        fleet.sections = {"targets": {"laptop": {"node": "b"}}, "kinds": {"checkpoint": {"send_to": ["laptop"]}}}
+        for node in fleet.nodes.values():
+            (node.folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file())
+        started(fleet)
+        logged(fleet, "a", f"{many_files.NAME} is verified at laptop")
+        assert read(workspace(fleet, "b") / many_files.PATH) == many_files.FILES
