@@ -107,7 +107,9 @@ def test_a_second_run_reuses_the_prefix(store: Store, monkeypatch: pytest.Monkey
         safe(third, "--outside")
         assert readable(store, url)["result"] == b"third, before the agent"
         said = third.spore("a", "adopt", url).stdout
-        assert ("2 artifacts adopted" in said, "1 object skipped" in said) == (True, True)
+        assert ("3 artifacts adopted" in said, "1 object skipped" in said) == (True, True), said
+        holds(third, "a", "outputs/result", b"third, before the agent")
+        assert third.spore("a", "get", "output/outputs/result~a", "-o", "-").stdout == "first result"
         holds(third, "a", "outputs/kept", b"first kept")
         written(third, "a", "outputs/kept", b"third")
         safe(third, "--outside")
