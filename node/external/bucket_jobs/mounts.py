@@ -170,7 +170,7 @@ class MountPass:
                 continue
             file = unstored[name]
             earlier = (other for other in lacking if _rank(unstored[other]) <= _rank(file))
-            if any(other.startswith(name.removesuffix(os.path.basename(name))) for other in earlier):
+            if any(os.path.dirname(name) in ("", *ancestors(other)) for other in earlier):
                 continue
             try:
                 etag = _store(self._bucket, name, InMemory(bytes.fromhex(content)), os.urandom(16).hex(), file)
@@ -244,9 +244,8 @@ def upload_files(bucket: Bucket, path_of: Callable[[str], str], files: Files, le
                     left[name] = WAITING
                 else:
                     source = FileSource(opened.descriptor, name)
-                    version = (
-                        source.version if opened.entry.mark else os.urandom(16).hex()
-                    )  # its stat may prove nothing
+                    # Without a mark, its stat proves nothing.
+                    version = source.version if opened.entry.mark else os.urandom(16).hex()
                     stored[name] = file._replace(etag=_store(bucket, name, source, version, file))
         except (BucketUnavailableError, BucketUnusableError):
             raise
