@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 
-from protocol.clock import age_ms
+from protocol.clock import age_ms, stamp_ms
 from protocol.composites import (
     EPOCH_RECORDS_MAX,
     RETIRED,
@@ -32,9 +33,9 @@ from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.save_order import saves_in
 from protocol.streams.trash import Trash
-from protocol.values import JOB_NODES, Digest, Holding, NodeId, Record, RecordKey, State, StoreId, text_in
+from protocol.values import JOB_NODES, Digest, Holding, Member, NodeId, Record, RecordKey, State, StoreId, text_in
 
-UNCONFIRMED_ROUNDS_MAX = 8  # bounds the history beside a holder that accepts every offer and stores nothing
+UNCONFIRMED_ROUNDS_MAX = 8  # bounds the history beside a node that has space and never reports a copy
 
 
 @dataclass(slots=True)
@@ -279,27 +280,44 @@ class StreamView:
         return sorted({*present, *self._with_more_copies(indexes, self.copies_made)})
 
     def awaiting_receipts(self, indexes: Sequence[Record]) -> list[Record]:
-        """Return the snapshots that would be among `best_replicated` if some of this node's uploads have arrived.
+        """Return the snapshots that would be among `best_replicated` with copies that this node has not heard of.
 
-        Their holders may already report them as durable.
+        Other nodes may already report them as durable.
         """
-        confirmed = {indexes[at].key for at in self._with_more_copies(indexes, self.copies_made)}
+        possible = cache(self._copies_possible)
         awaiting: dict[RecordKey, Record] = {}
         for _ in range(UNCONFIRMED_ROUNDS_MAX):
             others = [index for index in indexes if index.key not in awaiting]
-            best = (others[at] for at in self._with_more_copies(others, self._copies_sent))
-            found = {index.key: index for index in best if index.key not in confirmed}
+            best = (others[at] for at in self._with_more_copies(others, possible))
+            found = {i.key: i for i in best if self._fewest(i, possible) > self._fewest(i, self.copies_made)}
             if not found:
                 break
             awaiting |= found
         return list(awaiting.values())
 
-    def _copies_sent(self, record: Record) -> int:
+    def _fewest(self, index: Record, count: Callable[[Record], int]) -> int:
+        return min(map(count, self.whole(index) or ()), default=0)
+
+    def _copies_possible(self, record: Record) -> int:
+        """Count a record's copies, its uploads without a receipt, and the downloads that those may have served."""
         pending = self.backlog.open.get(record.key)
-        silent = set(pending.taken_by if pending else ())
-        if silent:
-            silent -= {held.node for held in self._stated_copies(record)}
-        return self.copies_made(record) + len(silent)
+        if pending is None:
+            return self.copies_made(record)
+        stated = {held.node for held in self._stated_copies(record)}
+        sent = self.copies_made(record) + len(set(pending.taken_by) - stated)
+        if not sent:
+            return 0
+        answered = {*stated, *pending.taken_by, *(pending.no_space or ())}
+        rows = list(filter(None, map(self.members.row, self.members.peers)))
+        stores = {row.store for row in rows if self._may_have_downloaded(row, record)}
+        stores -= {self.ctx.store, *(row.store for row in rows if row.node in answered)}
+        return max(sent, min(sent + len(stores), self.ctx.min_copies(record)))
+
+    def _may_have_downloaded(self, row: Member, record: Record) -> bool:
+        """Whether a node accepts such copies, and is up or has lost contact only after the record was written."""
+        if not row.accepting or row.excluded or not self.ctx.fleet.receives(row.node, record.kind):
+            return False
+        return self.members.is_alive(row.node) or self.members.peers[row.node].down_since_ms >= stamp_ms(record.hlc)
 
     def _with_more_copies(self, indexes: Sequence[Record], count: Callable[[Record], int]) -> list[int]:
         positions, most = [], 0

@@ -230,7 +230,7 @@ class EpochWriter:
 
         - the newest;
         - the one after the newest durable one, and the one whose large parts are being uploaded;
-        - those after the newest durable one that were sent, and may only lack their receipts;
+        - those after the newest durable one that may have more copies than this node has heard of;
         - each of `_restore_points`, with what the policy keeps of the history up to that point.
         """
         self._leave_foreign_retirement()

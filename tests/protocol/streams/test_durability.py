@@ -17,7 +17,6 @@ from protocol.streams import pruning
 from protocol.streams.durability import Demand, is_durable
 from protocol.streams.view import UNCONFIRMED_ROUNDS_MAX
 from tests.support.core.streams import STREAM, Writing, newest, unsent_snapshots
-from tests.support.known_faults import known_fault
 
 
 def test_a_stated_number_of_copies_applies_to_every_part():
@@ -93,8 +92,37 @@ def test_a_snapshot_stays_if_a_second_node_may_have_downloaded_it_from_its_holde
     for index in indexes:
         alpha.bench.receipt("gamma", index)
     alpha.apply(alpha.writer.prune(newest(1)))
-    with known_fault("Missed announcement"):
-        assert indexes[1] in alpha.view.snapshots(STREAM)
+    assert indexes[1] in alpha.view.snapshots(STREAM)
+    alpha.bench.receipt("delta", indexes[2])
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.view.snapshots(STREAM) == indexes[2:]
+
+
+def with_one_copy(alpha, *numbers):
+    indexes = []
+    for number in numbers:
+        indexes.append(alpha.commit(number))
+        alpha.bench.receipt("gamma", indexes[-1])
+    return indexes
+
+
+def test_a_node_that_is_cut_off_may_have_only_the_snapshots_from_before():
+    alpha = Writing()
+    before = with_one_copy(alpha, 101, 102, 103)
+    alpha.bench.loses("delta")
+    alpha.bench.tick()
+    after = with_one_copy(alpha, 104, 105, 106)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.view.snapshots(STREAM)[::-1] == [*before, after[-1]]
+
+
+def test_a_node_that_has_refused_snapshots_for_space_keeps_none_of_them():
+    alpha = Writing()
+    indexes = with_one_copy(alpha, 101, 102, 103)
+    while offers := list(alpha.bench.core.outbound.lanes["delta"].offers.values()):
+        alpha.bench.hears("delta", m.take_of(offers[0].transfer, [m.with_room("full", 0)] * len(offers[0].records)))
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert indexes[1] not in alpha.view.snapshots(STREAM)
 
 
 @pytest.mark.parametrize("writer", ["informed", "unaware", "silent", "ended", "behind NAT", "left", "of a guest"])

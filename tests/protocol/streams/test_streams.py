@@ -178,6 +178,8 @@ def test_pruning_keeps_the_newest_snapshot_for_each_number_of_copies():
     for each in (*alpha.view.whole(indexes[2]), *alpha.view.whole(indexes[3]), indexes[4]):
         alpha.bench.receipt("delta", each)
     alpha.bench.told("gamma", holding("gamma", 5, seq=1, present=False))  # an earlier record had the same content
+    full = member("gamma", accepting=False)  # so it cannot have downloaded a snapshot from delta
+    alpha.bench.told("gamma", replace(full, seq=full.seq + 1))
     alpha.apply(alpha.writer.prune(newest(1)))
     assert alpha.contents() == [1, 2, 4, 6, 101, 102, 104, 106]
 
