@@ -4,7 +4,8 @@ Each artifact without a remote copy has one *leading* transfer. While a leader p
 the leaders cannot all finish in time, the less valuable ones pause too.
 
 A slow holder looks like a slow uplink until another holder is tried. If no leader can finish, the copies of an artifact
-therefore *race* for a moment, and the one that would finish first becomes the leader.
+therefore *race* for a moment, and the one that would finish first becomes the leader. A race costs
+bandwidth, so none begins while the leaders could just finish at the rate that the uplink has sustained before.
 """
 
 from __future__ import annotations
@@ -88,6 +89,7 @@ class FirstCopies:
         self._began_ms = 0
         self._deadline_ms = 0.0
         self._usual_rate = 1  # the total of all transfers, before the current race
+        self._sustained_rate = 0  # the highest value of `_steady`
         self._total_bytes = 0
         self._total = Rate()
         self._recent = Rate()
@@ -112,7 +114,7 @@ class FirstCopies:
             self._deadline_ms = deadline_ms
             self.timeout_ms = timeout_ms(deadline_ms - now)
             self._began_ms = now
-            self.rate = self.best_rate = 0
+            self.rate = self.best_rate = self._sustained_rate = 0
             self._total, self._recent, self._steady = Rate(), Rate(), Rate()
         offers = self._offers()
         measured_ms, transfers = self._measured
@@ -178,6 +180,7 @@ class FirstCopies:
         self._recent.note(now, self._total_bytes, RECENT_MS)
         self.rate = max(self._total.bytes_per_second or 0, self._recent.bytes_per_second or 0)
         self.best_rate = max(self.best_rate, self.rate)
+        self._sustained_rate = max(self._sustained_rate, self._steady.bytes_per_second or 0)
         firsts = [each for each in self.sending.values() if each.is_first and not each.is_paused]
         is_busy = any(2 * (now - each.moved_ms) < self.timeout_ms for each in firsts)
         for each in self.sending.values():
@@ -237,12 +240,17 @@ class FirstCopies:
             if each.left_bytes <= self.spare_bytes or each.rate.bytes_per_second is None:
                 kept.append(each)
                 self.spare_bytes -= each.left_bytes
-        if not any(each.offer.large for each in kept):
+        if not (any(each.offer.large for each in kept) or (has_notice and self._may_recover(leaders))):
             self.hopeless = [each for each in leaders if each not in kept]
         interval_ms = RACE_TIMES * max(self.timeout_ms, 0 if has_notice else self.raced_ms - self._began_ms)
         if self.hopeless and now - self.raced_ms >= interval_ms and left_ms >= 2 * self.timeout_ms:
             self.raced_ms = now
         return (kept or [min(leaders, key=lambda each: each.left_bytes)]) if has_notice else leaders
+
+    def _may_recover(self, leaders: list[Sending]) -> bool:
+        """Whether the leaders finish if the earlier rate returns, but have no time to spare for a race."""
+        needed_ms = sum(each.left_bytes for each in leaders) * 1000 / max(1, self._sustained_rate)
+        return 0 <= self._left_ms() - needed_ms < self.timeout_ms
 
     def _left_ms(self) -> float:
         now = self.ctx.now_ms

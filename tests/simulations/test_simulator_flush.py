@@ -82,7 +82,13 @@ def test_no_backlog_is_lost_if_only_the_rental_has_an_address(seed: int) -> None
 def test_a_short_drop_of_a_slow_links_rate_loses_nothing() -> None:
     rental = Rental(2_000_000, is_behind_nat=True, holders=1, head_start_ms=0, sizes=(4 << 20, 800_000))
     assert lost_sizes(rental, 8, other_bytes=400_000) == []  # so the link has the time
-    lost = lost_sizes(replace(rental, holders=4), 8, other_bytes=400_000)
+    assert lost_sizes(replace(rental, holders=4), 8, other_bytes=400_000) == []
+
+
+def test_a_drop_before_a_slow_links_rate_is_known_loses_nothing() -> None:
+    rental = Rental(2_000_000, is_behind_nat=True, holders=1, head_start_ms=0, sizes=(4 << 20, 800_000))
+    assert lost_sizes(rental, 6, other_bytes=400_000) == []
+    lost = lost_sizes(replace(rental, holders=4), 6, other_bytes=400_000)
     with known_fault("Final flush on a slow link"):
         assert lost == []
 
