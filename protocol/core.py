@@ -278,7 +278,7 @@ class NodeCore:
             m.Hello: lambda peer, message: None,  # the session layer has read the first; ignore repeats
             m.Farewell: self.shutdown.on_farewell,
             m.Goodbye: self._on_goodbye,
-            m.RowsMessage: lambda peer, x: self.rumors.on_rows(peer, x.rows, x.backlog, x.routine),
+            m.RowsMessage: self._on_rows,
             m.Hurry: self.read_barrier.on_hurry,
             m.Subscribe: self.rumors.subscriptions.on_subscribe,
             m.CellsMessage: self.anti_entropy.on_cells,
@@ -398,6 +398,10 @@ class NodeCore:
         self.read_barrier.flood()
         self.anti_entropy.catch_up(event.since_ms, event.run)
 
+    def _on_rows(self, peer: NodeId, message: m.RowsMessage) -> None:
+        self.backlog.freeing.on_received(peer, message.rows.records)
+        self.rumors.on_rows(peer, message.rows, message.backlog, message.routine)
+
     def _on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
         if message == m.CATCH_UP_REQUEST:  # our deferred rows would differ in each round
             self.rumors.commit_deferred()
@@ -439,6 +443,7 @@ class NodeCore:
         self.retention.tick()
         self.deletions.tick()
         self.rotation.tick()
+        self.backlog.freeing.inquire(self.anti_entropy, self.backlog.without_space())
         self.rumors.tick()
         self.read_barrier.tick()
         self.anti_entropy.tick()
@@ -460,7 +465,6 @@ class NodeCore:
     def _stop_accepting(self, stopping: bool, accept_puts: bool) -> None:
         """Stop or resume accepting replicas (`stopping`) and local puts (`accept_puts`)."""
         leaving = self.shutdown.is_leaving  # a drain, a notice and a shutdown each end independently
-        self.backlog.freeing.is_awaited = not (leaving or self.shutdown.has_notice)
         stopping = stopping or leaving or self.shutdown.has_notice or self.drain.active
         accept_puts = accept_puts and not leaving
         self.inbound.stopping, self.acceptance.stopping = stopping, not accept_puts
@@ -536,6 +540,7 @@ class NodeCore:
     def _on_dropped(self, records: Sequence[Record]) -> None:
         self.rumors.routine.note_dropped(records)
         self.retention.on_dropped(records)
+        self.guests.quotas.on_dropped(records)
 
     def _prefetch_settled(self, holdings: Sequence[Holding]) -> None:
         """Prefetch local paths and versions for artifacts that these holdings may make durable."""

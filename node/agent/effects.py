@@ -26,14 +26,15 @@ from protocol import events as e
 from protocol.collector.admission import dropped_numbers
 from protocol.collector.snapshots import Retired
 from protocol.effects import Report
+from protocol.errors import Reason
 from protocol.fleet import WATCH_KIND
 from protocol.gossip.rumors import pages
-from protocol.messages import Lacking, Prints, RowsMessage
+from protocol.messages import BUSY, Lacking, Prints, RowsMessage
 from protocol.names import is_composite
 from protocol.replication.lineage import is_database
 from protocol.replication.path_rule import deleted_parents
 from protocol.streams.output import is_output
-from protocol.values import Batch, Digest, NodeId, Record, Rows
+from protocol.values import Batch, ChunkRange, Digest, NodeId, Record, Rows
 from storage.blobstore.removal import remove_empty_folders
 from storage.blobstore.trash import Dropped, TrashReason
 from storage.errors import StoreError
@@ -177,11 +178,10 @@ class EffectExecutor:
         number = self._reservations[effect.peer, effect.transfer] = self._reservation
         unlinking = [task for task in self.context.unlinking if not task.done()]
         try:
-            answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
-            if unlinking and any(answer.refused):  # the sender has our retractions, and would delete more history
+            missing, refused = await self._try_reserving(number, effect)
+            if unlinking and any(refused):  # the sender has our retractions, and would delete more history
                 await asyncio.wait(unlinking)
-                answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
-            missing, refused = answer.missing, answer.refused
+                missing, refused = await self._try_reserving(number, effect)
         except Exception as error:
             reason = self._reason("reserve disk space", error)
             missing, refused = ((),) * len(effect.parcels), (reason,) * len(effect.parcels)
@@ -198,6 +198,23 @@ class EffectExecutor:
                     effect.peer, effect.transfer, parcels, [missing[index] for index in taken]
                 )
         self.context.post(e.Reserved(effect.peer, effect.transfer, missing, refused))
+
+    async def _try_reserving(
+        self, number: int, effect: f.Reserve
+    ) -> tuple[tuple[tuple[ChunkRange, ...], ...], tuple[str, ...]]:
+        """Return the missing chunks and the refusals. A part that only a doubtful count excludes gets `BUSY`."""
+        context = self.context
+        held_bytes = context.held_bytes
+        doubtful_bytes = context.overcounted_bytes
+        answer = await context.in_thread(context.blobstore.reserve, number, effect.parcels)
+        doubtful_bytes += abs(context.held_bytes - held_bytes)
+        refused = list(answer.refused)
+        for at, why in enumerate(refused):
+            record = effect.parcels[at].record
+            room_bytes = why.room_bytes if isinstance(why, Reason) and is_composite(record.name) else None
+            if room_bytes is not None and room_bytes < record.size <= room_bytes + doubtful_bytes:
+                refused[at] = BUSY
+        return answer.missing, tuple(refused)
 
     def _unreserve(self, effect: f.Unreserve) -> None:
         number = self._reservations.pop((effect.peer, effect.transfer), None)
@@ -236,6 +253,7 @@ class EffectExecutor:
         recent = (await self.context.in_thread(self.context.space.uncounted)).intersection(sizes)
         counted_bytes = sum(size for digest, size in sizes.items() if digest not in recent)
         self.context.held_bytes = max(0, self.context.held_bytes - counted_bytes)
+        self.context.unlinked_bytes += sum(sizes.values())
         await self.context.in_thread(self.context.space.counted, recent)
 
     async def record_retired(self, batches: list[Batch]) -> None:

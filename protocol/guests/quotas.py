@@ -8,7 +8,7 @@ A token without a quota is never counted.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -23,6 +23,7 @@ from protocol.gossip.members import Membership
 from protocol.messages import BUSY, OVER_QUOTA
 from protocol.names import is_composite
 from protocol.replication.retirements import Retirements
+from protocol.replication.save_parts import is_save_part
 from protocol.scope import QUOTA_BYTES_MAX, Access, GuestScope, owner_of, quota_name, token_of
 from protocol.values import Digest, Record, RecordKey, State, number_in
 from protocol.walks import Walk, Walks
@@ -43,6 +44,7 @@ class Usage:
     bare_bytes: int = 0  # the charges of records without data: those of the last count, and those accepted here since
     counted_bare_bytes: int = 0
     is_known: bool = False
+    has_freed: bool = False  # a part of a save was dropped since the last count began
     began_ms: int = 0
     recount_ms: int = 0
     offered: dict[RecordKey, tuple[Record, int]] = field(default_factory=dict)  # with expiry times, earliest first
@@ -107,6 +109,11 @@ class Quotas:
             usage.stored_bytes += cost
             if usage.counted_bytes is not None:
                 usage.counted_bytes += cost
+
+    def on_dropped(self, records: Iterable[Record]) -> None:
+        """Count again before the next refusal, for which the guest would retire another save."""
+        for usage in filter(None, map(self._usage_of, filter(is_save_part, records))):
+            usage.has_freed = True
 
     def _release_retired(self) -> None:
         """Release the charges of the uploads whose parts are retired. Those are cancelled, and their pieces deleted."""
@@ -174,7 +181,8 @@ class Quotas:
     def _recount(self, access: Access) -> bool:
         """Count a token's records again, unless that was just done. Return whether the sum is about to change."""
         usage = self._usage[access.scope.token_id]
-        if usage.counted_bytes is None and self.ctx.now_ms >= usage.recount_ms:
+        if usage.counted_bytes is None and (usage.has_freed or self.ctx.now_ms >= usage.recount_ms):
+            usage.has_freed = False
             usage.counted_bytes, usage.began_ms = 0, self.ctx.now_ms
             usage.counted_bare_bytes = 0
             writers = Access("", GuestScope(write=tuple(sorted(usage.patterns))), access.fleet)

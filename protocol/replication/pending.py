@@ -10,7 +10,7 @@ very record: a peer that holds the same data under another name would delete it 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
@@ -142,7 +142,7 @@ class ReplicationBacklog:
         self.without: StoreId = b""  # our own store during a drain, when it does not count as a copy
         self.backups = Backups(ctx)
         self.sending = BusyPeriod()
-        self.freeing = Freeing(ctx)
+        self.freeing = Freeing(ctx, members)
         self._withheld: dict[RecordKey, PendingReplication] = {}
         self._kept_for: dict[RecordKey, list[Record]] = {}  # WAL entries of dropped versions, by their conflict copy
         self._by_digest: Multimap[Digest, RecordKey] = Multimap()
@@ -587,6 +587,11 @@ class ReplicationBacklog:
             return {}
         willing = {each.store for each in self.candidates_of(pending.record) if each.node not in refusals}
         return refusals if len({*willing, *pending.receipts}) < self.ctx.min_copies(pending.record) else {}
+
+    def without_space(self) -> Iterator[Record]:
+        """Yield this node's pending records that a full node or a quota may keep from their copies."""
+        is_any_closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
+        return (each.record for each in self.open.values() if each.own and (is_any_closed or each.no_space))
 
     def why(self, pending: PendingReplication, around: Pool) -> Reason:
         """Return why an artifact is not durable yet. `around` lists the stores that are eligible to hold it."""

@@ -99,6 +99,7 @@ class Retention:
 
     def boot(self) -> None:
         self._from_ms = self.ctx.now_ms + ROOT_KNOWN_MS_MAX
+        self.backlog.freeing.started_ms = self.ctx.now_ms
 
     def root_known(self) -> None:
         self._from_ms = 0
@@ -120,6 +121,7 @@ class Retention:
     def on_dropped(self, records: Sequence[Record]) -> None:
         """Queue the rows that only described these versions: holdings, and the records of clean-ups."""
         self.withdrawals.on_dropped(records)
+        self.backlog.freeing.on_retired(records)
         for record in records:
             self._names |= dict.fromkeys(self.retirements.cleanups.names_for(record))
 

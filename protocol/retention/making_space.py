@@ -94,7 +94,7 @@ def shortage_among(
 def is_freeing(view: StreamView, node: NodeId, waiting: Sequence[PendingReplication]) -> bool:
     """Whether a full node may take one run's waiting parts once it has deleted what that run has retired already."""
     row = view.members.alive.get(node)
-    if row is None or not view.backlog.freeing.is_awaited:
+    if row is None:
         return False
     largest = max((pending.record for pending in waiting), key=lambda record: record.size)
     last = max((each.no_space[node] for each in waiting if each.no_space and node in each.no_space), default=None)
@@ -103,7 +103,9 @@ def is_freeing(view: StreamView, node: NodeId, waiting: Sequence[PendingReplicat
     if last is not None and view.ctx.now_ms - last.at_ms < SHORTAGE_MS:
         measured_ms = last.offered_ms
         why = last.why
-    retired = view.backlog.freeing.stored_at(measured_ms, None if why.limit is Limit.QUOTA else row.store)
+    if view.backlog.freeing.is_unknown(node, largest, measured_ms):
+        return True
+    retired = view.backlog.freeing.stored_at(measured_ms, row.store)
     of_run = (part for part in retired if _run_of(part) == _run_of(largest))
     unshared = (part for part in of_run if all(map(view.retirements.covers, view.ctx.catalog.sharers(part.digest))))
     freed_bytes = sum(part.size for part in unshared)

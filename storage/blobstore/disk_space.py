@@ -338,10 +338,11 @@ class DiskSpace:
         with self._counts_lock:
             return frozenset(self._uncounted)
 
-    def counted(self, digests: Iterable[Digest]) -> None:
-        """Stop counting these replicas separately, because the manifest's total now includes them."""
+    def counted(self, digests: Iterable[Digest]) -> int:
+        """Stop counting these replicas separately, because the manifest's total has them. Return the others' size."""
         with self._counts_lock:
             self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
+            return self._uncounted_bytes
 
     def require_local(self, size_bytes: int) -> None:
         """Raise NoSpaceError if this many local bytes would violate `min_free_bytes`."""

@@ -115,16 +115,19 @@ async def count_held(context: AgentContext) -> None:
     """Periodically recount the bytes of replicas stored for other nodes, for the `max_bytes` quota.
 
     Files that are not in the manifest yet are added separately, and make the next count come sooner. A file that is
-    still not in the manifest by then was lost to a disk failure.
+    still not in the manifest by then was lost to a disk failure. The count may include a file twice that is recorded
+    meanwhile, and once that is deleted meanwhile.
     """
     waiting: frozenset[Digest] = frozenset()
     while True:
         began, uncounted = time.monotonic(), context.space.uncounted()
+        unlinked_bytes = context.unlinked_bytes
         recorded = await context.manifest.queries.recorded(uncounted)
         context.held_bytes = await context.manifest.queries.held_for_others(context.node)
-        context.space.counted(recorded | (uncounted & waiting))
+        uncounted_bytes = context.space.counted(recorded | (uncounted & waiting))
+        context.overcounted_bytes = uncounted_bytes + context.unlinked_bytes - unlinked_bytes
         waiting = context.space.uncounted()
-        pause_seconds = COMMITTED_SECONDS if waiting else COUNT_SECONDS
+        pause_seconds = COMMITTED_SECONDS if waiting or context.overcounted_bytes else COUNT_SECONDS
         await asyncio.sleep(max(pause_seconds, COUNT_SHARE * (time.monotonic() - began)))
 
 

@@ -93,6 +93,8 @@ class AgentContext:
     pending: PendingEntries
     space: DiskSpace
     held_bytes: int
+    unlinked_bytes = 0  # all replicas that were deleted since the start
+    overcounted_bytes = 0  # the last count of `held_bytes` may be this much too high
     blobstore: BlobStore
     core: NodeCore
     committer: GroupCommitter

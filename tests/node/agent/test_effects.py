@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock, MagicMock
 from node.agent.agent import Agent
 from node.agent.effects import EffectExecutor
 from protocol.effects import ComparePrints, Reserve, Unlink
-from protocol.messages import Message, Prints
-from protocol.values import NodeId, Rows
+from protocol.messages import BUSY, Message, Prints, with_room
+from protocol.values import NodeId, OfferItem, Rows
 from tests.support.core.cores import record
 
 PAGES = 50
@@ -107,6 +107,20 @@ def test_the_parts_that_one_commit_drops_are_unlinked_together() -> None:
 
     asyncio.run(body())
     assert sorted(calls, key=len) == [parts[64:], parts[:64]]
+
+
+def test_a_part_is_not_refused_for_bytes_that_may_be_counted_twice() -> None:
+    part = record(f"spore-part/watch/run/{0:016x}/{0:08x}", 1)
+    refusals = (with_room("full", part.size - 100), with_room("full", part.size - 101))
+
+    async def body() -> None:
+        agent = MagicMock(node="alpha", unlinking=set(), spawn=SlowPeers().spawn, held_bytes=0, overcounted_bytes=100)
+        agent.in_thread = AsyncMock(return_value=SimpleNamespace(missing=((), ()), refused=refusals))
+        EffectExecutor(agent).perform(Reserve("beta", 7, (OfferItem(part), OfferItem(part))))
+        await settled()
+        assert [call.args[0].refused for call in agent.post.call_args_list] == [(BUSY, refusals[1])]
+
+    asyncio.run(body())
 
 
 def test_an_offer_is_not_refused_for_space_that_is_being_freed() -> None:

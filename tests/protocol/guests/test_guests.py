@@ -13,7 +13,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.composites import INHERITED_MARK
+from protocol.composites import INHERITED_MARK, Retirement
 from protocol.errors import Code
 from protocol.gossip.members import GUEST_SILENT_MS
 from protocol.guests.quotas import STAGED_MS
@@ -73,6 +73,17 @@ def test_the_guests_of_a_token_share_a_quota_that_counts_stored_and_offered_byte
     alpha.catalog.apply([Batch(forget_records=(inherited.key,))])
     alpha.tick(10_000)
     assert verdict(alpha, sized(6, "gpu2", 5 * MB)) == ""
+
+
+def test_a_quota_is_counted_again_before_a_refusal_that_follows_the_deletion_of_a_save() -> None:
+    alpha = Bench().boot().connect("beta")
+    part = replace(sized(1, "gpu1", 9 * MB), name="spore-part/watch/run7/0123456789abcdef/00000000")
+    alpha.told("beta", member("gpu1", role="guest:aa"), part)
+    visit(alpha, "gpu1")
+    assert "quota" in verdict(alpha, sized(2, "gpu1", 6 * MB))
+    alpha.told("beta", record("spore/retired/watch/run7/0123456789abcdef", 0, "gpu1", meta=Retirement(1).meta()))
+    alpha.tick(1)
+    assert verdict(alpha, sized(2, "gpu1", 6 * MB)) == ""
 
 
 def test_the_patterns_kept_from_an_earlier_token_count_against_the_quota() -> None:

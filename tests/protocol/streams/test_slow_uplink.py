@@ -1,6 +1,5 @@
 """A writer whose saves come faster than its uplink: which save is sent, which are skipped, and what makes space."""
 
-from copy import copy
 from dataclasses import replace
 
 import pytest
@@ -11,10 +10,9 @@ from protocol import messages as m
 from protocol.composites import Numbers, Retirement
 from protocol.errors import Code, Limit, Reason
 from protocol.replication.deletion import HEADROOM
-from protocol.replication.freeing import GUEST_MS
+from protocol.replication.freeing import STUCK_MS, Freeing
 from protocol.replication.save_parts import SLOW_MS
 from protocol.retention import making_space, rewrites, save_retention
-from protocol.scope import GuestScope
 from protocol.shares.records import Share
 from protocol.streams import holding
 from protocol.streams.sharing import ShareWriter
@@ -25,10 +23,10 @@ from protocol.values import OfferItem
 from protocol.wire.codec import decode, encode
 from tests.support.core.cores import Bench, digest, only, private, sent
 from tests.support.core.cores import holding as held_by
+from tests.support.core.guests import guest_bench
 from tests.support.core.run_history import Run
 from tests.support.core.shares import JOB, RUN, content, post, second, share_of
 from tests.support.core.streams import STREAM, retirement, their_part
-from tests.support.known_faults import known_fault
 
 MIB = 1 << 20
 HOLDERS = ("gamma", "delta")
@@ -38,8 +36,8 @@ FULL = "the disk has 9 bytes used and its cap is 10"
 class Trainer(Run):
     """Each checkpoint has two large files, whose contents are ten times its step and the number after that."""
 
-    def __init__(self):
-        super().__init__()
+    def __init__(self, bench=None):
+        super().__init__(bench=bench)
         self.saves = 0
         self.file_bytes = 64 * MIB
 
@@ -330,8 +328,7 @@ def test_more_history_gives_way_only_for_an_offer_that_was_made_after_the_holder
     assert not run.sacrifice()
     while not run.offers():
         run.bench.tick()
-    for peer in HOLDERS:
-        run.bench.told(peer, *(held_by(peer, number, run.bench.core.ctx.clock.last + 1, False) for number in (10, 11)))
+    retract_oldest(run)
     run.bench.tick(3_000)
     run.answer(why)  # a late answer
     assert not run.sacrifice()
@@ -339,27 +336,80 @@ def test_more_history_gives_way_only_for_an_offer_that_was_made_after_the_holder
     assert [Summary.of(index).step for index in run.sacrifice().snapshots] == [2]
 
 
-def test_the_last_save_before_a_preemption_does_not_wait_for_slow_holders():
-    why = m.with_room(FULL, MIB)
-    run = refused_after_three_saves(why)
-    retire_oldest(run)
-    run.bench.done(e.Notice(run.bench.now_ms + 3_600_000, ""))
-    keep_refusing(run, why, 1_000)
-    assert run.sacrifice()
+def retract_oldest(run):
+    for peer in HOLDERS:
+        run.bench.told(peer, *(held_by(peer, number, run.bench.core.ctx.clock.last + 1, False) for number in (10, 11)))
 
 
 @pytest.mark.costly
-def test_a_guest_waits_until_its_quota_is_counted_again():
-    why = Reason(Code.LIMIT_EXCEEDED, m.OVER_QUOTA, MIB, Limit.QUOTA)
+@pytest.mark.parametrize("cause", ["a notice", "much time"])
+def test_only_a_retraction_ends_the_wait_for_slow_holders(cause):
+    why = m.with_room(FULL, MIB)
     run = refused_after_three_saves(why)
-    run.view.backlog.freeing.ctx = copy(run.view.ctx)
-    run.view.backlog.freeing.ctx.scope = GuestScope()
     retire_oldest(run)
-    keep_refusing(run, why, GUEST_MS // 2)
+    if cause == "a notice":
+        run.bench.done(e.Notice(run.bench.now_ms + 3_600_000, ""))
+    else:
+        run.bench.tick(3 * STUCK_MS)
+    keep_refusing(run, why, 12_000)
     assert not run.sacrifice()
+    retract_oldest(run)
+    keep_refusing(run, why, 12_000)
+    assert run.sacrifice()
+
+
+def keep_listing(run, why, duration_ms, parts=()):
+    """Have the members refuse a guest's offers, and answer its listings with these parts."""
+    for _ in range(duration_ms // 1_000):
+        for peer in HOLDERS:
+            run.bench.told(peer, *parts)
+            run.bench.done(e.Received(peer, m.ScopePage(more=False)))
+        keep_refusing(run, why, 1_000)
+
+
+@pytest.mark.costly
+def test_a_guest_waits_until_the_members_no_longer_list_the_retired_save():
+    why = Reason(Code.LIMIT_EXCEEDED, m.OVER_QUOTA, MIB, Limit.QUOTA)
+    run = Trainer(guest_bench().connect(*HOLDERS))
+    for step in (1, 2, 3):
+        run.saves_step(step)
+        for _ in range(4):  # a guest offers the second copy after the first
+            run.bench.tick()
+            for peer in HOLDERS:
+                for offer in run.offers(peer):
+                    run.bench.receipt(peer, *offer.records)
+    run.saves_step(4)
+    keep_refusing(run, why, 3_000)
+    parts = run.view.whole(run.view.snapshots(STREAM)[-1])
+    retire_oldest(run)
     keep_refusing(run, why, making_space.PAUSE_MS)
-    with known_fault("Extra save retired"):
-        assert not run.sacrifice()
+    assert not run.sacrifice()
+    keep_listing(run, why, making_space.PAUSE_MS, parts)
+    assert not run.sacrifice()
+    keep_listing(run, why, making_space.PAUSE_MS)
+    assert [Summary.of(index).step for index in run.sacrifice().snapshots] == [2]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("is_freed", [False, True])
+def test_a_restarted_writer_first_learns_which_retired_parts_the_holders_still_have(is_freed):
+    why = m.with_room(FULL, MIB)
+    run = refused_after_three_saves(why)
+    parts = run.view.whole(run.view.snapshots(STREAM)[-1])
+    retire_oldest(run)
+    run.bench.tick()
+    run.view.backlog.freeing = Freeing(run.view.ctx, run.view.members)
+    run.view.backlog.freeing.started_ms = run.bench.now_ms
+    keep_refusing(run, why, making_space.PAUSE_MS)
+    assert not run.sacrifice()
+    for peer in () if is_freed else HOLDERS:
+        run.bench.told(peer, *parts)
+    run.bench.compares(*HOLDERS)
+    keep_refusing(run, why, making_space.PAUSE_MS)
+    assert bool(run.sacrifice()) is is_freed
+    retract_oldest(run)
+    keep_refusing(run, why, making_space.PAUSE_MS)
+    assert run.sacrifice()
 
 
 @pytest.mark.costly

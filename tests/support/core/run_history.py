@@ -18,8 +18,8 @@ from tests.support.core.streams import STREAM, Writing
 class Run(Writing):
     """A writer that describes and prunes its snapshots as a watch does. Each checkpoint is one part."""
 
-    def __init__(self, keep_last=0):
-        super().__init__()
+    def __init__(self, keep_last=0, bench=None):
+        super().__init__(bench)
         self.summary = Summary("w", "w", 1, "hash train", keep_last=keep_last)
         self.number, self.part = 0, None
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -50,7 +50,7 @@ def test_a_replica_that_arrives_between_two_counts_is_counted_once(monkeypatch: 
         return sum(sizes[digest] for digest in places)
 
     queries = SimpleNamespace(recorded=recorded, held_for_others=held_for_others)
-    context = SimpleNamespace(node="b", held_bytes=0, manifest=SimpleNamespace(queries=queries))
+    context = SimpleNamespace(node="b", held_bytes=0, unlinked_bytes=0, manifest=SimpleNamespace(queries=queries))
     context.space = DiskSpace(
         DiskLimits(min_free_bytes=0, max_bytes=100 * K), lambda: DiskUsage(0, K * K), lambda: context.held_bytes
     )
@@ -73,6 +73,21 @@ def test_a_replica_that_arrives_between_two_counts_is_counted_once(monkeypatch: 
         run(lambda: periodic.count_held(context))
     assert said == [8 * K, 10 * K, 10 * K, 8 * K]
     assert pauses == [periodic.COUNT_SECONDS, *[periodic.COMMITTED_SECONDS] * 2, *[periodic.COUNT_SECONDS] * 2]
+
+
+def test_a_count_states_how_much_it_may_be_too_high_and_is_repeated_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def held_for_others(node):
+        context.unlinked_bytes += 2 * K
+        context.space.published({A: K})
+        return 3 * K
+
+    queries = SimpleNamespace(recorded=AsyncMock(return_value=frozenset()), held_for_others=held_for_others)
+    context = SimpleNamespace(node="b", unlinked_bytes=5 * K, manifest=SimpleNamespace(queries=queries))
+    context.space = DiskSpace(DiskLimits(), lambda: None)
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock(side_effect=Ended))
+    with pytest.raises(Ended):
+        run(lambda: periodic.count_held(context))
+    assert (context.overcounted_bytes, *sleep.call_args.args) == (3 * K, periodic.COMMITTED_SECONDS)
 
 
 def test_a_full_read_only_disk_is_reported_and_nothing_is_evicted(
