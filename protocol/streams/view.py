@@ -303,15 +303,16 @@ class StreamView:
         pending = self.backlog.open.get(record.key)
         if pending is None:
             return self.copies_made(record)
-        stated = {held.node for held in self._stated_copies(record)}
-        sent = self.copies_made(record) + len(set(pending.taken_by) - stated)
-        if not sent:
-            return 0
-        answered = {*stated, *pending.taken_by, *(pending.no_space or ())}
+        announced = {held.node for held in self._stated_copies(record)}
+        sent = self.copies_made(record) + len(set(pending.taken_by) - announced)
+        needed = self.ctx.min_copies(record)
+        if not 0 < sent < needed:
+            return sent
+        answered = {*announced, *pending.taken_by, *(pending.no_space or ())}
         rows = list(filter(None, map(self.members.row, self.members.peers)))
         stores = {row.store for row in rows if self._may_have_downloaded(row, record)}
         stores -= {self.ctx.store, *(row.store for row in rows if row.node in answered)}
-        return max(sent, min(sent + len(stores), self.ctx.min_copies(record)))
+        return min(sent + len(stores), needed)
 
     def _may_have_downloaded(self, row: Member, record: Record) -> bool:
         """Whether a node accepts such copies, and is up or has lost contact only after the record was written."""
