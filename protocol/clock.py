@@ -20,6 +20,8 @@ FUTURE_MS_MAX = 5 * 60 * 1000  # our clock does not follow a peer's that is furt
 SCANNED_MAX = 1 << 34  # the seconds of a scanned file fit 34 bits until the year 2514
 # 2001-01-01. Images, archives and unset clocks date files 1970, 1980, 1985 or 2000, which says nothing about their age.
 DATED_MS_MIN = 978_307_200_000
+SECOND_NS = 1_000_000_000
+ROUNDED_NS = 1_000  # a timestamp in floating-point seconds is accurate to a quarter of a microsecond
 LEADS_MAX = 256  # moments remembered for `stamp_at`; most files are ingested within seconds of being written
 
 
@@ -57,6 +59,12 @@ def modified_ns(record: Record) -> int:
     """
     stated = number_in(record.meta, MODIFIED)
     return min(written_ms(record.hlc) * 1_000_000, HLC_MAX) if stated is None else stated
+
+
+def is_same_mtime(found_ns: int, stated_ns: int) -> bool:
+    """Whether a file has a modification time. Archivers and mounts may round it to seconds or to a float."""
+    since_ns = stated_ns - found_ns
+    return abs(since_ns) < ROUNDED_NS or (not found_ns % SECOND_NS and 0 < since_ns < SECOND_NS)
 
 
 def saved_stamp(record: Record) -> Hlc:

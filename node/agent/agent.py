@@ -309,6 +309,7 @@ class Agent(Examined):
                 lambda digest: bool(catalog.sharers(digest)),
                 catalog.numbered_near,
                 catalog,
+                catalog.versions,
             ),
             files=files,
             copy_max_bytes=routing.copy_max_bytes,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from protocol.clock import is_same_mtime, modified_ns
 from protocol.names import is_rescued, rescued_path
-from protocol.values import Place
+from protocol.values import Place, Record, State
 
 # In a record's meta: a user wrote the file in the root of its origin. The record is in the WAL, so the mark survives a
 # restart. The origin must not publish such a version: if its path is empty, the user deleted or renamed the file.
@@ -18,6 +19,21 @@ PUT_FROM_ROOT_MARK = ("in_root", 2)
 def identity_of(place: Place) -> int:
     """Return 32 bits that a rename preserves. A copy has another inode, and a reused inode has another time."""
     return (place.inode ^ place.mtime_ns) & 0xFFFF_FFFF
+
+
+def is_copy_of(version: Record, file: Place) -> bool:
+    """Whether a file has a version's content and modification time, as its replicas do. A write changes the time."""
+    return version.digest == file.digest and is_same_mtime(file.mtime_ns, modified_ns(version))
+
+
+def counts_as_replica(file: Place, versions: Sequence[Record]) -> bool:
+    """Whether an unlisted file in a directory for replicas is one. `versions` are those of its name, newest first.
+
+    The newest content belongs there, whoever wrote it. Older content with another time is a user's choice.
+    """
+    live = [version for version in versions if version.state is State.LIVE]
+    is_newest = bool(live) and live[0].digest == file.digest
+    return is_newest or any(is_copy_of(version, file) for version in live)
 
 
 def was_rescued(paths: Sequence[str], places: Iterable[Place]) -> bool:

@@ -18,6 +18,7 @@ from protocol.fleet import Routing
 from protocol.messages import with_room
 from protocol.names import PEERS_FOLDER
 from protocol.replication.speculative import Waste
+from protocol.replication.user_files import counts_as_replica
 from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Place, Record
 from simulations.engine.disks import LocalDisk, SimFile, Staged, StoreDisk
 
@@ -56,7 +57,7 @@ class SimBlobStore:
         self.on_trouble: Callable[[str], None] = lambda point: None
         self.on_replace: Callable[[str, SimFile, Record], None] = lambda path, there, record: None
         self.recorded: Callable[[str, int], bool] = lambda path, inode: False  # by a shared-root peer
-        self.is_for_replicas: Callable[[str], bool] = lambda path: path.startswith(f"{PEERS_FOLDER}/")
+        self.may_set_aside: Callable[[str], bool] = lambda path: False  # any file in a `replicas` directory
         self.on_full: Callable[[], None] = lambda: None
         self.seconds: Callable[[], float] = lambda: 0.0
         self.accepting = True
@@ -247,7 +248,10 @@ class SimBlobStore:
 
     def _may_replace(self, path: str, there: SimFile, item: Publication) -> bool:
         """Whether a replica may overwrite this file: spore wrote it, or it has the content expected there."""
-        if self.is_for_replicas(path) or (self.recorded(path, there.inode) and not there.users):
+        if self.may_set_aside(path) or (self.recorded(path, there.inode) and not there.users):
+            return True
+        versions = self.disk.catalog.versions(item.record.name)
+        if path.startswith(f"{PEERS_FOLDER}/") and counts_as_replica(self.store.place(path, False), versions):
             return True
         recent, known = self._remembered.get(path), self.place_at(path)
         made = recent is not None and self.store.is_intact(recent)

@@ -134,7 +134,7 @@ class SimNode:
         blobstore.seconds = lambda: self.clock_ms() / 1000
         if self.version is CURRENT:
             blobstore.on_replace = lambda path, there, record: writes.replacing(env.oracle, name, path, there, record)
-            blobstore.is_for_replicas = lambda path: self.core.ctx.fleet.is_for_replicas(path)  # noqa: PLW0108
+            blobstore.may_set_aside = lambda path: self.core.ctx.fleet.in_replicas_folder(path)  # noqa: PLW0108
         blobstore.recorded = lambda path, inode: (path, inode) in self.watcher.claims.recorded
         return blobstore
 

@@ -102,8 +102,7 @@ class Destinations:
     def _left_over(self, relpath: str, now: os.stat_result, name: str) -> Place | None:
         """Identify a replica that the manifest lacks, so that it can be displaced like any older version.
 
-        Either a crash came between its rename and its commit, or a shared-root peer published it. Below `peers/`, a
-        file that matches no version of the name was modified by a user.
+        Either a crash came between its rename and its commit, or a shared-root peer published it.
         """
         alone = relpath.startswith((f"{PEERS_FOLDER}/", *self._store.replica_folders)) and not self._store.shared
         if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):
@@ -112,9 +111,9 @@ class Destinations:
             stamp = signature_of(self._files.fstat(fd))
             digest = hash_file(self._files, fd).digest
             unchanged = stamp == signature_of(self._files.fstat(fd)) == signature_of(now)
-        if not unchanged or (alone and not self._places.is_version(name, digest)):
-            return None
         place = place_of(relpath, digest, stamp, published=True)
+        if not unchanged or (alone and not self._places.is_replica_of(name, place)):
+            return None
         self._places.remember(place)
         return place
 

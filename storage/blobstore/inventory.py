@@ -31,6 +31,7 @@ from protocol.names import (
     is_folder_path,
     path_key,
 )
+from protocol.replication.user_files import counts_as_replica
 from protocol.values import DELETED_BYTES, DIGEST_BYTES, Digest, Place, Record, State, text_in
 from storage.archive.tree import read_tree
 from storage.blobstore.file_io import Pace, hash_from_disk
@@ -172,14 +173,19 @@ class Inventory:
                 return
         versions = (version for name in names for version in self.records.versions(name))
         found = next(filter(None, (self._match(path, version, entry) for version in versions)), None)
-        if found is not None:
-            record, place = found
-            self._unattached.discard(link.name)
-            is_proven = linked and self._proves_replica(link, record, place)
-            if record.state is State.LIVE or is_proven:  # the core removes a deleted name's replica
-                yield record, replace(place, published=is_proven or path.startswith(self._replica_folders()))
-            else:
-                yield record, place.left_alone()
+        if found is None:
+            return
+        record, place = found
+        is_live = record.state is State.LIVE
+        is_reserved = path.startswith(self._replica_folders())
+        if is_live and is_reserved and not counts_as_replica(place, self.records.versions(record.name)):
+            return
+        self._unattached.discard(link.name)
+        is_proven = linked and self._proves_replica(link, record, place)
+        if is_live or is_proven:  # the core removes a deleted name's replica
+            yield record, replace(place, published=is_proven or is_reserved)
+        else:
+            yield record, place.left_alone()
 
     def _proves_replica(self, link: Path, record: Record, place: Place) -> bool:
         """Whether a link shows that spore wrote this file. It may be left from a replica that a user overwrote."""

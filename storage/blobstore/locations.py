@@ -13,7 +13,8 @@ from dataclasses import dataclass
 
 from protocol.collector.snapshots import ManifestRows
 from protocol.multimap import Multimap
-from protocol.values import NO_DIGEST, Digest, Place
+from protocol.replication.user_files import counts_as_replica
+from protocol.values import NO_DIGEST, Digest, Place, Record
 from storage.blobstore.own_removals import OwnRemovals
 from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
 from storage.blobstore.under_way import UnderWay
@@ -36,6 +37,7 @@ class BlobStoreLookups:
     - `is_recorded`: whether any record has a digest.
     - `numbered_near`: other names with a number between a given prefix and suffix.
     - `catalog`: all rows, for the collector.
+    - `records_of`: the records of a name, newest first.
 
     The defaults describe an empty manifest, for tests.
     """
@@ -50,6 +52,7 @@ class BlobStoreLookups:
     is_recorded: Callable[[Digest], bool] = lambda _digest: False
     numbered_near: Callable[[str, str, str], Iterable[str]] = lambda _name, _beginning, _ending: ()
     catalog: ManifestRows | None = None
+    records_of: Callable[[str], Sequence[Record]] = lambda _name: ()
 
 
 class Places:
@@ -101,9 +104,11 @@ class Places:
         """Return whether a path is a directory artifact or is inside one."""
         return any(self.at("/".join(parts[:count]) + "/") for count in range(1, len(parts) + 1))
 
-    def is_version(self, name: str, digest: Digest) -> bool:
-        """Return whether the manifest lists this digest as a version of the name."""
-        return digest in self._lookups.versions_of(name)
+    def is_replica_of(self, name: str, file: Place) -> bool:
+        """Return whether a file in a directory for replicas is a name's replica, although its stat is not recorded."""
+        listed = self.at(file.path)
+        was_only_touched = listed is not None and listed.digest == file.digest
+        return was_only_touched or counts_as_replica(file, self._lookups.records_of(name))
 
     def is_recorded(self, digest: Digest) -> bool:
         """Return whether any record has this digest, whether or not it is stored here."""

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from weakref import WeakSet
 
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest
+from protocol.clock import SECOND_NS
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, is_folder_path
 from protocol.values import NO_DIGEST, Place
@@ -31,7 +32,6 @@ from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (
-    SECOND_NS,
     StatSignature,
     checked_parts,
     entry_status,

@@ -15,14 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from protocol.clock import is_same_mtime
 from protocol.names import OWN_FOLDER, InvalidNameError, check_path, is_held
 from protocol.values import Digest, Place
 from storage.errors import FileGoneError, InvalidPathError, failure
 from storage.files import FileLayer
 from storage.portable.no_follow import FILE_FLAGS, open_folder
 
-SECOND_NS = 1_000_000_000
-ROUNDED_NS = 1_000  # a timestamp in floating-point seconds is accurate to a quarter of a microsecond
 FOLDER_MODE = 0o755  # users must be able to list the directories of published files
 
 
@@ -66,9 +65,7 @@ def looks_like(place: Place, stamp: StatSignature) -> bool:
     Only spore writes private files, so one with another inode was copied, and its mtime does not matter.
     """
     is_copy = place.private and place.inode != stamp.inode and not is_held(place.path)
-    since_ns = place.mtime_ns - stamp.mtime_ns
-    same_time = abs(since_ns) < ROUNDED_NS or (not stamp.mtime_ns % SECOND_NS and 0 < since_ns < SECOND_NS)
-    return (same_time or is_copy) and place.size == stamp.size
+    return (is_same_mtime(stamp.mtime_ns, place.mtime_ns) or is_copy) and place.size == stamp.size
 
 
 def place_of(path: str, digest: Digest, stamp: StatSignature, published: bool = False) -> Place:

@@ -17,7 +17,6 @@ from storage.blobstore.file_io import hash_from_disk
 from storage.errors import BlobChangedError
 from tests.support.disks.blobstores import NEW, OLD, Bench, record_of
 from tests.support.disks.recording import FailingFiles
-from tests.support.known_faults import known_fault
 
 PATH, BESIDE = "models/best.pth", "peers/model/best.pth"
 
@@ -152,7 +151,7 @@ def test_an_uncommitted_replica_below_peers_is_displaced_and_kept(tmp_path: Path
     older = bench.arrive(OLD)
     bench.blobstore.publish([Publication(older, path)])
     after = Bench(tmp_path, manifest=bench.manifest)
-    after.manifest.versions[older.name] = (older.digest,)
+    after.manifest.records = [record_of(NEW), older]
     outcome = after.publish(after.arrive(NEW), path)
     assert (after.root / path).read_bytes() == NEW
     [(moved_from, kept)] = outcome.moved
@@ -164,7 +163,7 @@ def test_a_copy_that_its_user_changed_stays_also_below_peers(tmp_path: Path) -> 
     bench = Bench(tmp_path)
     path = "peers/b/notes.txt"
     older = bench.arrive(OLD)
-    bench.manifest.versions[older.name] = (older.digest,)
+    bench.manifest.records = [record_of(NEW), older]
     bench.publish(older, path)
     (bench.root / path).write_bytes(OLD + b"and my own remarks")
     bench.publish(bench.arrive(NEW), path, over=older.digest)
@@ -176,13 +175,22 @@ def test_a_copy_that_its_user_overwrote_with_another_version_stays_below_peers(t
     bench = Bench(tmp_path)
     path = "peers/b/notes.txt"
     older, chosen = bench.arrive(OLD), bench.arrive(b"another version")
-    bench.manifest.versions[older.name] = (older.digest, chosen.digest)
+    bench.manifest.records = [record_of(NEW), older, chosen]
     bench.publish(older, path)
     (bench.root / path).write_bytes(b"another version")
     bench.publish(bench.arrive(NEW), path, over=older.digest)
-    assert bench.read(chosen.digest) == b"another version"
-    with known_fault("Overwritten replica replaced"):
-        assert (bench.root / path).read_bytes() == b"another version"
+    assert (bench.root / path).read_bytes() == b"another version"
+
+
+def test_a_replica_that_was_only_touched_is_replaced_below_peers(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    path = "peers/b/notes.txt"
+    older = bench.arrive(OLD)
+    bench.manifest.records = [record_of(NEW), older]
+    bench.publish(older, path)
+    (bench.root / path).touch()
+    bench.publish(bench.arrive(NEW), path, over=older.digest)
+    assert (bench.root / path).read_bytes() == NEW
 
 
 def test_a_replica_that_is_open_for_writing_is_not_replaced(tmp_path: Path) -> None:

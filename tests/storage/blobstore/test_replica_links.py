@@ -270,6 +270,17 @@ def test_the_inventory_ignores_other_content_and_claims_no_file_of_a_user(tmp_pa
     assert scan(bench, *records, watched=True) == {}
 
 
+@pytest.mark.parametrize(("written", "is_replica"), [(None, True), (NEW, True), (OLD, False)], ids=["no", "new", "old"])
+def test_the_inventory_lists_no_older_version_that_a_user_wrote_below_peers(
+    tmp_path: Path, written: bytes | None, is_replica: bool
+) -> None:
+    before = Holder(tmp_path)
+    older = before.replica(OLD, BESIDE)
+    if written is not None:
+        before.write(BESIDE, written)
+    assert (BESIDE in scan(Holder(tmp_path), record_of(NEW, older.name), older)) == is_replica
+
+
 def test_the_file_of_a_deleted_name_is_left_alone(tmp_path: Path) -> None:
     bench, record = Holder(tmp_path), record_of(b"deleted", "model/a.pth")
     bench.write("a.pth", b"deleted")

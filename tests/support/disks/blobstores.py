@@ -49,6 +49,7 @@ class Manifest:
     leaves: dict[Digest, tuple[Digest, ...]] = field(default_factory=dict)
     versions: dict[str, tuple[Digest, ...]] = field(default_factory=dict)
     recorded: set[Digest] = field(default_factory=set)
+    records: list[Record] = field(default_factory=list)  # newest first
 
     def commit(self, outcome: Outcome) -> None:
         for _, place in outcome.done:
@@ -65,6 +66,7 @@ class Manifest:
             save_leaves=self.leaves.__setitem__,
             versions_of=lambda name: self.versions.get(name, ()),
             chunk_lists=lambda: [(digest, b"".join(leaves)) for digest, leaves in sorted(self.leaves.items())],
+            records_of=lambda name: [record for record in self.records if record.name == name],
             is_recorded=self.recorded.__contains__,
             numbered_near=lambda name, beginning, ending: [
                 other
