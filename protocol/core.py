@@ -641,6 +641,7 @@ class NodeCore:
     def _enqueue_again(self, record: Record, kept: bool) -> None:
         """Enqueue a version that was just accepted, or that was found unreleased in the WAL at startup."""
         self._enqueue(record, kept=kept, just_accepted=True)
+        self.releases.replace_older_file(record)
 
     def _enqueue(self, record: Record, copies: int = 0, kept: bool = False, just_accepted: bool = False) -> None:
         pending = self.backlog.add(record, self.ctx.accepted_here(record), kept, just_accepted, copies)

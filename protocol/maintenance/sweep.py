@@ -259,7 +259,8 @@ class Sweep:
             return False
         if record.key in self.backlog.open:
             self._unsettled.add(record.name)
-            return here and record.origin == self.ctx.node
+            is_stored = here and record.origin == self.ctx.node
+            return is_stored and not self.inbound.publications.is_behind_older_file(record)
         if record.size <= SMALL_BYTES and record.origin in self._pushing:
             if not self._has_copies(record, holdings, here):
                 self._unsettled.add(record.name)
@@ -295,7 +296,7 @@ class Sweep:
             return
         if not self.ctx.holds(record.digest):
             self.inbound.publications.announce_if_intact(record.digest)
-        if self._is_adopted_without_copy(record):
+        if self._is_adopted_without_copy(record) or self.inbound.publications.is_behind_older_file(record):
             self.inbound.publications.publish_later(record)
         if record.key in self.backlog.open or self.inbound.policy.enough(record) or not self.repair.is_ours(record):
             self.inbound.consider(record)

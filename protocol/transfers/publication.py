@@ -339,6 +339,21 @@ class Publications:
         path = self.policy.publication(record, paths).path
         return path is not None and (not taken or (path not in taken and self.ctx.catalog.place(path) is not None))
 
+    def is_behind_older_file(self, record: Record) -> bool:
+        """Whether a put that is not durable must be published now, because programs would read an older version.
+
+        Any other put waits until it is durable: its private copy can then become the file, which saves a copy.
+        """
+        if IN_ROOT_MARK in record.meta or PUT_FROM_ROOT_MARK in record.meta or self.ctx.excluded:
+            return False
+        if is_composite(record.name) or not self.policy.is_own(record) or not self.policy.backlog.is_unsent(record):
+            return False
+        path = self.policy.wished_path(record)
+        there = self.ctx.place(path) if path else None
+        if there is None or there.digest == record.digest or self.is_taking(there.path) or self.is_due(record):
+            return False
+        return self.policy.publication(record, [there.path]).path is not None
+
     def publish_later(self, record: Record) -> None:
         """Queue a local artifact to be moved to its final path, in one batch at the end of the current event."""
         self._settled.append(record)

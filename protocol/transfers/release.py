@@ -76,6 +76,13 @@ class Releases:
             self._release(record)
             self._delete_duplicates(record.digest)
             self.on_swept(record)
+        if not is_composite(record.name) and (newest := self.ctx.current(record.name)) and newest.key != record.key:
+            self.replace_older_file(newest)
+
+    def replace_older_file(self, record: Record) -> None:
+        """Publish a put before it is durable, if its path has an older version. Its WAL entry and spooled copy stay."""
+        if self.publications.is_behind_older_file(record):
+            self.publications.publish_later(record)
 
     def on_swept(self, record: Record) -> bool:
         """Decide again about a kept copy that may have become surplus, also before a restart. False if none."""
@@ -251,9 +258,9 @@ class Releases:
         places = self.ctx.catalog.places(record.digest)
         if self._was_deleted_from_root(record, places):
             return True
-        if not places or _spooled(places) != places:
+        if _spooled(places) != places:
             return False
-        if all(is_held(place.path) for place in places):
+        if places and all(is_held(place.path) for place in places):
             return True
         newest = self.ctx.current(record.name)
         named = removed is not None and not self.publications.lacks_name(record, (removed,))

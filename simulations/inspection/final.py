@@ -471,10 +471,7 @@ class Verdict:
         return problems
 
     def _outdated_name(self, node: SimNode, path: str) -> str | None:
-        """Return the name of a replica or a put whose path does not show the newest version that its store has.
-
-        A version that was put on this node gets its path only once it is durable.
-        """
+        """Return the name of a replica or a put whose path does not show the newest version that its store has."""
         catalog = node.disk.catalog
         place = catalog.place(path)
         if place is None or place.private or not node.store.is_intact(place):
@@ -505,8 +502,7 @@ class Verdict:
         versions = [version for version in node.disk.catalog.versions(name) if version.state is State.LIVE]
         if not any(version.digest == digest for version in versions) or versions[0].digest == digest:
             return False
-        is_at_risk = any(each.store is node.store and each.disk.protects(versions[0].digest) for each in self.living())
-        return self._has_place(node, versions[0]) and not is_at_risk
+        return self._has_place(node, versions[0])
 
     def _is_taken(self, node: SimNode, path: str, digest: Digest) -> bool:
         """Whether a file is the newest version of any name with its path."""

@@ -60,8 +60,8 @@ RUNTIME_MUTANTS: tuple[Mutant, ...] = (
         OVERLAPS,
         "never retries a failed publication of an adopted version",
         "protocol/maintenance/sweep.py",
-        "        if self._is_adopted_without_copy(record):",
-        "        if False:",
+        "        if self._is_adopted_without_copy(record) or ",
+        "        if ",
         "-x tests/protocol/transfers/test_adopting.py",
     ),
     Mutant(

@@ -24,7 +24,6 @@ from simulations.scenarios import Case, build_case
 from simulations.workloads.fleets import Shape, generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World
-from tests.support.known_faults import known_fault
 
 A, B, C = "node-00", "node-01", "node-02"  # from six nodes on, A and C share a root
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -81,8 +80,7 @@ def test_a_put_has_its_path_before_it_is_durable():
     put(world, B, OLD)
     stop_peers(world)
     put(world, A, NEW)
-    with known_fault("Old file after a put"):
-        assert world.nodes[A].store.files[PATH].digest == NEW
+    assert world.nodes[A].store.files[PATH].digest == NEW
 
 
 @pytest.mark.costly

@@ -9,6 +9,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.clock import SCANNED_MAX
 from protocol.fleet import Host, Kind
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.names import check_name, name_apart, publishable
 from protocol.replication.conflicts import WRITER_MS, lacking, set_apart
 from protocol.replication.retention import TOMBSTONE_MS
@@ -468,11 +469,54 @@ def test_a_put_replaces_the_replica_at_its_path_although_the_first_rename_failed
     alpha.holds_from("beta", record(name, 5, at_ms=NOW - 1))
     ours = alpha.accepted(name, 6, watched=False)
     durable(alpha, ours)
-    first = only(alpha.effects, f.Publish)[-1]
-    alpha.done(e.Published(first.op, (), ((ours, "no space left on device"),)))
+    for attempt in only(alpha.effects, f.Publish)[1:]:  # one before the put is durable, and one after
+        alpha.done(e.Published(attempt.op, (), ((ours, "no space left on device"),)))
     alpha.core.retention.committed(ours)  # as each sweep does
     (second,) = only(alpha.tick(), f.Publish)
     assert [(item.record, item.path, item.over) for item in second.items] == [(ours, PATH, digest(5))]
+
+
+def put_over_replica(alpha: Bench, **facts: object) -> tuple[Record, f.Publish]:
+    alpha.holds_from("beta", record("three/x.pth", 5, at_ms=NOW - 1))
+    ours = alpha.accepted("three/x.pth", 6, watched=False, **facts)
+    _, publish = only(alpha.effects, f.Publish)
+    return ours, publish
+
+
+def test_a_put_that_replaces_an_older_file_early_keeps_its_own_copy_until_it_is_durable() -> None:
+    alpha = ready()
+    ours, publish = put_over_replica(alpha)
+    assert [(item.path, item.spare) for item in publish.items] == [(PATH, False)]
+    assert only(alpha.done(e.Published(publish.op, ((ours, place(PATH, 6)),))), f.Release, f.Unlink) == []
+    durable(alpha, ours)
+    assert [release.records for release in only(alpha.effects, f.Release)] == [(ours,)]
+
+
+def test_a_second_put_waits_for_the_early_publication_of_the_first() -> None:
+    alpha = ready()
+    first, publish = put_over_replica(alpha)
+    second = alpha.accepted(first.name, 7, watched=False)
+    assert only(alpha.effects, f.Publish)[-1] == publish
+    (again,) = only(alpha.done(e.Published(publish.op, ((first, place(PATH, 6)),))), f.Publish)
+    assert [(item.record, item.path) for item in again.items] == [(second, PATH)]
+
+
+def test_the_sweep_repeats_a_failed_early_publication() -> None:
+    alpha = ready()
+    ours, publish = put_over_replica(alpha)
+    assert only(alpha.done(e.Published(publish.op, (), ((ours, "no space left on device"),))), f.Publish) == []
+    (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
+    (again,) = only(alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit))), f.Publish)
+    assert again.items == publish.items
+
+
+def test_the_early_file_of_a_small_put_does_not_return_after_its_user_has_deleted_it() -> None:
+    alpha = ready()
+    ours, publish = put_over_replica(alpha, source=f.Inline(b"small"))
+    alpha.done(e.Published(publish.op, ((ours, place(PATH, 6)),)))
+    alpha.done(e.Withdrawn(place(PATH, 6), "deleted"))
+    durable(alpha, ours)
+    assert only(alpha.effects, f.Publish)[-1] == publish
 
 
 def test_a_dropped_wal_entry_is_released_with_an_earlier_conflict_copy_of_its_content() -> None:
