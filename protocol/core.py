@@ -253,6 +253,7 @@ class NodeCore:
             e.Renamed: self.temporary_names.on_renamed,
             e.Acknowledged: self.temporary_names.on_acknowledged,
             e.RowsContained: self.temporary_names.on_rows_contained,
+            e.CopiesChecked: lambda event: self.deleted_replicas.on_copies_checked(),
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,
             e.BackupLost: self.backlog.backups.on_lost,

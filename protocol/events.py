@@ -471,6 +471,11 @@ class ReplicaFoldersKnown:
 
 
 @dataclass(frozen=True, slots=True)
+class CopiesChecked:
+    """Every file that was deleted before this start has been withdrawn."""
+
+
+@dataclass(frozen=True, slots=True)
 class RootKnown:
     """The startup scan has matched every file in the root to the manifest or ingested it. Posted once per run.
 
@@ -649,6 +654,7 @@ Event = (
     | Indexed
     | PrivateListed
     | ReplicaFoldersKnown
+    | CopiesChecked
     | RootKnown
     | PutsAhead
     | BackupVerified

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from protocol.clock import SCANNED_MAX
 from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.causality import contains, is_shared
@@ -17,7 +18,7 @@ from protocol.replication.removals import standing
 from protocol.replication.user_files import was_rescued
 from protocol.streams.view import StreamView
 from protocol.transfers.inbound import Inbound
-from protocol.values import UNDELETED_MARK, Hlc, Place, Record
+from protocol.values import UNDELETED_MARK, Hlc, Place, Record, RecordKey
 
 
 class DeletedReplicas:
@@ -30,6 +31,10 @@ class DeletedReplicas:
         self.acceptance = acceptance
         self.policy = inbound.policy
         self.cleanups = inbound.policy.cleanups
+        self._unchecked: set[RecordKey] | None = set()  # versions whose file was already listed, until `CopiesChecked`
+
+    def on_copies_checked(self) -> None:
+        self._unchecked = None
 
     def note(self, name: str, hlc: Hlc) -> None:
         """Record that the user deleted the replica of a version or a snapshot."""
@@ -57,7 +62,16 @@ class DeletedReplicas:
             would_return = is_foreign and (self.policy.wants(record) or is_shared(self.ctx, record.name))
             is_restored = UNDELETED_MARK in record.meta  # it is published at once, and again when it is durable
             if (place.published or would_return or is_restored) and place.path in self.policy.paths(record):
-                self.note(record.name, record.hlc)
+                self.note(record.name, record.hlc - 1 if self._may_follow_deletion(record) else record.hlc)
+
+    def _may_follow_deletion(self, version: Record) -> bool:
+        """Whether a peer's write has arrived since the start, and its file may have been missing all that time."""
+        if self._unchecked is None or version.origin == self.ctx.node or version.hlc < SCANNED_MAX:
+            return False
+        return version.key in self._unchecked or self.ctx.catalog.record(version.key) is None
+
+    def _has_listed_file(self, record: Record) -> bool:
+        return any(place and place.digest == record.digest for place in map(self.ctx.place, self.policy.paths(record)))
 
     def _note_dropped_version(self, newest: Record) -> None:
         """Record a deletion that preceded spore's own. The rescued file would otherwise block a restore of its name."""
@@ -98,6 +112,8 @@ class DeletedReplicas:
 
     def on_record(self, record: Record) -> None:
         """Fetch the older parts of a new snapshot, or deliver an artifact whose clean-up has ended."""
+        if self._unchecked is not None and self.ctx.holds(record.digest) and self._has_listed_file(record):
+            self._unchecked.add(record.key)
         if name := self.cleanups.name_in(record):
             self.cleanups.exist = True
             if not self.cleanups.through(name):

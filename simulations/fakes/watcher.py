@@ -12,7 +12,16 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
 from protocol.core import NodeCore
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
-from protocol.events import Acknowledged, Put, Renamed, ReplicaFoldersKnown, RootKnown, Vacated, Withdrawn
+from protocol.events import (
+    Acknowledged,
+    CopiesChecked,
+    Put,
+    Renamed,
+    ReplicaFoldersKnown,
+    RootKnown,
+    Vacated,
+    Withdrawn,
+)
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of, rescued_path
 from protocol.replication.group import name_in_root
@@ -158,6 +167,8 @@ class SimWatcher:
         places = self.node.disk.catalog.tables.places
         for path in sorted({**self.node.store.files, **places}):
             self._check_path(path)
+        if not self.scanned and isinstance(self.node.core, NodeCore):
+            self.node.handle(CopiesChecked())
         self.scanned = True
         self._check_root_known()
         interval = self.node.env.fleet.routing_for(self.node.name).auto_sync_interval_seconds

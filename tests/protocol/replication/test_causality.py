@@ -29,6 +29,7 @@ from protocol.values import (
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
+from tests.support.known_faults import known_fault
 
 KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="propagate", versions=2))
 NAME = "shared/x"
@@ -314,3 +315,30 @@ def test_a_replica_leaves_peers_if_only_a_root_peer_lists_the_found_copy_at_the_
     (publish,) = only(effects, Publish)
     alpha.done(e.Published(publish.op, ((OLD, found),)))
     assert alpha.catalog.place("x") == found, "the user's file must not become a replica"
+
+
+@pytest.mark.parametrize("published", [False, True])
+@pytest.mark.parametrize("was_down", [False, True])
+def test_a_deletion_while_the_agent_was_down_spares_a_later_version_with_equal_bytes(
+    was_down: bool, published: bool
+) -> None:
+    file = replace(place("x", 1), published=published)
+    again = record(NAME, 1, "gamma", NOW - 500)
+    alpha = ready(role="training").has(OLD, holding("alpha", 1), places=[file])
+    alpha.told("gamma", again)
+    if not was_down:
+        alpha.done(e.CopiesChecked())
+    alpha.done(e.Withdrawn(file, "it is missing", vacated=True))
+    assert alpha.core.policy.cleanups.covers(OLD)
+    assert alpha.core.policy.cleanups.has_ended_for(again) is was_down
+    assert bool(alpha.core.policy.paths(again)) is was_down
+
+
+def test_a_version_with_equal_bytes_checks_that_its_file_still_exists() -> None:
+    replica = replace(place("x", 1), published=True)
+    again = record(NAME, 1, "gamma", NOW - 500)
+    alpha = ready(role="training").has(OLD, holding("alpha", 1), places=[replica])
+    alpha.done(e.CopiesChecked())
+    effects = alpha.told("gamma", again)  # the file is already missing
+    with known_fault("Deletion noticed late"):
+        assert only(effects, Index) or only(effects, Publish)
