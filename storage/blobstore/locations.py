@@ -107,7 +107,7 @@ class Places:
     def is_replica_of(self, name: str, file: Place) -> bool:
         """Return whether a file in a directory for replicas is a name's replica, although its stat is not recorded."""
         listed = self.at(file.path)
-        was_only_touched = listed is not None and listed.digest == file.digest
+        was_only_touched = listed is not None and listed.published and listed.digest == file.digest
         return was_only_touched or counts_as_replica(file, self._lookups.records_of(name))
 
     def is_recorded(self, digest: Digest) -> bool:

@@ -193,6 +193,18 @@ def test_a_replica_that_was_only_touched_is_replaced_below_peers(tmp_path: Path)
     assert (bench.root / path).read_bytes() == NEW
 
 
+def test_a_users_listed_file_that_was_touched_stays_below_peers(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    path = "peers/b/notes.txt"
+    bench.publish(bench.arrive(OLD), path)
+    bench.manifest.places[path] = replace(bench.manifest.places[path], published=False)
+    after = Bench(tmp_path, manifest=bench.manifest)
+    after.manifest.records = [record_of(NEW)]
+    (after.root / path).touch()
+    after.publish(after.arrive(NEW), path)
+    assert (after.root / path).read_bytes() == OLD
+
+
 def test_a_replica_that_is_open_for_writing_is_not_replaced(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     older = bench.arrive(OLD)
