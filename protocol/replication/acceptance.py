@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from protocol.clock import AGAIN, COUNTER_BITS, HLC_MAX, SCANNED_MAX, is_written_by, scanned, stamp_ms
+from protocol.clock import AGAIN, COUNTER_BITS, HLC_MAX, SCANNED_MAX, is_written_by, modified_ns, scanned, stamp_ms
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
@@ -31,7 +31,7 @@ from protocol.replication.pending import PendingReplication, ReplicationBacklog,
 from protocol.replication.removals import recorded_again, standing
 from protocol.replication.save_times import with_save_time
 from protocol.replication.series import Series
-from protocol.replication.user_files import IN_ROOT_MARK, identity_of, is_copy_of
+from protocol.replication.user_files import IN_ROOT_MARK, identity_of
 from protocol.values import (
     COPIES_ASKED,
     DELETED_BEFORE,
@@ -128,8 +128,6 @@ class Acceptance:
         if current is not None and current.hlc >= HLC_MAX:
             why = f"{put.name}: no timestamp can rank above that of {current.origin}'s version; use a new name"
             self._refuse(put.request, Reason(Code.CONFLICT, why))
-        elif put.place and not put.known and (original := self._unlisted_replica(put.place, versions)):
-            self._hold_again(replace(put, place=replace(put.place, published=True)), original)
         elif current is not None and causality.is_rewrite(self.ctx, put, current):
             hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc)
             self._put_version(replace(put, meta=(*put.meta, REWRITTEN_MARK)), hlc, versions)
@@ -139,6 +137,8 @@ class Acceptance:
             self._log_again(put, current)
         elif same := self._published_before(put, versions) or self._unchanged(put, versions):
             self._hold_again(put, same)
+        elif put.place and not put.known and (deleted := self._deleted_replica(put.place, versions)):
+            self._hold_again(replace(put, place=replace(put.place, published=True)), deleted)
         elif current is not None and _is_deleted_log(put, current):
             self._leave_alone(put)
         elif not put.known:
@@ -147,17 +147,14 @@ class Acceptance:
             above = min(max(put.above, current.hlc if current else 0), HLC_MAX - 1)
             self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=above), versions)
 
-    def _unlisted_replica(self, place: Place, versions: list[Record]) -> Record | None:
-        """Return the version of which a scan has found a replica, after a crash lost that file's location.
-
-        Before the agent's first start on a disk, only a user can have copied a version there.
-        """
-        listed = self.ctx.place(place.path)
-        may_be_ours = self.lineages.earlier_run_ms > 0 and (listed is None or listed.published)
-        writer = self.ctx.writer(self.ctx.node)
+    def _deleted_replica(self, place: Place, versions: list[Record]) -> Record | None:
+        """Return the deleted version of which a scan has found a replica, after a crash lost that file's location."""
         for version in versions:
-            is_foreign = version.hlc >= SCANNED_MAX and self.ctx.writer(version.origin) != writer
-            if is_foreign and is_copy_of(version, place) and (may_be_ours or self.ctx.deleted(version)):
+            is_copy = version.digest == place.digest and modified_ns(version) == place.mtime_ns
+            is_foreign = version.hlc >= SCANNED_MAX and self.ctx.writer(version.origin) != self.ctx.writer(
+                self.ctx.node
+            )
+            if is_copy and is_foreign and self.ctx.deleted(version):
                 return version
         return None
 

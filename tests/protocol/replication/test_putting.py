@@ -387,19 +387,6 @@ def test_a_scanned_file_at_an_unknown_path_is_matched_to_the_version_with_its_da
     assert alpha.catalog.place(PATH) == place(PATH, 5)
 
 
-@pytest.mark.parametrize("number", [5, 6], ids=["older", "newest"])
-@pytest.mark.parametrize("case", ["crash", "crash over a replica", "first start", "other time", "observed", "listed"])
-def test_an_unlisted_replica_is_recognized_without_its_link(case: str, number: int) -> None:
-    modified = ((MODIFIED, place(PATH, number).mtime_ns + (case == "other time") * 10**9),)
-    versions = record(NAME, 5, at_ms=NOW - 2, meta=modified), record(NAME, 6, at_ms=NOW - 1, meta=modified)
-    listed = {"crash over a replica": [replace(place(PATH, 4), published=True)], "listed": [place(PATH, number)]}
-    alpha = Bench().boot(last_hlc=0 if case == "first start" else (NOW - 9) << COUNTER_BITS)
-    alpha.has(*versions, places=listed.get(case, ()))
-    alpha.done(alpha.put(NAME, number, known=case == "observed"))
-    assert alpha.catalog.place(PATH) == place(PATH, number)
-    assert alpha.catalog.place(PATH).published == case.startswith("crash")
-
-
 def test_older_bytes_that_a_scan_finds_over_a_known_file_are_a_new_version() -> None:
     old, new = record(NAME, 5, at_ms=NOW - 2), record(NAME, 6, at_ms=NOW - 1)
     alpha = ready().has(old, new, holding("alpha", 6), places=[place(PATH, 6)])

@@ -367,13 +367,14 @@ def test_a_replica_without_a_place_waits_for_its_record_only_shortly_after_the_s
     assert bench.blobstore.accept_file(PATH, stamp).digest == record.digest
 
 
-def test_an_unlisted_replica_is_recognized_after_its_version_was_retired(tmp_path: Path) -> None:
-    retired = Holder(tmp_path).replica(OLD, BESIDE)
+def test_an_unlisted_replica_is_recognized_without_its_link(tmp_path: Path) -> None:
+    record = Holder(tmp_path).replica()
     bench = Holder(tmp_path)
-    bench.manifest.records = [record_of(NEW, retired.name)]
-    bench.replica(NEW, BESIDE)
+    bench.blobstore.revalidator.links.release(PATH)
+    found = scan(bench, record, watched=True)
+    accepted = bench.blobstore.accept_file(PATH, signature_of((bench.root / PATH).stat()))
     with known_fault("Replica left after a crash"):
-        assert (bench.root / BESIDE).read_bytes() == NEW
+        assert found.get(PATH, accepted.place).published
 
 
 def test_removing_a_replica_that_a_user_already_deleted_removes_its_link(tmp_path: Path) -> None:
