@@ -19,8 +19,8 @@ from weakref import WeakValueDictionary
 from node.agent.maintenance import shared_root
 from node.agent.transfers.snapshot_sync import SnapshotSyncDriver
 from node.agent.verifier.holding import check_held
-from node.capture.live.renamed import compare_rows
 from node.capture.live.replicas import Replicas
+from node.capture.live.row_comparison import compare_rows
 from protocol import effects as f
 from protocol import events as e
 from protocol.collector.admission import dropped_numbers

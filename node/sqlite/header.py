@@ -15,6 +15,7 @@ CHANGE_COUNTER = slice(24, 28)  # counts the commits through a rollback journal
 SIZE_IN_PAGES = slice(28, 32)
 FREE_PAGES = slice(36, 40)
 SCHEMA_COOKIE = slice(40, 44)  # connections parse the schema again when it changes
+LARGEST_ROOT_PAGE = slice(52, 56)  # zero without auto-vacuum
 VALID_FOR = slice(92, 96)  # the change counter at the time when SIZE_IN_PAGES was written
 SQLITE_VERSION = slice(96, 100)  # of the library that last advanced the change counter
 WAL_FORMAT = 2

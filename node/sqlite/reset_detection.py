@@ -11,10 +11,11 @@ import math
 import sqlite3
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from node.sqlite.row_sample import Sample, continues, sample
+from node.sqlite.succession import RECREATED, RESETS_MAX, ResetStreak, Succession
 from protocol.clock import scanned, utc_label, version_ms
 from protocol.composites import Meta
 from protocol.names import name_apart
@@ -22,8 +23,6 @@ from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
 from protocol.values import Digest, Record, State
 
 COMPARED_MAX = 16  # compared versions listed in a record; older ones are compared again
-RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
-RESETS_SECONDS = 3600.0
 UNCHANGED_SECONDS = 60.0  # a tiny live database is checked every second, also between two rewrites of its rows
 
 
@@ -48,8 +47,8 @@ class ResetDetector:
 
     private_path: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
-    _reset_times: list[float] = field(default_factory=list)  # of the consecutive resets
-    _rewrites_rows: bool = False  # the application replaces all its rows as a matter of routine
+    streak: ResetStreak = field(default_factory=ResetStreak)
+    succession: Succession = field(default_factory=Succession)  # of the whole versions
     _discontinued_at: float = -math.inf
 
     def check(
@@ -72,26 +71,30 @@ class ResetDetector:
             rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
             is_unchanged = is_live and rows == noted_sample(live[0])
             if not is_unchanged or self.clock() - self._discontinued_at > UNCHANGED_SECONDS:
-                self._reset_times = []
-                self._rewrites_rows = False
-        note = _note_for(rows, live)
-        if self._rewrites_rows or not discontinued:
-            return ResetCheck(note)
-        self._count_reset()
-        apart = tuple((version, label_of(version)) for version in discontinued)
+                self.streak.end()
+        return self._keeping(ResetCheck(_note_for(rows, live)), discontinued, self.streak)
+
+    def after_comparison(self, check: ResetCheck, version: Record, has_lost_rows: bool, doubt: str) -> ResetCheck:
+        """Add the result of comparing all rows with a version, which the sample of `check` has found continued."""
+        streak = self.succession.streak
+        if not has_lost_rows:
+            streak.end()
+            return check
+        return self._keeping(check, [version], streak, doubt)
+
+    def _keeping(
+        self, check: ResetCheck, versions: Sequence[Record], streak: ResetStreak, event: str = RECREATED
+    ) -> ResetCheck:
+        """Add versions to those that a check keeps, unless such resets are routine."""
+        if not versions or not streak.admit(self.clock()):
+            return check
+        apart = tuple((version, label_of(version)) for version in versions)
         newest, label = apart[0]
-        message = f"{newest.name} was recreated; its previous content is kept as {name_apart(newest.name, label)}"
-        if self._rewrites_rows:
+        message = f"{newest.name} {event}; its previous content is kept as {name_apart(newest.name, label)}"
+        if streak.is_routine:
             message += f"; after {RESETS_MAX} resets in an hour, its rows are being rewritten"
             message += ", so no more such copies are kept"
-        return ResetCheck(note, apart, message, self._rewrites_rows)
-
-    def _count_reset(self) -> None:
-        """Note a reset. RESETS_MAX consecutive ones within an hour mean that the application rewrites its rows."""
-        now = self.clock()
-        self._reset_times = [at for at in self._reset_times if now - at < RESETS_SECONDS]
-        self._reset_times.append(now)
-        self._rewrites_rows = len(self._reset_times) >= RESETS_MAX
+        return replace(check, apart=apart + check.apart, message=message, is_last=streak.is_routine)
 
     def _discontinued(
         self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool], is_live: bool
@@ -124,7 +127,7 @@ class ResetDetector:
         private_copy = self.private_path(version.digest)
         rows = noted_sample(version) or _try_sample(private_copy, stop)
         if rows is not None:
-            return not continues(copy, rows, scan=not self._rewrites_rows, stop=stop)
+            return not continues(copy, rows, scan=not self.streak.is_routine, stop=stop)
         # A version from an older release that is stored elsewhere cannot be compared, and may be the only data.
         return is_newest and not _has_note(version) and not private_copy.exists()
 

@@ -1,6 +1,6 @@
 """Samples 16 rows of a database, to recognize later whether a snapshot continues it or is a new database.
 
-Neither the inode nor a header counter shows a reset, so rows of the largest table are compared by content hash. Their
+A reset in place leaves no trace but in the rows, so those of the largest table are compared by content hash. Their
 rowids are only hints, because VACUUM may renumber them. This module reads only immutable copies.
 """
 

@@ -31,6 +31,7 @@ from node.sqlite.header import (
 )
 from node.sqlite.pages import BLOCK_PAGES, Pages, PageSet
 from node.sqlite.snapshot import NotADatabaseError, close_between_copies
+from node.sqlite.succession import file_id
 from node.sqlite.wal import Continuity, Opener, WalFollower, is_at, open_file
 from node.sqlite.write_monitor import WriteMonitor
 from storage.segments.format import PAGE_SIZES, SQLITE
@@ -62,6 +63,7 @@ class DatabaseSource:
         self.gap = True
         self.intact = False
 
+        self.file_id = ""  # of the file that was opened last
         self.replaced = False  # another file has taken the path; the caller resets this
         self.has_caught_log = False  # a deleted log was read; the caller resets this
         self._writes = WriteMonitor()
@@ -202,12 +204,14 @@ class DatabaseSource:
         self.close()
         self._fd = self._opener(self.path)
         inode = os.fstat(self._fd).st_ino
+        identity = file_id(self._fd)
         self._writes.watch(self.path)
-        if inode == self._inode:
+        if identity == self.file_id:
             return True
         if self._inode:
             self.replaced = True
         self._inode = inode
+        self.file_id = identity
         self.gap = True
         self.wal.reset()
         return False

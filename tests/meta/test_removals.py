@@ -63,7 +63,8 @@ ALLOWED = {
         node/external/backup/ssh_copy.py:1
         node/external/backup/streams/plain_files.py:2 node/external/backup/streams/targets.py:1
         node/base/host/atomic_files.py:2 node/capture/live/capture.py:1 node/capture/live/stored_pages.py:1
-        node/capture/live/renamed.py:1 node/capture/live/replica_files.py:3 node/peers/transports/rsync_export.py:2
+        node/capture/live/row_comparison.py:1 node/capture/live/replica_files.py:3
+        node/peers/transports/rsync_export.py:2
         node/peers/transports/scratch.py:2 node/capture/watch/database_copy.py:1
     """,
     "remove the agent's own state": """

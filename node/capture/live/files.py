@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.capture.context.context import AgentContext
@@ -15,6 +16,7 @@ from node.capture.live import marks
 from node.capture.live.noted_files import NoUpdate
 from node.capture.live.queries import open_snapshot
 from node.capture.live.replicas import Replicas
+from node.capture.live.row_comparison import has_all_rows
 from node.capture.root.found import Found
 from node.capture.root.live import LiveStreams
 from node.capture.streams.registry import Streams
@@ -289,6 +291,9 @@ class LiveFiles(LiveStreams):
         if not is_composite(state.name):
             return [state]
         return self._context.core.streams.whole(state) or []
+
+    def has_all_rows(self, copy: Path, version: Record) -> bool:
+        return has_all_rows(self._context, [version], copy)
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         follower = self._followers[path]

@@ -346,6 +346,8 @@ class Follower:
         self.lag.caught_up(began, new_index)
         self.saved_at = began
         tracker.capture.note_commit()
+        if self.head is not None:
+            self._resets.note_saved(tracker, self.head)
         if isinstance(tracker.source, LogSource):
             _, file_bytes, _ = tracker.source.stat
             if file_bytes == tracker.saved_bytes:  # no partial line was left out
@@ -516,6 +518,8 @@ class Follower:
         self._resets.note_changes(tracker, self.head)
         await self._resets.note_rewrite(tracker, self._shared.quick, self.head)
         sample = await self._resets.check_if_due(tracker, self._shared.quick, began)
+        if self.head is not None:
+            await self._resets.compare_if_in_doubt(tracker, self._shared.slow, self.head)
         return (sample or self._resets.steadiness()) + self._resets.rewrite_marks(tracker, self.head, snapshot.meta)
 
     async def _commit(self, snapshot: Snapshot, meta: Meta) -> Record:
@@ -583,5 +587,7 @@ class Follower:
             may_keep_path = tracker.saved_bytes <= SMALL_BYTES_MAX and self._context.core.capabilities.lacking(REPLICAS)
             return RowComparison.DISCONTINUED if may_keep_path else RowComparison.CONTINUED
         if not text_in(version.meta, NOTE) or has_halved(used_bytes(version), data_bytes(head)):
+            return RowComparison.DISCONTINUED
+        if await self._resets.may_have_lost(tracker, self._shared.slow, version):
             return RowComparison.DISCONTINUED
         return await self._in_thread(self._shared.quick, tracker.compare_rows, version)

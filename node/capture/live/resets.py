@@ -6,9 +6,8 @@ A check shows only that a reset happened at some time since the rows were sample
 reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
 the sampled snapshot is kept as well. The copies share their segments.
 
-A power cut can undo or tear the writes of a program that sets `synchronous=OFF`. If the database comes back damaged or
-with fewer rows, its last snapshot is kept in the same way. New rows can hide such a loss, so that snapshot otherwise
-stays in the history, like one before a rewrite.
+A sample cannot show that every row has survived. After a replacement of the file or a crash of the machine, all rows
+are therefore compared before the next snapshot is committed (`node.sqlite.succession`).
 
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
@@ -18,15 +17,18 @@ from __future__ import annotations
 import math
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 from node.capture.context.context import AgentContext
 from node.capture.live import marks
+from node.capture.live.row_comparison import has_all_rows
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.root.power_cut import has_crashed_since
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
 from node.sqlite.header import used_meta
-from node.sqlite.reset_detection import RESETS_MAX, ResetCheck, label_of
+from node.sqlite.reset_detection import ResetCheck, label_of
+from node.sqlite.succession import LAST_COPY, RECREATED, Succession
 from protocol import shell
 from protocol.clock import modified_ns
 from protocol.composites import AFTER, NEEDS, Meta
@@ -78,9 +80,7 @@ class ResetGuard:
         self._check_due_at = 0.0
         self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
-        self._before_crash: Record | None = None  # the last snapshot, until it has been compared with the file
-        self._is_crash_checked = False  # a later epoch of an idle database must not blame the crash for a new change
-        self._maybe_undone: Record | None = None  # the last snapshot before a crash, if it has got no copy
+        self._succession = Succession()
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it.
@@ -91,8 +91,6 @@ class ResetGuard:
         versions = filter(core.acceptance.lineages.knows, core.ctx.versions(self._name)[:1] if parent else ())
         self._sampled = next((state for state in (*snapshots, *versions) if text_in(state.meta, NOTE)), None)
         self._candidates.before_replacement = self._candidates.before_replacement or parent
-        is_from_before_crash = parent is not None and has_crashed_since(self._context.manifest, modified_ns(parent))
-        self._before_crash = parent if is_from_before_crash and not self._is_crash_checked else None
 
     def note_changes(self, tracker: Tracker, head: Record | None) -> None:
         """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
@@ -139,11 +137,6 @@ class ResetGuard:
         )
         found = rewrites.losses(head, change, now_ms)
         self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
-        if head == self._maybe_undone:
-            found.setdefault(rewrites.REPLACED, rewrites.Rewrite(0, now_ms, head.hlc))  # it displaces no measured loss
-            get = shell.command("spore", "get", self._name, "--version", head.digest.hex()[:12])
-            message = f"if the machine's crash has undone rows of {self._name}, `{get}` fetches the state before"
-            self._context.report(Report("info", "database_rewritten", f"{message}, for up to seven days"))
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
@@ -191,6 +184,10 @@ class ResetGuard:
         if text_in(index.meta, NOTE):
             self._sampled = index
 
+    def note_saved(self, tracker: Tracker, head: Record) -> None:
+        """Note that the file which the tracker has read equals a snapshot."""
+        self._succession.note_contained(head, tracker.file_mark)
+
     def check_soon(self) -> None:
         """Make a check due with the next snapshot. Call this after a full scan: its cause may have been a reset."""
         self._check_due_at = 0.0
@@ -208,8 +205,6 @@ class ResetGuard:
 
     async def repeat_failed_check(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
         """Repeat a check that had no result, because an unchanged database gets no snapshot that would do so."""
-        if not self._has_failed:
-            self._end_crash_check()  # the file equals that snapshot
         if not self._has_failed or head is None:
             return
         if note := await self.check_if_due(tracker, threads, self._context.loop.time()):
@@ -233,15 +228,10 @@ class ResetGuard:
         check = await loop.run_in_executor(threads, tracker.check_reset, detector, sampled)
         self._check_due_at = now + _seconds_until_next_check(check)
         self._has_failed = check is None
-        if not await self._preserve_after_crash(tracker):
-            self._has_failed = True  # the candidates stay, and the check is repeated
-            self.check_soon()
-            return ()
         if check is None:
             return ()
         if check.is_last:
-            why = f"was reset {RESETS_MAX} times in an hour, so further resets get no copies; give each file a new name"
-            self._context.report(Report("warning", "begun_anew", f"{self._name} {why}"))
+            self._warn(LAST_COPY)
         if check.apart:  # the database lacks the sampled rows
             self._has_failed = not await self._preserve_all(self._unchecked())
             if self._has_failed:
@@ -252,23 +242,50 @@ class ResetGuard:
         self._candidates = _Candidates()
         return check.note
 
-    async def _preserve_after_crash(self, tracker: Tracker) -> bool:
-        """Keep the last snapshot before a crash if the database is now damaged or smaller. False if that fails."""
-        before = self._before_crash
-        if before is None or not self._context.core.streams.whole(before):
-            return True
-        has_lost_rows = _cells_in_use(tracker) < (number_in(before.meta, rewrites.CELLS) or 0)
-        is_intact = tracker.damage is None and not has_lost_rows
-        if is_intact:
-            self._maybe_undone = before
-        elif not await self._preserve(before, "has lost data in a crash"):
-            return False
-        self._end_crash_check()
-        return True
+    async def compare_if_in_doubt(self, tracker: Tracker, threads: Executor, head: Record) -> None:
+        """Keep `head` under a new name if a new file or a crash may have lost any of its rows. Raises SporeError.
 
-    def _end_crash_check(self) -> None:
-        self._before_crash = None
-        self._is_crash_checked = True
+        Call this before its successor is committed, because only the record of `head` calls for the comparison.
+        """
+        streak = self._succession.streak
+        doubt = self._doubt(self._succession, tracker, head)
+        if not doubt:
+            streak.end()
+            return
+        is_kept = any(each.original.key == head.key for each in self._preserved)
+        is_routine = self._context.ingestor.databases.reset_detector(self._path).streak.is_routine
+        if is_kept or is_routine:
+            return  # the sample has decided
+        if await self._has_all_rows(tracker, threads, head):
+            streak.end()
+        elif not streak.is_routine:
+            await self._preserve(head, doubt)
+            streak.admit(self._context.loop.time())
+            if streak.is_routine:
+                self._warn(LAST_COPY)
+
+    async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
+        """Whether a new file or a crash may have lost any rows of a whole version that the stream has followed."""
+        succession = self._context.ingestor.databases.reset_detector(self._path).succession
+        is_in_doubt = bool(self._doubt(succession, tracker, version))
+        return is_in_doubt and not await self._has_all_rows(tracker, threads, version)
+
+    def _doubt(self, succession: Succession, tracker: Tracker, state: Record) -> str:
+        has_crashed = has_crashed_since(self._context.manifest, modified_ns(state))
+        return succession.doubt(state, tracker.file_mark, has_crashed)
+
+    async def _has_all_rows(self, tracker: Tracker, threads: Executor, state: Record) -> bool:
+        """Whether the database certainly has a state's rows, or a user has deleted that state."""
+        context = self._context
+        records = context.ingestor.live.records_of(state)
+        if not records:
+            return True
+        if context.ingestor.databases.is_final_flush and not tracker.is_small:
+            return False  # the last commits must not wait for a copy
+        return await context.loop.run_in_executor(threads, tracker.copy_passes, partial(has_all_rows, context, records))
+
+    def _warn(self, event: str) -> None:
+        self._context.report(Report("warning", "begun_anew", f"{self._name} {event}"))
 
     def _unchecked(self) -> list[Record]:
         """Return the sampled snapshot and the candidates, except those that a user has deleted."""
@@ -278,11 +295,17 @@ class ResetGuard:
     async def _preserve_all(self, snapshots: list[Record]) -> bool:
         """Record each snapshot under a name of its own, newest first. Return whether all of that succeeded."""
         newest_first = sorted(snapshots, key=lambda index: index.order, reverse=True)
-        results = [await self._preserve(snapshot) for snapshot in newest_first]
-        return all(results)
+        has_succeeded = True
+        for snapshot in newest_first:
+            try:
+                await self._preserve(snapshot, RECREATED)
+            except SporeError as error:  # the next check tries again, and until then the history keeps the old content
+                self._context.report(Report("warning", "snapshot_failed", f"{self._path} {RECREATED}, but {error}"))
+                has_succeeded = False
+        return has_succeeded
 
-    async def _preserve(self, snapshot: Record, event: str = "was recreated") -> bool:
-        """Record the snapshot before a reset under a new name, and log the result. Return whether that succeeded.
+    async def _preserve(self, snapshot: Record, event: str) -> None:
+        """Record the snapshot before a reset under a new name, and log that. Raises SporeError.
 
         Pruning of the old name would otherwise drop the only snapshots that have the old database's rows.
         """
@@ -293,15 +316,9 @@ class ResetGuard:
                 break  # an interrupted check has kept this content
             number += 1
             label = f"{label_of(snapshot)}-{number}"
-        try:
-            copy = await copy_under_new_name(self._context, snapshot, label)
-        except SporeError as error:  # the next check tries again, and until then the history keeps the old content
-            self._context.report(Report("warning", "snapshot_failed", f"{self._path} {event}, but {error}"))
-            return False
+        copy = await copy_under_new_name(self._context, snapshot, label)
         self._preserved.append(_Preserved(snapshot, copy))
-        message = f"{self._name} {event}; its previous content is kept as {called(copy.name)}"
-        self._context.report(Report("warning", "begun_anew", message))
-        return True
+        self._warn(f"{event}; its previous content is kept as {called(copy.name)}")
 
 
 def _cells_in_use(tracker: Tracker) -> int:

@@ -41,6 +41,7 @@ from node.sqlite.snapshot import (
     SourceDamagedError,
 )
 from node.sqlite.source import DatabaseSource
+from node.sqlite.succession import FILE, file_id, file_mark
 from node.sqlite.unlocked_copy import ATTEMPT_SECONDS, copy_unlocked
 from protocol.composites import Meta
 from protocol.replication.lineage import SMALL_BYTES_MAX
@@ -104,6 +105,8 @@ class Tracker:
         self.capture = Capture(self.source.content, services.blobstore, services.folder, services.on_part)
         self._reader = PageReader(self.source, self.capture)
         self.saved_bytes = 0  # the size of the file in the last snapshot
+        self.file_mark = ""  # of a database in that snapshot
+        self._file_id = ""  # of the whole copy's original
         self.has_kept_cells = False  # that snapshot has changed many pages, but has lost no row
         self.scan_seconds: float | None = None  # the CPU time of the last attempt, if it had a full scan
         self._check_seconds = 0.0  # the CPU time of the last check for a reset, until a scan has counted it
@@ -294,7 +297,10 @@ class Tracker:
         scratch = blobstore.temp_file()
         destination = blobstore.temp_file(self.source.size)
         try:
+            self._file_id = file_id(self._path)
             facts = copy(self._path, scratch, destination)
+            if file_id(self._path) != self._file_id:
+                raise SourceBusyError(f"{self._path} was replaced while it was read; try again")
             self.source.gap = True  # the capture will have the copy's pages, which the live source knows nothing about
             with closing(DatabaseSource(str(destination))) as copied:
                 reader = PageReader(copied, self.capture)
@@ -308,7 +314,7 @@ class Tracker:
         return reader.size
 
     def _file_meta(self) -> Meta:
-        """Return the metadata that describes the file."""
+        """Return the metadata that describes the file, and note its `file_mark`."""
         status = os.stat(self._path)
         meta: Meta = (
             (marks.CONTENT, self.source.content),
@@ -317,7 +323,9 @@ class Tracker:
             (MODIFIED, last_commit_ns(Path(self._path))),
         )
         if isinstance(self.source, DatabaseSource):
-            meta += used_meta(self.capture.header, self.saved_bytes)
+            is_direct = self._whole_copy is None
+            self.file_mark = file_mark(self.source.file_id, self.capture.header) if is_direct else self._file_id
+            meta += ((FILE, self.file_mark), *used_meta(self.capture.header, self.saved_bytes))
         return meta + umask_meta(self._root, self._path)
 
     # --- recreated databases ---
@@ -389,6 +397,13 @@ class Tracker:
         check = self._query(lambda path: detector.check(path, earlier, self._services.stop, is_live=True))
         self._check_seconds = time.thread_time() - cpu_before
         return check
+
+    def copy_passes(self, test: Callable[[Path], bool]) -> bool:
+        """Test a copy of the newest commit, whatever its size. False if it is damaged or cannot be made."""
+        try:
+            return self._query_copy(test)
+        except (SnapshotError, StoreError, OSError, sqlite3.Error):
+            return False
 
     def _query(self, query: Callable[[Path], T]) -> T | None:
         """Return the result of a query of the live database, or None if it cannot be queried now."""

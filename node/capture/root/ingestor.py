@@ -27,7 +27,7 @@ from node.capture.root.checkpoints.ingest import CheckpointIngestor
 from node.capture.root.context import Ingested
 from node.capture.root.cut_files import cut_meta
 from node.capture.root.cut_replicas import cut_file_meta
-from node.capture.root.databases.scheduler import SnapshotScheduler
+from node.capture.root.databases.scheduler import EarlierVersions, SnapshotScheduler
 from node.capture.root.databases.turns import Turns
 from node.capture.root.failures import Failures
 from node.capture.root.found import Found
@@ -46,6 +46,8 @@ from node.capture.root.wall_clock import SteadyClock
 from node.capture.root.watcher import Watcher
 from node.capture.root.watcher_setup import KnownFiles, WatcherCallbacks, WatcherSettings
 from node.saves.names import is_log
+from node.sqlite.header import HEADER_BYTES
+from node.sqlite.succession import file_id
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 from protocol.events import CopiesChecked, Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
@@ -55,7 +57,7 @@ from protocol.names import InvalidNameError, is_folder_path, is_held
 from protocol.replication.group import name_under
 from protocol.replication.links import target_field
 from protocol.replication.withholding import CUT_MARK
-from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place, Record
+from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
@@ -93,7 +95,7 @@ class FileRequest:
     take_over: bool
     unheard: bool  # another node on the shared root recorded it, but its record never arrived
     copy_max_bytes: int
-    versions: Sequence[Record] | None  # for a database, the versions to compare its rows with
+    versions: EarlierVersions | None  # for a database, the versions to compare its rows with
     is_open: bool = False
     final: bool = False
     has_grown: bool = False
@@ -649,13 +651,17 @@ class Ingestor:
         if asked.unheard:
             with storage_errors(f"take over {asked.path}"):
                 Claims(self.blobstore.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
+        id_before = file_id(self.root / asked.path) if asked.versions else ""
         accepted = self.blobstore.accept_file(
             asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes
         )
         if asked.versions is None:
             return Ingested(accepted)
         kept = accepted.source.place.path if isinstance(accepted.source, PrivateCopy) else asked.path
-        reset = self.databases.check_reset(asked.path, self.root / kept, asked.versions)
+        header = b""
+        with contextlib.suppress(OSError), (self.root / kept).open("rb") as file:  # a held file may have been deleted
+            header = file.read(HEADER_BYTES)
+        reset = self.databases.check_reset(asked.path, self.root / kept, asked.versions, id_before, header)
         # The main file is complete only while there is no WAL or journal. A commit during the check looks like a reset.
         if not has_log(str(self.root / asked.path)) and (not reset.apart or self._is_as_requested(asked)):
             return Ingested(accepted, reset)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 from node.capture.root.found import Found
 from protocol.errors import Reason
@@ -56,6 +57,10 @@ class LiveStreams:
     def records_of(self, state: Record) -> list[Record]:
         """Return the records with the content of a version or a snapshot, or nothing if one of them is missing."""
         return [state]
+
+    def has_all_rows(self, copy: Path, version: Record) -> bool:
+        """Whether a copy of a database has every row of a whole version. False if that is unknown. Blocks."""
+        return False
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         """Return when a follower's last successful attempt began, and the snapshot that has what it read."""

@@ -13,8 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.sqlite.reset_detection import RESETS_MAX, RESETS_SECONDS, ResetCheck, ResetDetector
+from node.sqlite.reset_detection import ResetCheck, ResetDetector
 from node.sqlite.row_sample import SAMPLED, Sample, continues, sample
+from node.sqlite.succession import RESETS_MAX, RESETS_SECONDS
 from protocol.names import NAME_BYTES_MAX
 from protocol.values import Record
 from protocol.wire.fields import META_BYTES_MAX, as_meta
@@ -330,7 +331,7 @@ def test_a_worker_that_recreates_its_database_repeatedly_loses_nothing(story: St
 def test_a_sample_fits_into_a_record_with_its_other_meta_fields(seed: int) -> None:
     sampled = Sample("f" * 16, 32767, tuple((-(2**63) + n, "f" * 16) for n in range(SAMPLED)))
     known = ",".join(["f" * 12] * 16)
-    others = (("snapshot", "sqlite"), ("copies", 16), ("sibling_of", "n" * NAME_BYTES_MAX))
+    others = (("snapshot", "sqlite"), ("copies", 16), ("file", "f" * 35), ("sibling_of", "n" * NAME_BYTES_MAX))
     meta = [*map(list, others), ["rows", f"{sampled.text()}/{known}"]]
     assert as_meta(meta)
     assert sum(len(str(key)) + len(str(value)) for key, value in meta) <= META_BYTES_MAX
@@ -427,13 +428,6 @@ def test_a_reset_of_a_live_file_during_a_check_is_found_by_the_next(story: Story
         story.snapshot(live, kept_here=False)
     story.snapshot(live)
     assert list(story.kept.values()) == ["2"]
-
-
-def test_a_new_database_that_repeats_two_rows_is_a_reset(tmp_path: Path) -> None:
-    path = made(tmp_path / "a", rows=400)
-    is_continued = still_running(path, "UPDATE games SET moves = randomblob(20) WHERE n < 399")
-    with known_fault("Missed reset"):
-        assert not is_continued
 
 
 def test_deleting_short_rows_and_updating_the_rest_is_no_reset(tmp_path: Path) -> None:

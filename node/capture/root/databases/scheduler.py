@@ -23,6 +23,7 @@ from node.capture.root.context import IngestContext, Ingested
 from node.capture.root.databases.database_state import Database, LastSnapshot
 from node.capture.root.databases.shared_root import LocalWriters
 from node.capture.root.found import Found
+from node.capture.root.power_cut import has_crashed_since
 from node.sqlite.header import HEADER_BYTES, used_meta
 from node.sqlite.offline_copy import copy_from_other_host, copy_in_use
 from node.sqlite.reset_detection import ResetCheck, ResetDetector
@@ -35,7 +36,8 @@ from node.sqlite.snapshot import (
     SnapshotFacts,
     SourceBusyError,
 )
-from protocol.clock import stamp_ms
+from node.sqlite.succession import FILE, file_id, file_mark
+from protocol.clock import modified_ns, stamp_ms
 from protocol.effects import PrivateCopy, Report
 from protocol.errors import Code, Reason, code_of
 from protocol.events import Withdrawn
@@ -52,10 +54,19 @@ LOCKED_AGAIN_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
+class EarlierVersions:
+    """The whole versions with which a check for a reset compares a database."""
+
+    versions: Sequence[Record]  # newest first
+    newest: Record | None  # unless it is deleted
+    has_crashed: bool  # since that version was written
+
+
+@dataclass(frozen=True, slots=True)
 class _Attempt:
     """The facts that a snapshot's thread needs from the event loop."""
 
-    to_compare: Sequence[Record]  # the versions for the reset check
+    to_compare: EarlierVersions
     is_last_recorded: bool  # the last snapshot need not be repeated if the database is unchanged
     may_lock: bool
 
@@ -510,9 +521,13 @@ class SnapshotScheduler:
             states += [*self._recorded(name), *self._ingestor.live.newest(name)]
         return [state for state in states if state.state is State.LIVE]
 
-    def versions_to_compare(self, kind: str, path: str) -> list[Record]:
+    def versions_to_compare(self, kind: str, path: str) -> EarlierVersions:
         """Return the versions that a reset check judges. No sample and no count of resets applies to a predecessor."""
-        return [version for version in self.versions(kind, path) if not self._ingestor.live.is_predecessors(version)]
+        versions = [each for each in self.versions(kind, path) if not self._ingestor.live.is_predecessors(each)]
+        if not versions or versions[0].state is not State.LIVE:
+            return EarlierVersions(versions, None, False)
+        has_crashed = has_crashed_since(self._ingestor.manifest, modified_ns(versions[0]))
+        return EarlierVersions(versions, versions[0], has_crashed)
 
     def _recorded(self, name: str) -> Sequence[Record]:
         return self._ingestor.manifest.versions(self._ingestor.recorded_as(name))
@@ -570,9 +585,24 @@ class SnapshotScheduler:
             return preexisting.include(path, status.st_size, status.st_mtime_ns, now_ns)
         return True
 
-    def check_reset(self, path: str, copy: Path, versions: Sequence[Record]) -> ResetCheck:
-        """Check whether a database was recreated since its earlier whole versions. Its stream makes its own check."""
-        return self.reset_detector(path).check(copy, versions, self._is_stopping)
+    def check_reset(self, path: str, copy: Path, earlier: EarlierVersions, id_before: str, header: bytes) -> ResetCheck:
+        """Check whether a database was recreated since its earlier whole versions. Its stream makes its own check.
+
+        The file may have been replaced while it was copied. This check therefore judges the file that has the path now,
+        and the new version records `id_before`, from before the copy, so that the next check doubts it too.
+        """
+        detector = self.reset_detector(path)
+        check = detector.check(copy, earlier.versions, self._is_stopping)
+        check = replace(check, note=(*check.note, (FILE, file_mark(id_before, header))))
+        newest = earlier.newest
+        if newest is None or newest in dict(check.apart) or detector.streak.is_routine:
+            return check  # the sample has decided
+        mark = file_mark(file_id(self._ingestor.root / path), header)
+        doubt = detector.succession.doubt(newest, mark, earlier.has_crashed)
+        has_lost_rows = bool(doubt) and not self._ingestor.live.has_all_rows(copy, newest)
+        if not has_lost_rows:
+            detector.succession.note_contained(newest, file_mark(id_before, header))
+        return detector.after_comparison(check, newest, has_lost_rows, doubt)
 
     def reset_detector(self, path: str) -> ResetDetector:
         """Return the one detector for a path, which counts the resets of whole snapshots and of the stream together."""
@@ -598,11 +628,12 @@ class SnapshotScheduler:
         mode = source.stat().st_mode
         modified = (MODIFIED, last_commit_ns(source))
         umask = umask_meta(self._ingestor.root, source)
+        id_before = file_id(source)
         copy, facts = self._copy(database, source, may_open=may_open, may_lock=attempt.may_lock)
         copied_at = time.monotonic()
         self._ingestor.sources.sync_resolved(self._ingestor.root, [database.path])
         # Retention needs both facts to keep older data: whether the database was recreated, and how much is in use.
-        reset = self.check_reset(database.path, copy, attempt.to_compare)
+        reset = self.check_reset(database.path, copy, attempt.to_compare, id_before, header=b"")
         with copy.open("rb") as file:
             used = used_meta(file.read(HEADER_BYTES), os.fstat(file.fileno()).st_size)
         accepted = self._ingestor.blobstore.accept_temp_file(copy, mode)

@@ -1,0 +1,150 @@
+"""Checks whether a database has every row of an earlier state, after a rename, a replacement or a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from itertools import chain
+from pathlib import Path
+
+from node.capture.context.context import AgentContext
+from node.capture.live.stored_pages import open_copy_of
+from node.sqlite.checks import execute, load_schema
+from node.sqlite.row_sample import quoted
+from node.sqlite.snapshot import connect_at_rest
+from protocol.effects import CompareRows
+from protocol.errors import SporeError
+from protocol.events import RowsContained
+from protocol.names import is_composite
+from protocol.values import Digest, Record
+from storage.blobstore.blobs import Blob, write_blob
+from storage.blobstore.file_io import hash_file
+from storage.errors import FileGoneError
+from storage.files import FileLayer
+
+log = logging.getLogger(__name__)
+
+HOLDERS_SECONDS = 15.0  # for a holder of an earlier state to answer; after a start, none is connected yet
+FINAL_FLUSH_SECONDS = 1.0  # the last commits must not wait longer for a comparison
+POLL_SECONDS = 0.2
+_FAILURES = (SporeError, OSError, sqlite3.Error, UnicodeDecodeError)
+_TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name NOT GLOB 'sqlite_*'"
+
+
+async def compare_rows(context: AgentContext, effect: CompareRows, turn: asyncio.Lock) -> None:
+    """Answer `CompareRows`. After any failure, the old name stays. `turn` limits the temp files to two."""
+    try:
+        async with turn, AsyncExitStack() as stack:
+            records = {record.digest: record for record in chain(effect.later, *effect.earlier)}
+            blobs = {digest: await _open_blob(context, record, stack) for digest, record in records.items()}
+            if await asyncio.to_thread(_contains_all, context, blobs, effect):
+                context.post(RowsContained(effect.name, tuple(state[-1].digest for state in effect.earlier)))
+    except _FAILURES as error:
+        log.info("%s was renamed, but is kept because its rows could not be compared: %s", effect.name, error)
+
+
+def has_all_rows(context: AgentContext, records: Sequence[Record], copy: Path) -> bool:
+    """Whether an immutable database has every row of the state with these records. False if that is unknown. Blocks."""
+    began = time.monotonic()
+
+    def stop() -> bool:
+        is_late = context.ingestor.databases.is_final_flush and time.monotonic() > began + FINAL_FLUSH_SECONDS
+        return is_late or context.ingestor.stopping
+
+    try:
+        with ExitStack() as stack:
+            if not is_composite(records[-1].name):
+                file = stack.enter_context(copy.open("rb"))
+                if hash_file(FileLayer(), file.fileno()).digest == records[-1].digest:
+                    return True
+            blobs = {record.digest: _fetch(context, record, stack, stop) for record in records}
+            earlier = stack.enter_context(_opened(context, blobs, records, stop))
+            later = stack.enter_context(closing(connect_at_rest(copy, stop)))
+            return _contains(later, earlier)
+    except _FAILURES as error:
+        log.info("the rows of %s could not be compared: %s", records[-1].name, error)
+        return False
+
+
+def _fetch(context: AgentContext, record: Record, stack: ExitStack, stop: Callable[[], bool]) -> Blob:
+    """Open a record's content from a thread. Unlike `_open_blob`, this waits for a holder. Raises FileGoneError."""
+    blobstore = context.blobstore
+    until = time.monotonic() + HOLDERS_SECONDS
+    while (blob := blobstore.open_stored_or_staged(record)) is None:
+        if stop() or time.monotonic() > until:
+            raise FileGoneError(f"{record.name} could not be fetched")
+        download = asyncio.run_coroutine_threadsafe(context.want(record), context.loop)
+        stack.callback(blobstore.forget_staged, record)
+        stack.callback(download.cancel)
+        while not (download.done() or stop()):
+            with suppress(TimeoutError):
+                if download.result(POLL_SECONDS):  # the reason why it has failed
+                    time.sleep(POLL_SECONDS)
+    return stack.enter_context(closing(blob))
+
+
+async def _open_blob(context: AgentContext, record: Record, stack: AsyncExitStack) -> Blob:
+    """Open a record's content, and fetch it if necessary: a writer need not keep its durable segments."""
+    blobstore = context.blobstore
+    blob = await asyncio.to_thread(blobstore.open_blob, record.digest)
+    if blob is None and not await context.want(record):
+        stack.push_async_callback(asyncio.to_thread, blobstore.forget_staged, record)
+        blob = await asyncio.to_thread(blobstore.open_staged, record)
+    if blob is None:
+        raise FileGoneError(f"{record.name} could not be fetched")
+    stack.callback(context.close_later, blob.close)
+    return blob
+
+
+def _contains_all(context: AgentContext, blobs: Mapping[Digest, Blob], effect: CompareRows) -> bool:
+    def stop() -> bool:
+        return context.ingestor.stopping
+
+    with _opened(context, blobs, effect.later, stop) as later:
+        for records in effect.earlier:
+            with _opened(context, blobs, records, stop) as earlier:
+                if not _contains(later, earlier):
+                    return False
+    return True
+
+
+def _contains(later: sqlite3.Connection, earlier: sqlite3.Connection) -> bool:
+    """Whether each earlier table is a subsequence of the later one, which takes one pass and constant memory."""
+    for connection in (later, earlier):
+        connection.text_factory = bytes  # text values may be invalid UTF-8
+        load_schema(connection)
+    for (table,) in earlier.execute(_TABLES).fetchall():
+        statement = f"SELECT * FROM {quoted(table.decode())} NOT INDEXED"  # noqa: S608 - the name is quoted
+        remaining = _rows(later, statement)
+        if not all(row in remaining for row in _rows(earlier, statement)):
+            return False
+    return True
+
+
+def _rows(connection: sqlite3.Connection, statement: str) -> Iterator[object]:
+    """Run a query only once a row is needed, because an empty table may have been dropped."""
+    yield from iter(execute(connection, statement).fetchone, None)  # `yield from` would close a cursor, too late
+
+
+@contextmanager
+def _opened(
+    context: AgentContext, blobs: Mapping[Digest, Blob], records: Sequence[Record], stop: Callable[[], bool]
+) -> Iterator[sqlite3.Connection]:
+    """Open a temporary copy of a whole version or of a snapshot."""
+    from storage.segments.assembly import Assembly  # imports numpy
+
+    with ExitStack() as stack:
+        if is_composite(records[-1].name):
+            assembly = Assembly([blobs[record.digest] for record in records])
+            connection = stack.enter_context(open_copy_of(context.blobstore, assembly, stop))
+        else:
+            temp_file = context.blobstore.temp_file(records[0].size)
+            stack.callback(temp_file.unlink, missing_ok=True)
+            with temp_file.open("xb") as file:
+                write_blob(blobs[records[0].digest], file.fileno())
+            connection = stack.enter_context(closing(connect_at_rest(temp_file, stop)))
+        yield connection

@@ -1,0 +1,223 @@
+"""Tests that a database's last snapshot survives if a crash or a new file has lost any of its rows."""
+
+import asyncio
+import shutil
+import sqlite3
+from contextlib import closing
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from node.capture.live import resets, row_comparison, tracker
+from node.capture.live.follower import Follower, Shared
+from node.sqlite.reset_detection import ResetDetector
+from node.sqlite.succession import RESETS_MAX
+from protocol.composites import Position, index_name
+from protocol.retention.live_retention import HOUR_MS, LivePolicy
+from protocol.values import Record
+from tests.support.components.live_files import MemoryStore, tracker_of
+from tests.support.core.cores import NOW
+
+pytestmark = pytest.mark.costly
+
+CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
+DAY_MS = 24 * HOUR_MS
+
+
+def play(rows):
+    numbers = f"WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < {rows})"
+    return f"{numbers} INSERT INTO games SELECT k + (SELECT coalesce(max(id), 0) FROM games), randomblob(100) FROM n"
+
+
+class Writer:
+    """A database, its follower and its pruned snapshots. `copied` has those that have got a name `NAME~<time>`."""
+
+    def __init__(self, folder, monkeypatch):
+        self.path = folder / "live.db"
+        self.store = MemoryStore(folder)
+        self.now_ms = NOW
+        self.snapshots = []
+        self.records = {}
+        self.has_crashed = False
+        self.copied = []
+        self.follower = None
+        self.context = MagicMock(now_ms=lambda: self.now_ms, blobstore=self.store)
+        self.store.open_stored_or_staged = lambda record: self.store.open_blob(record.digest)
+        self.context.ingestor.stopping = False
+        self.context.ingestor.databases.is_final_flush = False
+        self.context.ingestor.live.records_of = lambda index: self.records[index.key]
+        self.context.core.streams.snapshots = lambda name: self.snapshots
+        self.context.core.streams.whole = lambda index: self.records[index.key]
+        self.context.core.ctx.versions = lambda name: []
+        self.context.loop.time = lambda: 0.0
+        self.context.loop.run_in_executor = AsyncMock(side_effect=lambda threads, work, *rest: work(*rest))
+        self.context.ingestor.databases.reset_detector.return_value = ResetDetector(lambda digest: folder / "none")
+        monkeypatch.setattr(resets, "has_crashed_since", lambda manifest, time_ns: self.has_crashed)
+        monkeypatch.setattr(resets, "states_of", lambda ctx, name: [])
+        monkeypatch.setattr(resets, "copy_under_new_name", self._copy)
+
+    async def _copy(self, context, snapshot, label):
+        self.copied.append(snapshot)
+        return snapshot
+
+    async def _commit(self, snapshot, meta):
+        name = index_name("game/live.db", Position("0" * 16, 1))
+        index = Record(name, self.now_ms << 16, "a", snapshot.index.digest, b"", snapshot.index.size, meta=meta)
+        self.records[index.key] = [*(MagicMock(digest=digest) for digest in snapshot.needs), index]
+        return index
+
+    def _resume_tracker(self, digests):
+        resumed = tracker_of(self.path.name, self.store)
+        resumed.capture.resume(digests)
+        return resumed
+
+    def start_agent(self):
+        self.close()
+        shared = Shared(self.context, MagicMock(), None, None)
+        self.follower = Follower(shared, "game/live.db", self.path.name, asyncio.Lock())
+        self.follower._commit = self._commit
+        self.follower._resume_tracker = self._resume_tracker
+        self.begin_epoch()
+
+    def begin_epoch(self):
+        self.close()
+        asyncio.run(self.follower._begin_epoch())
+
+    def close(self):
+        if self.follower is not None and self.follower._tracker is not None:
+            self.follower._tracker.close()
+
+    def execute(self, sql):
+        with closing(sqlite3.connect(self.path)) as database:
+            database.executescript(f"PRAGMA synchronous=OFF; {sql}")
+
+    def snapshot(self, sql="", pause_ms=1_000):
+        self.execute(sql)
+        self.now_ms += pause_ms
+        self.follower._tracker.may_have_changes()
+        asyncio.run(self.follower._snapshot(self.follower._tracker, 0.0, True))
+        snapshots = list(dict.fromkeys([self.follower.head, *self.snapshots]))
+        kept = LivePolicy().kept(snapshots, {}, self.now_ms)
+        self.snapshots = [index for index in snapshots if index in kept]
+        return self.follower.head
+
+    def replace_file(self, sql, how="rename"):
+        """Put a changed copy of the database at its path."""
+        other = self.path.with_name("other.db")
+        shutil.copy(self.path, other)
+        with closing(sqlite3.connect(other)) as database:
+            database.executescript(f"PRAGMA synchronous=OFF; {sql}")
+        if how == "rename":
+            other.rename(self.path)
+        else:  # the new file may get the same inode
+            self.close()
+            self.path.unlink()
+            shutil.copy(other, self.path)
+            self.start_agent()
+
+    def confirm_and_lose(self, sql):
+        """Take a snapshot of a commit, and undo that commit as a power cut does."""
+        older = self.path.read_bytes()
+        confirmed = self.snapshot(sql)
+        self.path.write_bytes(older)
+        return confirmed
+
+
+@pytest.fixture
+def writer(tmp_path, monkeypatch):
+    with closing(Writer(tmp_path, monkeypatch)) as made:
+        made.execute("PRAGMA user_version=1")
+        made.start_agent()
+        yield made
+
+
+@pytest.fixture(params=["small", "large"])
+def any_size(request, monkeypatch):
+    monkeypatch.setattr(tracker.Tracker, "is_small", request.param == "small")
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize("lost", [play(2), "UPDATE games SET moves = 'e4' WHERE id = 77"], ids=["insert", "update"])
+def test_new_rows_do_not_hide_those_that_a_crash_has_undone(writer, lost):
+    writer.snapshot(f"{CREATE} WITHOUT ROWID; {play(2000)}")
+    confirmed = writer.confirm_and_lose(lost)
+    writer.execute(play(3))
+    writer.has_crashed = True
+    writer.start_agent()
+    writer.snapshot()
+    writer.snapshot("DELETE FROM games WHERE id = 9")
+    assert writer.copied == [confirmed]
+
+
+@pytest.mark.usefixtures("any_size")
+def test_a_database_that_has_only_grown_since_a_crash_gets_no_copy(writer):
+    writer.snapshot(f"{CREATE}; {play(2000)}")
+    writer.has_crashed = True
+    writer.start_agent()
+    writer.snapshot(play(3))
+    assert not writer.copied
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize("how", ["rename", "while the agent is stopped"])
+@pytest.mark.parametrize(("rows", "changed"), [(400, "id < 399"), (4, "id < 4"), (400, "id = 77")])
+def test_a_new_database_that_repeats_sampled_rows_is_a_reset(writer, how, rows, changed):
+    before = writer.snapshot(f"{CREATE}; {play(rows)}")
+    writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}", how)
+    writer.snapshot()
+    assert writer.copied == [before]
+
+
+@pytest.mark.parametrize("mode", ["DELETE", "WAL"])
+def test_a_template_that_overwrites_its_database_is_a_reset(writer, mode):
+    writer.snapshot(f"PRAGMA journal_mode={mode}; {CREATE}; {play(400)}; CREATE TABLE results(winner)")
+    template = writer.path.read_bytes()
+    before = writer.snapshot("INSERT INTO results VALUES (randomblob(20000))")
+    writer.path.write_bytes(template)
+    writer.snapshot("INSERT INTO results VALUES (randomblob(9000))")
+    assert writer.copied == [before]
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize("vacuum", ["NONE", "FULL"])
+def test_ordinary_changes_and_a_new_file_with_all_rows_get_no_copy(writer, vacuum):
+    writer.snapshot(f"PRAGMA auto_vacuum={vacuum}; {CREATE}; {play(400)}; CREATE TABLE empty(x); VACUUM")
+    for change in ("", f"{play(5)}; DROP TABLE empty; VACUUM"):
+        writer.replace_file(change)
+        writer.snapshot()
+        writer.snapshot("UPDATE games SET moves = randomblob(9) WHERE id = 77")
+    writer.snapshot("DELETE FROM games WHERE id < 100")
+    writer.start_agent()
+    writer.snapshot("DELETE FROM games WHERE id < 200; VACUUM")
+    assert not writer.copied
+
+
+def test_routine_replacements_get_few_copies_and_do_not_use_up_those_of_a_reset(writer):
+    writer.snapshot(f"{CREATE}; {play(400)}")
+    for _ in range(RESETS_MAX + 2):
+        writer.replace_file("UPDATE games SET moves = randomblob(9) WHERE id = 77")
+        before = writer.snapshot()
+    assert len(writer.copied) == RESETS_MAX
+    assert "further resets get no copies" in str(writer.context.report.call_args_list)
+    writer.replace_file("DELETE FROM games")
+    writer.snapshot()
+    assert writer.copied[-1] == before
+
+
+def test_a_snapshot_that_cannot_be_compared_is_kept(writer, monkeypatch):
+    before = writer.snapshot(f"{CREATE}; {play(400)}")
+    monkeypatch.setattr(row_comparison, "HOLDERS_SECONDS", -1)
+    writer.store.open_stored_or_staged = lambda record: None
+    writer.replace_file(play(1))
+    writer.snapshot()
+    assert writer.copied == [before]
+
+
+def test_a_database_that_was_found_intact_is_not_compared_again_after_an_idle_time(writer):
+    writer.snapshot(f"{CREATE}; {play(2000)}")
+    writer.has_crashed = True
+    writer.start_agent()
+    writer.snapshot()
+    writer.begin_epoch()
+    writer.snapshot("DELETE FROM games WHERE id = 2000")
+    assert not writer.copied
