@@ -127,7 +127,7 @@ def _contains(later: sqlite3.Connection, earlier: sqlite3.Connection) -> bool:
 
 def _rows(connection: sqlite3.Connection, statement: str) -> Iterator[object]:
     """Run a query only once a row is needed, because an empty table may have been dropped."""
-    yield from iter(execute(connection, statement).fetchone, None)  # `yield from` would close a cursor, too late
+    yield from iter(execute(connection, statement).fetchone, None)  # a cursor would be closed after its connection
 
 
 @contextmanager

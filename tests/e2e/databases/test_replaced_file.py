@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.clusters.agents import GENEROUS_SECONDS, running
+from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
 from tests.support.programs.self_play import marks_in
 
 pytestmark = pytest.mark.processes
@@ -16,9 +16,11 @@ GAME = {"paths": ["games/*.db"], "namespace": "node", "roles": ["training"]}
 PLAY = "INSERT INTO games(moves) VALUES (randomblob(2000));"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", ["closed file", "whole version", "stream"])
 def test_only_a_new_file_that_lacks_a_row_leaves_a_copy(tmp_path, form):
-    kind = GAME if form == "closed file" else GAME | {"snapshot": "sqlite"}
+    is_closed = form == "closed file"
+    kind = GAME if is_closed else GAME | {"snapshot": "sqlite"}
     with running(HOSTS, {"kinds": {"game": kind}}, copy_max="64 KiB") as fleet:
         path = fleet.nodes["gpu"].root / "games/play.db"
         path.parent.mkdir(exist_ok=True)
@@ -27,7 +29,11 @@ def test_only_a_new_file_that_lacks_a_row_leaves_a_copy(tmp_path, form):
         def publish(sql: str) -> set[bytes]:
             with closing(sqlite3.connect(tmp_path / "work.db")) as database:
                 database.executescript(f"BEGIN; {sql}; COMMIT")
+            if is_closed:  # a running agent would give the changing file a stream
+                fleet.terminate("gpu")
             shutil.move(shutil.copy(tmp_path / "work.db", tmp_path / "next.db"), path)
+            if is_closed:
+                started(fleet, "gpu")
             games = marks_in(tmp_path / "work.db")
             fleet.until(lambda: games in map(marks_in, delivered.glob("play.db")), "it arrives", GENEROUS_SECONDS)
             fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
@@ -35,7 +41,9 @@ def test_only_a_new_file_that_lacks_a_row_leaves_a_copy(tmp_path, form):
 
         earlier = publish(f"CREATE TABLE games(id INTEGER PRIMARY KEY, moves); {PLAY * 100}")
         if form != "whole version":
-            publish(PLAY)
+            publish(PLAY * 100)
+            for stored in fleet.nodes["gpu"].root.glob(".spore/versions/*"):
+                stored.unlink()  # the comparison must download the earlier state
             earlier = publish(PLAY)
             assert not [row for row in fleet.rows("gpu", "ls") if "~" in row["name"]]
         publish(f"DELETE FROM games WHERE id = 7; {PLAY * 2}")
