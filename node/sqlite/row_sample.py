@@ -194,7 +194,7 @@ def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample |
         table = _largest_table(connection)
         if table is None:
             return None
-        hashed_rows = [(rowid, _row_hash(values)) for rowid, values in table.sampled_rows()]
+        hashed_rows = [(rowid, hash_row(values)) for rowid, values in table.sampled_rows()]
         distinct_rows = tuple(dict.fromkeys(hashed_rows))
         return Sample(_name_hash(table.name), len(table.columns), distinct_rows)
 
@@ -275,7 +275,7 @@ def _has_rows_of(
     found: set[str] = set()
     has_distinctive_row = False
     for values in rows:
-        row_hash = _row_hash(values)
+        row_hash = hash_row(values)
         if row_hash not in wanted:
             continue
         found.add(row_hash)
@@ -381,7 +381,7 @@ def _largest_table(connection: sqlite3.Connection) -> _Table | None:
     return largest
 
 
-def _row_hash(values: Values) -> str:
+def hash_row(values: Values) -> str:
     """Hash a row's values and their types. Text values arrive as bytes. Records store these hashes.
 
     A later check compares them to recognize the database, so this encoding must never change.

@@ -1,7 +1,7 @@
 """Decides when a sample of rows is not enough to show that a database succeeds its last state.
 
 A program's own commits change a file in place, and the rows that they remove are not lost. That argument fails if
-another file has taken the path, or if the machine has crashed. All rows must then be compared.
+another file has taken the path, or if the machine has crashed. All rows of the largest table are then compared.
 
 Each state records a *file mark*: a hash of the inode number and the birth time, and three numbers from the header. The
 numbers show that a file was overwritten, as by `cp`: SQLite never lowers the change counter or the schema cookie, and
@@ -26,6 +26,7 @@ RECREATED = "was recreated"
 CRASHED = "may have lost rows in a crash"
 RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
 RESETS_SECONDS = 3600.0
+RECREATED_SHARE = 0.5  # of the rows; a new file that lacks fewer is an edit of the same database
 LAST_COPY = f"was reset {RESETS_MAX} times in an hour, so further resets get no copies; give each file a new name"
 AT_FDCWD = -100  # linux/fcntl.h
 AT_EMPTY_PATH = 0x1000
@@ -55,6 +56,16 @@ def file_mark(identity: str, header: bytes) -> str:
     pages = b"" if any(header[LARGEST_ROOT_PAGE]) else header[SIZE_IN_PAGES]
     numbers = map(int.from_bytes, (header[CHANGE_COUNTER], header[SCHEMA_COOKIE], pages))
     return "{}.{:x}.{:x}.{:x}".format(identity, *numbers)
+
+
+def needs_copy(doubt: str, absent_share: float | None) -> bool:
+    """Whether to keep a state as `NAME~<time>`, given the share of its largest table's rows that the file lacks.
+
+    The share is None if the file is damaged or could not be compared. A replacement is then left to the sample.
+    """
+    if doubt == CRASHED:
+        return absent_share != 0
+    return absent_share is not None and absent_share >= RECREATED_SHARE
 
 
 def _is_other_file(earlier_mark: str, mark: str) -> bool:
@@ -103,7 +114,7 @@ class Succession:
     _mark: str = ""
 
     def note_contained(self, state: Record, mark: str) -> None:
-        """Note that this agent has seen a state's rows in a file, which need not be the one in the state's record."""
+        """Note that this agent has found a file to continue a state. It need not be the one in the state's record."""
         self._state = state.digest
         self._mark = mark
 

@@ -16,7 +16,7 @@ from node.capture.live import marks
 from node.capture.live.noted_files import NoUpdate
 from node.capture.live.queries import open_snapshot
 from node.capture.live.replicas import Replicas
-from node.capture.live.row_comparison import has_all_rows
+from node.capture.live.row_comparison import absent_share
 from node.capture.root.found import Found
 from node.capture.root.live import LiveStreams
 from node.capture.streams.registry import Streams
@@ -292,8 +292,8 @@ class LiveFiles(LiveStreams):
             return [state]
         return self._context.core.streams.whole(state) or []
 
-    def has_all_rows(self, copy: Path, version: Record) -> bool:
-        return has_all_rows(self._context, [version], copy)
+    def absent_share(self, copy: Path, version: Record) -> float | None:
+        return absent_share(self._context, [version], copy)
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         follower = self._followers[path]

@@ -6,8 +6,9 @@ A check shows only that a reset happened at some time since the rows were sample
 reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
 the sampled snapshot is kept as well. The copies share their segments.
 
-A sample cannot show that every row has survived. After a replacement of the file or a crash of the machine, all rows
-are therefore compared before the next snapshot is committed (`node.sqlite.succession`).
+A sample cannot show how many rows have survived. After a replacement of the file or a crash of the machine, the largest
+table is therefore compared in full before the next snapshot is committed (`node.sqlite.succession`). A crash may have
+undone rows of the other tables too, so the snapshot before it otherwise stays in the history, as before a rewrite.
 
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
@@ -22,13 +23,13 @@ from typing import NamedTuple
 
 from node.capture.context.context import AgentContext
 from node.capture.live import marks
-from node.capture.live.row_comparison import has_all_rows
+from node.capture.live.row_comparison import absent_share
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.root.power_cut import has_crashed_since
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
 from node.sqlite.header import used_meta
 from node.sqlite.reset_detection import ResetCheck, label_of
-from node.sqlite.succession import LAST_COPY, RECREATED, Succession
+from node.sqlite.succession import CRASHED, LAST_COPY, RECREATED, Succession, needs_copy
 from protocol import shell
 from protocol.clock import modified_ns
 from protocol.composites import AFTER, NEEDS, Meta
@@ -81,6 +82,7 @@ class ResetGuard:
         self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
         self._succession = Succession()
+        self._maybe_undone: Record | None = None  # the last snapshot before a crash, if it has got no copy
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it.
@@ -137,6 +139,11 @@ class ResetGuard:
         )
         found = rewrites.losses(head, change, now_ms)
         self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
+        if head == self._maybe_undone:
+            found.setdefault(rewrites.REPLACED, rewrites.Rewrite(0, now_ms, head.hlc))  # it displaces no measured loss
+            get = shell.command("spore", "get", self._name, "--version", head.digest.hex()[:12])
+            message = f"if the machine's crash has undone rows of {self._name}, `{get}` fetches the state before"
+            self._context.report(Report("info", "database_rewritten", f"{message}, for up to seven days"))
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
@@ -243,7 +250,7 @@ class ResetGuard:
         return check.note
 
     async def compare_if_in_doubt(self, tracker: Tracker, threads: Executor, head: Record) -> None:
-        """Keep `head` under a new name if a new file or a crash may have lost any of its rows. Raises SporeError.
+        """Keep `head` under a new name if another database has replaced it or a crash lost rows. Raises SporeError.
 
         Call this before its successor is committed, because only the record of `head` calls for the comparison.
         """
@@ -256,8 +263,10 @@ class ResetGuard:
         is_routine = self._context.ingestor.databases.reset_detector(self._path).streak.is_routine
         if is_kept or is_routine:
             return  # the sample has decided
-        if await self._has_all_rows(tracker, threads, head):
+        if not await self._needs_copy(tracker, threads, head, doubt):
             streak.end()
+            if doubt == CRASHED:
+                self._maybe_undone = head
         elif not streak.is_routine:
             await self._preserve(head, doubt)
             streak.admit(self._context.loop.time())
@@ -265,24 +274,25 @@ class ResetGuard:
                 self._warn(LAST_COPY)
 
     async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
-        """Whether a new file or a crash may have lost any rows of a whole version that the stream has followed."""
+        """Whether a new file or a crash calls for a copy of a whole version that the stream has followed."""
         succession = self._context.ingestor.databases.reset_detector(self._path).succession
-        is_in_doubt = bool(self._doubt(succession, tracker, version))
-        return is_in_doubt and not await self._has_all_rows(tracker, threads, version)
+        doubt = self._doubt(succession, tracker, version)
+        return bool(doubt) and await self._needs_copy(tracker, threads, version, doubt)
 
     def _doubt(self, succession: Succession, tracker: Tracker, state: Record) -> str:
         has_crashed = has_crashed_since(self._context.manifest, modified_ns(state))
         return succession.doubt(state, tracker.file_mark, has_crashed)
 
-    async def _has_all_rows(self, tracker: Tracker, threads: Executor, state: Record) -> bool:
-        """Whether the database certainly has a state's rows, or a user has deleted that state."""
+    async def _needs_copy(self, tracker: Tracker, threads: Executor, state: Record, doubt: str) -> bool:
+        """Compare the database with a state, unless a user has deleted that state."""
         context = self._context
         records = context.ingestor.live.records_of(state)
         if not records:
-            return True
+            return False
         if context.ingestor.databases.is_final_flush and not tracker.is_small:
-            return False  # the last commits must not wait for a copy
-        return await context.loop.run_in_executor(threads, tracker.copy_passes, partial(has_all_rows, context, records))
+            return needs_copy(doubt, None)  # the last commits must not wait for a comparison
+        compare = partial(absent_share, context, records)
+        return needs_copy(doubt, await context.loop.run_in_executor(threads, tracker.query_any_size, compare))
 
     def _warn(self, event: str) -> None:
         self._context.report(Report("warning", "begun_anew", f"{self._name} {event}"))

@@ -398,12 +398,12 @@ class Tracker:
         self._check_seconds = time.thread_time() - cpu_before
         return check
 
-    def copy_passes(self, test: Callable[[Path], bool]) -> bool:
-        """Test a copy of the newest commit, whatever its size. False if it is damaged or cannot be made."""
+    def query_any_size(self, query: Callable[[Path], T]) -> T | None:
+        """Query a copy of the newest commit, whatever its size. None if it is damaged or cannot be made."""
         try:
-            return self._query_copy(test)
+            return self._query_copy(query)
         except (SnapshotError, StoreError, OSError, sqlite3.Error):
-            return False
+            return None
 
     def _query(self, query: Callable[[Path], T]) -> T | None:
         """Return the result of a query of the live database, or None if it cannot be queried now."""

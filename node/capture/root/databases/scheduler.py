@@ -36,7 +36,7 @@ from node.sqlite.snapshot import (
     SnapshotFacts,
     SourceBusyError,
 )
-from node.sqlite.succession import FILE, file_id, file_mark
+from node.sqlite.succession import FILE, file_id, file_mark, needs_copy
 from protocol.clock import modified_ns, stamp_ms
 from protocol.effects import PrivateCopy, Report
 from protocol.errors import Code, Reason, code_of
@@ -599,7 +599,7 @@ class SnapshotScheduler:
             return check  # the sample has decided
         mark = file_mark(file_id(self._ingestor.root / path), header)
         doubt = detector.succession.doubt(newest, mark, earlier.has_crashed)
-        has_lost_rows = bool(doubt) and not self._ingestor.live.has_all_rows(copy, newest)
+        has_lost_rows = bool(doubt) and needs_copy(doubt, self._ingestor.live.absent_share(copy, newest))
         if not has_lost_rows:
             detector.succession.note_contained(newest, file_mark(id_before, header))
         return detector.after_comparison(check, newest, has_lost_rows, doubt)

@@ -1,6 +1,7 @@
-"""Tests that a database's last snapshot survives if a crash or a new file has lost any of its rows."""
+"""Tests that a database's last snapshot gets a copy after a crash or a new file, but not after mere edits."""
 
 import asyncio
+import errno
 import shutil
 import sqlite3
 from contextlib import closing
@@ -17,10 +18,13 @@ from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.values import Record
 from tests.support.components.live_files import MemoryStore, tracker_of
 from tests.support.core.cores import NOW
+from tests.support.known_faults import known_fault
 
 pytestmark = pytest.mark.costly
 
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
+COUNTER = "CREATE TABLE progress(last_updated); INSERT INTO progress VALUES (0)"
+COUNT = "UPDATE progress SET last_updated = last_updated + 1"
 DAY_MS = 24 * HOUR_MS
 
 
@@ -160,7 +164,7 @@ def test_a_database_that_has_only_grown_since_a_crash_gets_no_copy(writer):
 
 @pytest.mark.usefixtures("any_size")
 @pytest.mark.parametrize("how", ["rename", "while the agent is stopped"])
-@pytest.mark.parametrize(("rows", "changed"), [(400, "id < 399"), (4, "id < 4"), (400, "id = 77")])
+@pytest.mark.parametrize(("rows", "changed"), [(400, "id < 399"), (4, "id < 4"), (400, "id <= 200")])
 def test_a_new_database_that_repeats_sampled_rows_is_a_reset(writer, how, rows, changed):
     before = writer.snapshot(f"{CREATE}; {play(rows)}")
     writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}", how)
@@ -170,11 +174,11 @@ def test_a_new_database_that_repeats_sampled_rows_is_a_reset(writer, how, rows, 
 
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
 def test_a_template_that_overwrites_its_database_is_a_reset(writer, mode):
-    writer.snapshot(f"PRAGMA journal_mode={mode}; {CREATE}; {play(400)}; CREATE TABLE results(winner)")
+    writer.snapshot(f"PRAGMA journal_mode={mode}; {CREATE}; {play(400)}")
     template = writer.path.read_bytes()
-    before = writer.snapshot("INSERT INTO results VALUES (randomblob(20000))")
+    before = writer.snapshot(play(500))
     writer.path.write_bytes(template)
-    writer.snapshot("INSERT INTO results VALUES (randomblob(9000))")
+    writer.snapshot(play(100))
     assert writer.copied == [before]
 
 
@@ -195,7 +199,7 @@ def test_ordinary_changes_and_a_new_file_with_all_rows_get_no_copy(writer, vacuu
 def test_routine_replacements_get_few_copies_and_do_not_use_up_those_of_a_reset(writer):
     writer.snapshot(f"{CREATE}; {play(400)}")
     for _ in range(RESETS_MAX + 2):
-        writer.replace_file("UPDATE games SET moves = randomblob(9) WHERE id = 77")
+        writer.replace_file("UPDATE games SET moves = randomblob(9) WHERE id > 100")
         before = writer.snapshot()
     assert len(writer.copied) == RESETS_MAX
     assert "further resets get no copies" in str(writer.context.report.call_args_list)
@@ -204,11 +208,101 @@ def test_routine_replacements_get_few_copies_and_do_not_use_up_those_of_a_reset(
     assert writer.copied[-1] == before
 
 
-def test_a_snapshot_that_cannot_be_compared_is_kept(writer, monkeypatch):
+@pytest.fixture(params=["no holder", "no space", "final flush"])
+def prevent_comparison(request, writer, monkeypatch):
+    def prevent():
+        if request.param == "no holder":
+            monkeypatch.setattr(row_comparison, "HOLDERS_SECONDS", -1)
+            writer.store.open_stored_or_staged = lambda record: None
+        elif request.param == "no space":
+            monkeypatch.setattr(row_comparison, "open_copy_of", MagicMock(side_effect=OSError(errno.ENOSPC, "full")))
+        else:
+            monkeypatch.setattr(tracker.Tracker, "is_small", False)
+            writer.context.ingestor.databases.is_final_flush = True
+
+    return prevent
+
+
+@pytest.mark.parametrize("event", ["crash", "edit", "reset"])
+def test_without_a_comparison_only_a_crash_or_the_sample_calls_for_a_copy(writer, prevent_comparison, event):
     before = writer.snapshot(f"{CREATE}; {play(400)}")
-    monkeypatch.setattr(row_comparison, "HOLDERS_SECONDS", -1)
-    writer.store.open_stored_or_staged = lambda record: None
-    writer.replace_file(play(1))
+    prevent_comparison()
+    if event == "crash":
+        writer.has_crashed = True
+        writer.start_agent()
+    else:
+        writer.replace_file("DELETE FROM games" if event == "reset" else "")
+    writer.snapshot(play(1))
+    assert writer.copied == ([] if event == "edit" else [before])
+
+
+def test_a_reset_that_repeats_sampled_rows_is_kept_without_a_comparison(writer, prevent_comparison):
+    before = writer.snapshot(f"{CREATE}; {play(400)}")
+    prevent_comparison()
+    writer.replace_file("UPDATE games SET moves = randomblob(100) WHERE id < 399")
+    writer.snapshot()
+    with known_fault("Missed reset"):
+        assert writer.copied == [before]
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize(
+    "edit",
+    [
+        play(1),
+        "UPDATE games SET moves = randomblob(100) WHERE id BETWEEN 100 AND 298",
+        "CREATE TABLE new AS SELECT * FROM games ORDER BY id DESC; DROP TABLE games; ALTER TABLE new RENAME TO games",
+        "ALTER TABLE games ADD COLUMN winner; ALTER TABLE games RENAME TO matches",
+    ],
+    ids=["appended", "just under half", "reordered", "migrated"],
+)
+def test_an_exporter_that_rebuilds_its_database_leaves_no_copy(writer, edit):
+    writer.snapshot(f"{CREATE}; {play(400)}; {COUNTER}")
+    for sql in (COUNT, f"{COUNT}; {edit}"):
+        writer.replace_file(sql)
+        writer.snapshot(pause_ms=HOUR_MS)
+    assert not writer.copied
+
+
+def test_equal_rows_are_counted_one_by_one(writer):
+    before = writer.snapshot(f"CREATE TABLE games(id, moves); {play(400)}; UPDATE games SET id = id % 2, moves = 'e4'")
+    writer.replace_file("DELETE FROM games WHERE rowid > 200")
+    writer.snapshot()
+    assert writer.copied == [before]
+
+
+@pytest.mark.usefixtures("any_size")
+def test_a_counter_row_that_changes_around_a_crash_leaves_only_seven_days_of_history(writer):
+    before = writer.snapshot(f"{CREATE}; {play(2000)}; {COUNTER}")
+    writer.execute(COUNT)
+    writer.has_crashed = True
+    writer.start_agent()
+    writer.snapshot(COUNT)
+    for _ in range(3):
+        writer.snapshot(play(1), 2 * DAY_MS)
+    assert before in writer.snapshots
+    (report,) = writer.context.report.call_args_list
+    assert f"--version {before.digest.hex()[:12]}" in str(report)
+    writer.snapshot(play(1), 2 * DAY_MS)
+    assert before not in writer.snapshots
+    assert not writer.copied
+
+
+def test_rows_that_a_crash_has_undone_in_a_smaller_table_are_kept(writer):
+    writer.snapshot(f"{CREATE}; {play(2000)}; CREATE TABLE results(winner)")
+    confirmed = writer.confirm_and_lose("INSERT INTO results VALUES ('white')")
+    writer.has_crashed = True
+    writer.start_agent()
+    writer.snapshot()
+    with known_fault("Undone rows in a smaller table"):
+        assert writer.copied == [confirmed]
+
+
+def test_a_database_that_a_crash_has_damaged_outside_its_largest_table_is_kept(writer):
+    before = writer.snapshot(f"{CREATE}; {play(2000)}; {COUNTER}")
+    writer.path.write_bytes(writer.path.read_bytes()[:-4096] + bytes(4096))
+    writer.has_crashed = True
+    writer.start_agent()
     writer.snapshot()
     assert writer.copied == [before]
 
