@@ -14,8 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from node.sqlite.row_sample import Sample, continues, sample
-from node.sqlite.succession import RECREATED, RESETS_MAX, ResetStreak, Succession
+from node.sqlite.row_sample import Sample, continues, has_half, sample
 from protocol.clock import scanned, utc_label, version_ms
 from protocol.composites import Meta
 from protocol.names import name_apart
@@ -23,6 +22,10 @@ from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
 from protocol.values import Digest, Record, State
 
 COMPARED_MAX = 16  # compared versions listed in a record; older ones are compared again
+RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
+RESETS_SECONDS = 3600.0
+RECREATED = "was recreated"
+CRASHED = "may have lost rows in a crash"
 UNCHANGED_SECONDS = 60.0  # a tiny live database is checked every second, also between two rewrites of its rows
 
 
@@ -40,6 +43,34 @@ class ResetCheck:
         """Whether the note has a row sample before its slash. A database without rows has none."""
         return any(not str(text).startswith("/") for _, text in self.note)
 
+    def keeping(self, versions: Sequence[Record], event: str) -> ResetCheck:
+        """Add versions, newest first, to those that are kept."""
+        apart = tuple((version, label_of(version)) for version in versions)
+        newest, label = apart[0]
+        message = f"{newest.name} {event}; its previous content is kept as {name_apart(newest.name, label)}"
+        return replace(self, apart=apart + self.apart, message=message)
+
+
+@dataclass(slots=True)
+class ResetStreak:
+    """Counts consecutive resets. An application that always rewrites its rows must not fill the disks with copies."""
+
+    is_routine: bool = False  # further resets get no copies
+    _times: list[float] = field(default_factory=list)
+
+    def admit(self, now: float) -> bool:
+        """Count a reset, and return whether it gets a copy."""
+        if self.is_routine:
+            return False
+        self._times = [at for at in self._times if now - at < RESETS_SECONDS]
+        self._times.append(now)
+        self.is_routine = len(self._times) >= RESETS_MAX
+        return True
+
+    def end(self) -> None:
+        self.is_routine = False
+        self._times = []
+
 
 @dataclass(slots=True)
 class ResetDetector:
@@ -47,14 +78,24 @@ class ResetDetector:
 
     private_path: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
-    streak: ResetStreak = field(default_factory=ResetStreak)
-    succession: Succession = field(default_factory=Succession)  # of the whole versions
+    intact_version: Digest = b""  # the whole version whose rows the file is known to have since the last crash
+    _resets: ResetStreak = field(default_factory=ResetStreak)
+    # The new files that only `has_half` rejects. They are counted apart, so that they use up no copies of other resets.
+    _replacements: ResetStreak = field(default_factory=ResetStreak)
     _discontinued_at: float = -math.inf
 
     def check(
-        self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False, *, is_live: bool = False
+        self,
+        copy: Path,
+        versions: Sequence[Record],
+        stop: Callable[[], bool] = lambda: False,
+        *,
+        is_live: bool = False,
+        is_replaced: bool = False,
     ) -> ResetCheck:
         """Compare a snapshot's rows with `versions` (newest first), and return those to keep under separate names.
+
+        With `is_replaced`, the snapshot is of another file than the newest version, and needs half of its sampled rows.
 
         After RESETS_MAX resets in a row, no more are kept until a snapshot continues its predecessors again. Otherwise
         an application that always rewrites its rows would fill the disks.
@@ -65,36 +106,38 @@ class ResetDetector:
         live = [version for version in versions if version.state is State.LIVE]
         rows = _try_sample(copy, stop)  # first, because a live file may be reset between the two queries
         discontinued = self._discontinued(copy, live, stop, is_live)
+        streak = self._resets
+        is_in_doubt = is_replaced and live and live[0] not in discontinued
+        if is_in_doubt and self._lacks_half(live[0], copy, stop, is_live):
+            if not discontinued:
+                self._resets.end()
+                streak = self._replacements
+            discontinued.insert(0, live[0])
         if discontinued:
             self._discontinued_at = self.clock()
         elif live:
             rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
             is_unchanged = is_live and rows == noted_sample(live[0])
             if not is_unchanged or self.clock() - self._discontinued_at > UNCHANGED_SECONDS:
-                self.streak.end()
-        return self._keeping(ResetCheck(_note_for(rows, live)), discontinued, self.streak)
-
-    def after_comparison(self, check: ResetCheck, version: Record, has_lost_rows: bool, doubt: str) -> ResetCheck:
-        """Add the result of comparing all rows with a version, which the sample of `check` has found continued."""
-        streak = self.succession.streak
-        if not has_lost_rows:
-            streak.end()
+                self._resets.end()
+                self._replacements.end()
+        check = ResetCheck(_note_for(rows, live))
+        if not discontinued or not streak.admit(self.clock()):
             return check
-        return self._keeping(check, [version], streak, doubt)
-
-    def _keeping(
-        self, check: ResetCheck, versions: Sequence[Record], streak: ResetStreak, event: str = RECREATED
-    ) -> ResetCheck:
-        """Add versions to those that a check keeps, unless such resets are routine."""
-        if not versions or not streak.admit(self.clock()):
+        check = check.keeping(discontinued, RECREATED)
+        if not streak.is_routine:
             return check
-        apart = tuple((version, label_of(version)) for version in versions)
-        newest, label = apart[0]
-        message = f"{newest.name} {event}; its previous content is kept as {name_apart(newest.name, label)}"
-        if streak.is_routine:
-            message += f"; after {RESETS_MAX} resets in an hour, its rows are being rewritten"
-            message += ", so no more such copies are kept"
-        return replace(check, apart=apart + check.apart, message=message, is_last=streak.is_routine)
+        why = f"after {RESETS_MAX} resets in an hour, its rows are being rewritten, so no more such copies are kept"
+        return replace(check, message=f"{check.message}; {why}", is_last=True)
+
+    def _lacks_half(self, version: Record, copy: Path, stop: Callable[[], bool], is_live: bool) -> bool:
+        rows = noted_sample(version)
+        try:
+            return rows is not None and not has_half(copy, rows, scan=not self._replacements.is_routine, stop=stop)
+        except sqlite3.Error:
+            if is_live:
+                raise
+            return True
 
     def _discontinued(
         self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool], is_live: bool
@@ -127,7 +170,7 @@ class ResetDetector:
         private_copy = self.private_path(version.digest)
         rows = noted_sample(version) or _try_sample(private_copy, stop)
         if rows is not None:
-            return not continues(copy, rows, scan=not self.streak.is_routine, stop=stop)
+            return not continues(copy, rows, scan=not self._resets.is_routine, stop=stop)
         # A version from an older release that is stored elsewhere cannot be compared, and may be the only data.
         return is_newest and not _has_note(version) and not private_copy.exists()
 

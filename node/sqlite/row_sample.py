@@ -194,7 +194,7 @@ def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample |
         table = _largest_table(connection)
         if table is None:
             return None
-        hashed_rows = [(rowid, hash_row(values)) for rowid, values in table.sampled_rows()]
+        hashed_rows = [(rowid, _row_hash(values)) for rowid, values in table.sampled_rows()]
         distinct_rows = tuple(dict.fromkeys(hashed_rows))
         return Sample(_name_hash(table.name), len(table.columns), distinct_rows)
 
@@ -216,6 +216,25 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
         candidates = _candidate_rows(table, earlier.columns, old_rowids, scan)
         has_several_rows = bool(list(table.read(0, "LIMIT 1 OFFSET 1")))
         return _has_rows_of(earlier, candidates, reused_rowids, has_several_rows)
+
+
+def has_half(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
+    """Return whether a snapshot has at least half of a sample's rows, as a file that replaces a database must.
+
+    The rows are looked up as by `continues`. Raises sqlite3.Error.
+    """
+    wanted = {row_hash for _, row_hash in earlier.rows}
+    missing = set(wanted)
+    with closing(_connect(database, stop)) as connection:
+        table = _sampled_table(connection, earlier)
+        if table is None:
+            return False
+        old_rowids = [rowid for rowid, _ in earlier.rows if table.rowid and rowid is not None]
+        for values in _candidate_rows(table, earlier.columns, old_rowids, scan):
+            missing.discard(_row_hash(values))
+            if 2 * len(missing) <= len(wanted):
+                return True
+    return False
 
 
 def _sampled_table(connection: sqlite3.Connection, earlier: Sample) -> _Table | None:
@@ -275,7 +294,7 @@ def _has_rows_of(
     found: set[str] = set()
     has_distinctive_row = False
     for values in rows:
-        row_hash = hash_row(values)
+        row_hash = _row_hash(values)
         if row_hash not in wanted:
             continue
         found.add(row_hash)
@@ -381,7 +400,7 @@ def _largest_table(connection: sqlite3.Connection) -> _Table | None:
     return largest
 
 
-def hash_row(values: Values) -> str:
+def _row_hash(values: Values) -> str:
     """Hash a row's values and their types. Text values arrive as bytes. Records store these hashes.
 
     A later check compares them to recognize the database, so this encoding must never change.

@@ -1,7 +1,4 @@
-"""Decides when a sample of rows is not enough to show that a database succeeds its last state.
-
-A program's own commits change a file in place, and the rows that they remove are not lost. That argument fails if
-another file has taken the path, or if the machine has crashed. All rows of the largest table are then compared.
+"""Tells whether another file has taken a database's path, in which case more of its sampled rows must persist.
 
 Each state records a *file mark*: a hash of the inode number and the birth time, and three numbers from the header. The
 numbers show that a file was overwritten, as by `cp`: SQLite never lowers the change counter or the schema cookie, and
@@ -14,20 +11,13 @@ import ctypes
 import os
 import re
 from contextlib import suppress
-from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
 
 from node.sqlite.header import CHANGE_COUNTER, LARGEST_ROOT_PAGE, SCHEMA_COOKIE, SIZE_IN_PAGES
-from protocol.values import Digest, Record, text_in
+from protocol.values import Record, text_in
 
 FILE = "file"  # the meta field with the file mark
-RECREATED = "was recreated"
-CRASHED = "may have lost rows in a crash"
-RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
-RESETS_SECONDS = 3600.0
-RECREATED_SHARE = 0.5  # of the rows; a new file that lacks fewer is an edit of the same database
-LAST_COPY = f"was reset {RESETS_MAX} times in an hour, so further resets get no copies; give each file a new name"
 AT_FDCWD = -100  # linux/fcntl.h
 AT_EMPTY_PATH = 0x1000
 STATX_BTIME = 0x800  # linux/stat.h
@@ -58,19 +48,9 @@ def file_mark(identity: str, header: bytes) -> str:
     return "{}.{:x}.{:x}.{:x}".format(identity, *numbers)
 
 
-def needs_copy(doubt: str, absent_share: float | None) -> bool:
-    """Whether to keep a state as `NAME~<time>`, given the share of its largest table's rows that the file lacks.
-
-    The share is None if the file is damaged or could not be compared. A replacement is then left to the sample.
-    """
-    if doubt == CRASHED:
-        return absent_share != 0
-    return absent_share is not None and absent_share >= RECREATED_SHARE
-
-
-def _is_other_file(earlier_mark: str, mark: str) -> bool:
-    """Compare the parts that both marks have. A state of an older release has none."""
-    earlier_id, earlier_numbers = _parse(earlier_mark)
+def is_other_file(state: Record, mark: str) -> bool:
+    """Compare a file mark with a state's, in the parts that both have. A state of an older release has none."""
+    earlier_id, earlier_numbers = _parse(text_in(state.meta, FILE))
     identity, numbers = _parse(mark)
     if "" not in (earlier_id, identity) and identity != earlier_id:
         return True
@@ -81,47 +61,3 @@ def _is_other_file(earlier_mark: str, mark: str) -> bool:
 
 def _parse(mark: str) -> tuple[str, list[int]]:
     return mark.partition(".")[0], [int(number, 16) for number in _NUMBER.findall(mark)]
-
-
-@dataclass(slots=True)
-class ResetStreak:
-    """Counts consecutive resets. An application that always rewrites its rows must not fill the disks with copies."""
-
-    is_routine: bool = False  # further resets get no copies
-    _times: list[float] = field(default_factory=list)
-
-    def admit(self, now: float) -> bool:
-        """Count a reset, and return whether it gets a copy."""
-        if self.is_routine:
-            return False
-        self._times = [at for at in self._times if now - at < RESETS_SECONDS]
-        self._times.append(now)
-        self.is_routine = len(self._times) >= RESETS_MAX
-        return True
-
-    def end(self) -> None:
-        self.is_routine = False
-        self._times = []
-
-
-@dataclass(slots=True)
-class Succession:
-    """Relates one database's file to its last whole version, or to its stream's last snapshot."""
-
-    # Separate from the streak of sampled resets, so that routine replacements cannot use up their copies.
-    streak: ResetStreak = field(default_factory=ResetStreak)
-    _state: Digest = b""
-    _mark: str = ""
-
-    def note_contained(self, state: Record, mark: str) -> None:
-        """Note that this agent has found a file to continue a state. It need not be the one in the state's record."""
-        self._state = state.digest
-        self._mark = mark
-
-    def doubt(self, state: Record, mark: str, has_crashed: bool) -> str:
-        """Return why the file with this mark needs a comparison of all rows with a state, or "" if it needs none."""
-        was_seen = state.digest == self._state
-        if has_crashed and not was_seen:
-            return CRASHED
-        earlier_mark = self._mark if was_seen else text_in(state.meta, FILE)
-        return RECREATED if _is_other_file(earlier_mark, mark) else ""

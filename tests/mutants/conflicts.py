@@ -101,7 +101,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "treats a recreated database as a continuation of the old one",
         "node/sqlite/reset_detection.py",
-        "return not continues(copy, rows, scan=not self.streak.is_routine, stop=stop)",
+        "return not continues(copy, rows, scan=not self._resets.is_routine, stop=stop)",
         "return False",
         "-x tests/node/sqlite/test_reset_detection.py",
     ),

@@ -32,7 +32,7 @@ POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
         "node/capture",
         ("publishes a file that a crash has emptied", "root/cut_replicas", "accepted.size < newest.size", "False"),
         ("lists a file that a crash has emptied", "watch/crash_damage", "status.st_size >= listed.size", "True"),
-        ("drops the rows that a crash has undone", "live/resets", "file_mark, has_crashed)", "file_mark, False)"),
+        ("drops the rows that a crash has undone", "live/resets", "state.digest != intact and", "False and"),
     ),
     *caught_by(
         HEADING,

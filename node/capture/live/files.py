@@ -16,7 +16,7 @@ from node.capture.live import marks
 from node.capture.live.noted_files import NoUpdate
 from node.capture.live.queries import open_snapshot
 from node.capture.live.replicas import Replicas
-from node.capture.live.row_comparison import absent_share
+from node.capture.live.row_comparison import has_rows_of
 from node.capture.root.found import Found
 from node.capture.root.live import LiveStreams
 from node.capture.streams.registry import Streams
@@ -292,8 +292,8 @@ class LiveFiles(LiveStreams):
             return [state]
         return self._context.core.streams.whole(state) or []
 
-    def absent_share(self, copy: Path, version: Record) -> float | None:
-        return absent_share(self._context, [version], copy)
+    def has_rows_of(self, version: Record, copy: Path) -> bool:
+        return has_rows_of(self._context, [version], copy)
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         follower = self._followers[path]

@@ -347,7 +347,7 @@ class Follower:
         self.saved_at = began
         tracker.capture.note_commit()
         if self.head is not None:
-            self._resets.note_saved(tracker, self.head)
+            self._resets.note_saved(self.head)
         if isinstance(tracker.source, LogSource):
             _, file_bytes, _ = tracker.source.stat
             if file_bytes == tracker.saved_bytes:  # no partial line was left out
@@ -519,7 +519,7 @@ class Follower:
         await self._resets.note_rewrite(tracker, self._shared.quick, self.head)
         sample = await self._resets.check_if_due(tracker, self._shared.quick, began)
         if self.head is not None:
-            await self._resets.compare_if_in_doubt(tracker, self._shared.slow, self.head)
+            await self._resets.compare_after_crash(tracker, self._shared.slow, self.head)
         return (sample or self._resets.steadiness()) + self._resets.rewrite_marks(tracker, self.head, snapshot.meta)
 
     async def _commit(self, snapshot: Snapshot, meta: Meta) -> Record:

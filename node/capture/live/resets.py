@@ -6,9 +6,9 @@ A check shows only that a reset happened at some time since the rows were sample
 reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
 the sampled snapshot is kept as well. The copies share their segments.
 
-A sample cannot show how many rows have survived. After a replacement of the file or a crash of the machine, the largest
-table is therefore compared in full before the next snapshot is committed (`node.sqlite.succession`). A crash may have
-undone rows of the other tables too, so the snapshot before it otherwise stays in the history, as before a rewrite.
+A sample cannot show that every row has survived a crash of the machine. The largest table is then compared in full
+before the next snapshot is committed. A crash may have undone rows of the other tables too, so the snapshot before it
+otherwise stays in the history, as before a rewrite.
 
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
@@ -23,13 +23,13 @@ from typing import NamedTuple
 
 from node.capture.context.context import AgentContext
 from node.capture.live import marks
-from node.capture.live.row_comparison import absent_share
+from node.capture.live.row_comparison import has_rows_of
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.root.power_cut import has_crashed_since
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
 from node.sqlite.header import used_meta
-from node.sqlite.reset_detection import ResetCheck, label_of
-from node.sqlite.succession import CRASHED, LAST_COPY, RECREATED, Succession, needs_copy
+from node.sqlite.reset_detection import CRASHED, RECREATED, RESETS_MAX, ResetCheck, label_of
+from node.sqlite.succession import is_other_file
 from protocol import shell
 from protocol.clock import modified_ns
 from protocol.composites import AFTER, NEEDS, Meta
@@ -39,12 +39,13 @@ from protocol.names import called, name_apart
 from protocol.replication.lineage import LINEAGE, NOTE, states_of
 from protocol.retention import live_retention, rewrites
 from protocol.retention.shrinking import data_bytes
-from protocol.values import ROTATED_MARK, STAND_IN, USED, Record, number_in, text_in
+from protocol.values import ROTATED_MARK, STAND_IN, USED, Digest, Record, number_in, text_in
 from storage.segments.format import Description, trailer
 
 CHECK_SECONDS = 60.0  # between checks for a reset while no gap suggests one
 EMPTY_CHECK_SECONDS = 5.0  # while the database has no rows to sample
 LOGGED_PER_HOUR = 4  # losses of one cause, at each level
+LAST_COPY = f"was reset {RESETS_MAX} times in an hour, so further resets get no copies; give each file a new name"
 TINY_BYTES_MAX = 1 << 20  # ordinary commits can rewrite a quarter of such a database
 # The metadata that describes a snapshot's position in its own stream, and not the file.
 _STREAM_META = (AFTER, NEEDS, STAND_IN, LINEAGE, NOTE, ROTATED_MARK[0], marks.LARGE_MARK[0])
@@ -61,6 +62,7 @@ class _Candidates:
 
     before_replacement: Record | None = None  # another file may have taken the path
     before_rewrite: Record | None = None  # a full scan, a new schema or a large rewrite followed
+    is_replaced: bool = False  # the file marks differ, so the check needs half of the sampled rows
 
     def snapshots(self) -> list[Record]:
         return [index for index in (self.before_replacement, self.before_rewrite) if index is not None]
@@ -81,7 +83,7 @@ class ResetGuard:
         self._check_due_at = 0.0
         self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
-        self._succession = Succession()
+        self._saved: Digest = b""  # the last snapshot that this agent has found equal to the file
         self._maybe_undone: Record | None = None  # the last snapshot before a crash, if it has got no copy
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
@@ -100,6 +102,10 @@ class ResetGuard:
         if tracker.was_replaced():
             self._is_new_file = True
             candidates.before_replacement = candidates.before_replacement or head
+        if any(is_other_file(state, tracker.file_mark) for state in (head, self._sampled) if state):
+            candidates.is_replaced = True
+            candidates.before_replacement = candidates.before_replacement or head
+            self.check_soon()
         has_new_schema = tracker.has_new_schema()
         if has_new_schema or tracker.scan_seconds is not None:
             candidates.before_rewrite = candidates.before_rewrite or head
@@ -191,9 +197,9 @@ class ResetGuard:
         if text_in(index.meta, NOTE):
             self._sampled = index
 
-    def note_saved(self, tracker: Tracker, head: Record) -> None:
-        """Note that the file which the tracker has read equals a snapshot."""
-        self._succession.note_contained(head, tracker.file_mark)
+    def note_saved(self, head: Record) -> None:
+        """Note that the file equals a snapshot, so that no earlier crash calls for a comparison with it."""
+        self._saved = head.digest
 
     def check_soon(self) -> None:
         """Make a check due with the next snapshot. Call this after a full scan: its cause may have been a reset."""
@@ -232,7 +238,9 @@ class ResetGuard:
             return ()
         detector = self._context.ingestor.databases.reset_detector(self._path)
         sampled = self._sampled
-        check = await loop.run_in_executor(threads, tracker.check_reset, detector, sampled)
+        check = await loop.run_in_executor(
+            threads, tracker.check_reset, detector, sampled, self._candidates.is_replaced
+        )
         self._check_due_at = now + _seconds_until_next_check(check)
         self._has_failed = check is None
         if check is None:
@@ -244,55 +252,42 @@ class ResetGuard:
             if self._has_failed:
                 return ()
         elif self._awaits_checkpoint:  # the check may have found the rows of a dropped table
-            self._candidates.before_replacement = None
+            self._candidates = _Candidates(before_rewrite=self._candidates.before_rewrite)
             return check.note
         self._candidates = _Candidates()
         return check.note
 
-    async def compare_if_in_doubt(self, tracker: Tracker, threads: Executor, head: Record) -> None:
-        """Keep `head` under a new name if another database has replaced it or a crash lost rows. Raises SporeError.
+    async def compare_after_crash(self, tracker: Tracker, threads: Executor, head: Record) -> None:
+        """Keep `head` under a new name if a crash may have undone rows of its largest table. Raises SporeError.
 
         Call this before its successor is committed, because only the record of `head` calls for the comparison.
         """
-        streak = self._succession.streak
-        doubt = self._doubt(self._succession, tracker, head)
-        if not doubt:
-            streak.end()
-            return
         is_kept = any(each.original.key == head.key for each in self._preserved)
-        is_routine = self._context.ingestor.databases.reset_detector(self._path).streak.is_routine
-        if is_kept or is_routine:
-            return  # the sample has decided
-        if not await self._needs_copy(tracker, threads, head, doubt):
-            streak.end()
-            if doubt == CRASHED:
-                self._maybe_undone = head
-        elif not streak.is_routine:
-            await self._preserve(head, doubt)
-            streak.admit(self._context.loop.time())
-            if streak.is_routine:
-                self._warn(LAST_COPY)
+        if is_kept or not self._precedes_crash(head, self._saved):
+            return
+        if await self._lacks_rows(tracker, threads, head):
+            await self._preserve(head, CRASHED)
+        else:
+            self._maybe_undone = head
 
     async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
-        """Whether a new file or a crash calls for a copy of a whole version that the stream has followed."""
-        succession = self._context.ingestor.databases.reset_detector(self._path).succession
-        doubt = self._doubt(succession, tracker, version)
-        return bool(doubt) and await self._needs_copy(tracker, threads, version, doubt)
+        """Whether a crash calls for a copy of a whole version that the stream has followed."""
+        intact = self._context.ingestor.databases.reset_detector(self._path).intact_version
+        return self._precedes_crash(version, intact) and await self._lacks_rows(tracker, threads, version)
 
-    def _doubt(self, succession: Succession, tracker: Tracker, state: Record) -> str:
-        has_crashed = has_crashed_since(self._context.manifest, modified_ns(state))
-        return succession.doubt(state, tracker.file_mark, has_crashed)
+    def _precedes_crash(self, state: Record, intact: Digest) -> bool:
+        return state.digest != intact and has_crashed_since(self._context.manifest, modified_ns(state))
 
-    async def _needs_copy(self, tracker: Tracker, threads: Executor, state: Record, doubt: str) -> bool:
-        """Compare the database with a state, unless a user has deleted that state."""
+    async def _lacks_rows(self, tracker: Tracker, threads: Executor, state: Record) -> bool:
+        """Whether the database may lack a row of a state's largest table. False if a user has deleted that state."""
         context = self._context
         records = context.ingestor.live.records_of(state)
         if not records:
             return False
         if context.ingestor.databases.is_final_flush and not tracker.is_small:
-            return needs_copy(doubt, None)  # the last commits must not wait for a comparison
-        compare = partial(absent_share, context, records)
-        return needs_copy(doubt, await context.loop.run_in_executor(threads, tracker.query_any_size, compare))
+            return True  # the last commits must not wait for a comparison
+        compare = partial(has_rows_of, context, records)
+        return not await context.loop.run_in_executor(threads, tracker.query_any_size, compare)
 
     def _warn(self, event: str) -> None:
         self._context.report(Report("warning", "begun_anew", f"{self._name} {event}"))

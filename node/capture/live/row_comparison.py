@@ -1,4 +1,4 @@
-"""Compares a database's rows with those of an earlier state, after a rename, a replacement or a crash."""
+"""Compares a database's rows with those of an earlier state, after a rename or a crash."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from node.capture.context.context import AgentContext
 from node.capture.live.stored_pages import open_copy_of
 from node.sqlite.checks import execute, load_schema
-from node.sqlite.row_sample import Values, hash_row, quoted
+from node.sqlite.row_sample import Values, quoted
 from node.sqlite.snapshot import connect_at_rest, quick_check
 from protocol.effects import CompareRows
 from protocol.errors import SporeError
@@ -31,7 +31,6 @@ log = logging.getLogger(__name__)
 HOLDERS_SECONDS = 15.0  # for a holder of an earlier state to answer; after a start, none is connected yet
 FINAL_FLUSH_SECONDS = 1.0  # the last commits must not wait longer for a comparison
 POLL_SECONDS = 0.2
-COUNT_BYTES = 40  # on disk, for each row whose hash is counted
 _FAILURES = (SporeError, OSError, sqlite3.Error, UnicodeDecodeError)
 _TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name NOT GLOB 'sqlite_*'"
 
@@ -48,11 +47,8 @@ async def compare_rows(context: AgentContext, effect: CompareRows, turn: asyncio
         log.info("%s was renamed, but is kept because its rows could not be compared: %s", effect.name, error)
 
 
-def absent_share(context: AgentContext, records: Sequence[Record], copy: Path) -> float | None:
-    """Return the share of the rows in a state's largest table that an immutable database lacks. Blocks.
-
-    Returns None if the database is damaged, or if the comparison fails.
-    """
+def has_rows_of(context: AgentContext, records: Sequence[Record], copy: Path) -> bool:
+    """Whether an immutable database is known to be intact, with every row of a state's largest table. Blocks."""
     began = time.monotonic()
 
     def stop() -> bool:
@@ -64,38 +60,31 @@ def absent_share(context: AgentContext, records: Sequence[Record], copy: Path) -
             if not is_composite(records[-1].name):
                 file = stack.enter_context(copy.open("rb"))
                 if hash_file(FileLayer(), file.fileno()).digest == records[-1].digest:
-                    return 0
+                    return True
                 if quick_check(copy, stop=stop):  # the copy of a closed file has had no check
-                    return None
+                    return False
             blobs = {record.digest: _fetch(context, record, stack, stop) for record in records}
             earlier = stack.enter_context(_opened(context, blobs, records, stop))
             later = stack.enter_context(closing(connect_at_rest(copy, stop)))
-            return _absent_share(context, _readable(later), earlier)
+            return _has_largest_table(_readable(later), earlier)
     except _FAILURES as error:
         log.info("the rows of %s could not be compared: %s", records[-1].name, error)
-        return None
+        return False
 
 
-def _absent_share(context: AgentContext, later: sqlite3.Connection, earlier: sqlite3.Connection) -> float:
+def _has_largest_table(later: sqlite3.Connection, earlier: sqlite3.Connection) -> bool:
     """Compare the earlier database's largest table. Like a sample, this allows for a new name and appended columns."""
     earlier_sizes = _table_sizes(earlier)
     later_sizes = _table_sizes(later)
     if not any(earlier_sizes.values()):
-        return 0
+        return True
     if not later_sizes:
-        return 1
+        return False
     table = _largest(earlier_sizes)
     successor = table if table in later_sizes else _largest(later_sizes)
     columns = len(next(_rows(earlier, table)))
-
-    def later_rows() -> Iterator[Values]:
-        return (row[:columns] for row in _rows(later, successor))
-
-    if _is_subsequence(_rows(earlier, table), later_rows()):  # the usual case needs no hashes
-        return 0
-    total = earlier_sizes[table]
-    with _temp_file(context, total * COUNT_BYTES) as scratch:
-        return _count_absent(_rows(earlier, table), later_rows(), scratch) / total
+    later_rows = (row[:columns] for row in _rows(later, successor))
+    return _is_subsequence(_rows(earlier, table), later_rows)
 
 
 def _table_sizes(connection: sqlite3.Connection) -> dict[str, int]:
@@ -108,21 +97,6 @@ def _table_sizes(connection: sqlite3.Connection) -> dict[str, int]:
 
 def _largest(sizes: Mapping[str, int]) -> str:
     return max(sizes, key=lambda table: (sizes[table], table))
-
-
-def _count_absent(earlier: Iterator[Values], later: Iterator[Values], scratch: Path) -> int:
-    """Count the earlier rows that no later row matches, in any order. A file holds the counts, to bound the memory."""
-    with closing(sqlite3.connect(scratch)) as counts:
-        counts.executescript(
-            "PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF;"
-            "CREATE TABLE counts(hash TEXT PRIMARY KEY, unmatched) WITHOUT ROWID"
-        )
-        add = "INSERT INTO counts VALUES (?, 1) ON CONFLICT (hash) DO UPDATE SET unmatched = unmatched + 1"
-        match = "UPDATE counts SET unmatched = unmatched - 1 WHERE hash = ? AND unmatched > 0"
-        added = counts.executemany(add, ((hash_row(row),) for row in earlier)).rowcount
-        matched = counts.executemany(match, ((hash_row(row),) for row in later)).rowcount
-        counts.commit()
-    return added - matched
 
 
 def _fetch(context: AgentContext, record: Record, stack: ExitStack, stop: Callable[[], bool]) -> Blob:
@@ -194,15 +168,6 @@ def _readable(connection: sqlite3.Connection) -> sqlite3.Connection:
 
 
 @contextmanager
-def _temp_file(context: AgentContext, size_bytes: int) -> Iterator[Path]:
-    path = context.blobstore.temp_file(size_bytes)
-    try:
-        yield path
-    finally:
-        path.unlink(missing_ok=True)
-
-
-@contextmanager
 def _opened(
     context: AgentContext, blobs: Mapping[Digest, Blob], records: Sequence[Record], stop: Callable[[], bool]
 ) -> Iterator[sqlite3.Connection]:
@@ -214,7 +179,8 @@ def _opened(
             assembly = Assembly([blobs[record.digest] for record in records])
             connection = stack.enter_context(open_copy_of(context.blobstore, assembly, stop))
         else:
-            temp_file = stack.enter_context(_temp_file(context, records[0].size))
+            temp_file = context.blobstore.temp_file(records[0].size)
+            stack.callback(temp_file.unlink, missing_ok=True)
             with temp_file.open("xb") as file:
                 write_blob(blobs[records[0].digest], file.fileno())
             connection = stack.enter_context(closing(connect_at_rest(temp_file, stop)))

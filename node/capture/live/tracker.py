@@ -30,7 +30,7 @@ from node.sqlite.page_sample import FREE_SHARE_MAX
 from node.sqlite.pages import Outcome, PageReader
 from node.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.sqlite.revalidation import revalidate_database
-from node.sqlite.row_sample import continues
+from node.sqlite.row_sample import continues, has_half
 from node.sqlite.scan_lock import ScanLock
 from node.sqlite.snapshot import (
     OUTPACED_SECONDS_MAX,
@@ -41,7 +41,7 @@ from node.sqlite.snapshot import (
     SourceDamagedError,
 )
 from node.sqlite.source import DatabaseSource
-from node.sqlite.succession import FILE, file_id, file_mark
+from node.sqlite.succession import FILE, file_id, file_mark, is_other_file
 from node.sqlite.unlocked_copy import ATTEMPT_SECONDS, copy_unlocked
 from protocol.composites import Meta
 from protocol.replication.lineage import SMALL_BYTES_MAX
@@ -381,22 +381,27 @@ class Tracker:
         The follower deletes a whole version only after CONTINUED.
         """
         rows = noted_sample(version)
-        has_rows = self._query(lambda path: rows is None or continues(path, rows, stop=self._services.stop))
+        has_enough = has_half if is_other_file(version, self.file_mark) else continues
+        has_rows = self._query(lambda path: rows is None or has_enough(path, rows, stop=self._services.stop))
         if has_rows is None:
             return RowComparison.UNKNOWN
         return RowComparison.CONTINUED if has_rows else RowComparison.DISCONTINUED
 
-    def check_reset(self, detector: ResetDetector, sampled: Record | None) -> ResetCheck | None:
+    def check_reset(
+        self, detector: ResetDetector, sampled: Record | None, is_replaced: bool = False
+    ) -> ResetCheck | None:
         """Check whether the database was recreated since the snapshot `sampled`, and take a new sample of its rows.
 
-        Returns None while the database cannot be queried.
+        Returns None while the database cannot be queried, or if the path no longer has the last snapshot's file.
         """
         earlier = [sampled] if sampled else []
         self._checked_bytes = self._all_stored_bytes
         cpu_before = time.thread_time()
-        check = self._query(lambda path: detector.check(path, earlier, self._services.stop, is_live=True))
+        stop = self._services.stop
+        check = self._query(lambda path: detector.check(path, earlier, stop, is_live=True, is_replaced=is_replaced))
         self._check_seconds = time.thread_time() - cpu_before
-        return check
+        is_same_file = not self.file_mark or self.file_mark.startswith(file_id(self._path))
+        return check if is_same_file else None
 
     def query_any_size(self, query: Callable[[Path], T]) -> T | None:
         """Query a copy of the newest commit, whatever its size. None if it is damaged or cannot be made."""

@@ -58,9 +58,9 @@ class LiveStreams:
         """Return the records with the content of a version or a snapshot, or nothing if one of them is missing."""
         return [state]
 
-    def absent_share(self, copy: Path, version: Record) -> float | None:
-        """Return the share of a whole version's largest table that a copy lacks, or None if that is unknown. Blocks."""
-        return None
+    def has_rows_of(self, version: Record, copy: Path) -> bool:
+        """Whether a copy is known to have every row of a whole version's largest table. Blocks."""
+        return False
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         """Return when a follower's last successful attempt began, and the snapshot that has what it read."""

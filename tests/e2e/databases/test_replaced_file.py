@@ -1,4 +1,4 @@
-"""A file that replaces a database keeps the old state as `NAME~<time>` only if it lacks half of its rows."""
+"""A file that replaces a database keeps the old state as `NAME~<time>` only if it lacks most sampled rows."""
 
 import shutil
 import sqlite3
@@ -18,7 +18,7 @@ PLAY = "INSERT INTO games(moves) VALUES (randomblob(2000));"
 
 @pytest.mark.ci
 @pytest.mark.parametrize("form", ["closed file", "whole version", "stream"])
-def test_only_a_new_file_that_lacks_half_of_the_rows_leaves_a_copy(tmp_path, form):
+def test_only_a_new_file_that_lacks_most_sampled_rows_leaves_a_copy(tmp_path, form):
     is_closed = form == "closed file"
     kind = GAME if is_closed else GAME | {"snapshot": "sqlite"}
     with running(HOSTS, {"kinds": {"game": kind}}, copy_max="64 KiB") as fleet:
@@ -43,7 +43,7 @@ def test_only_a_new_file_that_lacks_half_of_the_rows_leaves_a_copy(tmp_path, for
         if form != "whole version":
             publish(PLAY * 100)
             for stored in fleet.nodes["gpu"].root.glob(".spore/versions/*"):
-                stored.unlink()  # the comparison must download the earlier state
+                stored.unlink()  # the check needs only the record
             earlier = publish(f"DELETE FROM games WHERE id = 7; {PLAY}")
             assert not [row for row in fleet.rows("gpu", "ls") if "~" in row["name"]]
         publish("UPDATE games SET moves = randomblob(2000) WHERE id > 40")

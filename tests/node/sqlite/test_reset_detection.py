@@ -13,9 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.sqlite.reset_detection import ResetCheck, ResetDetector
+from node.sqlite.reset_detection import RESETS_MAX, RESETS_SECONDS, ResetCheck, ResetDetector
 from node.sqlite.row_sample import SAMPLED, Sample, continues, sample
-from node.sqlite.succession import RESETS_MAX, RESETS_SECONDS
 from protocol.names import NAME_BYTES_MAX
 from protocol.values import Record
 from protocol.wire.fields import META_BYTES_MAX, as_meta

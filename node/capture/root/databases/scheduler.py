@@ -26,7 +26,7 @@ from node.capture.root.found import Found
 from node.capture.root.power_cut import has_crashed_since
 from node.sqlite.header import HEADER_BYTES, used_meta
 from node.sqlite.offline_copy import copy_from_other_host, copy_in_use
-from node.sqlite.reset_detection import ResetCheck, ResetDetector
+from node.sqlite.reset_detection import CRASHED, ResetCheck, ResetDetector
 from node.sqlite.revalidation import revalidate_database
 from node.sqlite.snapshot import (
     BUSY_SECONDS,
@@ -36,7 +36,7 @@ from node.sqlite.snapshot import (
     SnapshotFacts,
     SourceBusyError,
 )
-from node.sqlite.succession import FILE, file_id, file_mark, needs_copy
+from node.sqlite.succession import FILE, file_id, file_mark, is_other_file
 from protocol.clock import modified_ns, stamp_ms
 from protocol.effects import PrivateCopy, Report
 from protocol.errors import Code, Reason, code_of
@@ -592,17 +592,18 @@ class SnapshotScheduler:
         and the new version records `id_before`, from before the copy, so that the next check doubts it too.
         """
         detector = self.reset_detector(path)
-        check = detector.check(copy, earlier.versions, self._is_stopping)
-        check = replace(check, note=(*check.note, (FILE, file_mark(id_before, header))))
         newest = earlier.newest
-        if newest is None or newest in dict(check.apart) or detector.streak.is_routine:
-            return check  # the sample has decided
         mark = file_mark(file_id(self._ingestor.root / path), header)
-        doubt = detector.succession.doubt(newest, mark, earlier.has_crashed)
-        has_lost_rows = bool(doubt) and needs_copy(doubt, self._ingestor.live.absent_share(copy, newest))
-        if not has_lost_rows:
-            detector.succession.note_contained(newest, file_mark(id_before, header))
-        return detector.after_comparison(check, newest, has_lost_rows, doubt)
+        is_replaced = newest is not None and is_other_file(newest, mark)
+        check = detector.check(copy, earlier.versions, self._is_stopping, is_replaced=is_replaced)
+        check = replace(check, note=(*check.note, (FILE, file_mark(id_before, header))))
+        if newest is None or newest in dict(check.apart):
+            return check
+        needs_comparison = earlier.has_crashed and newest.digest != detector.intact_version
+        if needs_comparison and not self._ingestor.live.has_rows_of(newest, copy):
+            return check.keeping([newest], CRASHED)
+        detector.intact_version = newest.digest
+        return check
 
     def reset_detector(self, path: str) -> ResetDetector:
         """Return the one detector for a path, which counts the resets of whole snapshots and of the stream together."""

@@ -11,8 +11,7 @@ import pytest
 
 from node.capture.live import resets, row_comparison, tracker
 from node.capture.live.follower import Follower, Shared
-from node.sqlite.reset_detection import ResetDetector
-from node.sqlite.succession import RESETS_MAX
+from node.sqlite.reset_detection import RESETS_MAX, ResetDetector
 from protocol.composites import Position, index_name
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.values import Record
@@ -164,7 +163,7 @@ def test_a_database_that_has_only_grown_since_a_crash_gets_no_copy(writer):
 
 @pytest.mark.usefixtures("any_size")
 @pytest.mark.parametrize("how", ["rename", "while the agent is stopped"])
-@pytest.mark.parametrize(("rows", "changed"), [(400, "id < 399"), (4, "id < 4"), (400, "id <= 200")])
+@pytest.mark.parametrize(("rows", "changed"), [(400, "id < 399"), (4, "id < 4"), (3, "id < 3"), (400, "id <= 229")])
 def test_a_new_database_that_repeats_sampled_rows_is_a_reset(writer, how, rows, changed):
     before = writer.snapshot(f"{CREATE}; {play(rows)}")
     writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}", how)
@@ -176,7 +175,7 @@ def test_a_new_database_that_repeats_sampled_rows_is_a_reset(writer, how, rows, 
 def test_a_template_that_overwrites_its_database_is_a_reset(writer, mode):
     writer.snapshot(f"PRAGMA journal_mode={mode}; {CREATE}; {play(400)}")
     template = writer.path.read_bytes()
-    before = writer.snapshot(play(500))
+    before = writer.snapshot(play(700))
     writer.path.write_bytes(template)
     writer.snapshot(play(100))
     assert writer.copied == [before]
@@ -236,10 +235,20 @@ def test_without_a_comparison_only_a_crash_or_the_sample_calls_for_a_copy(writer
     assert writer.copied == ([] if event == "edit" else [before])
 
 
-def test_a_reset_that_repeats_sampled_rows_is_kept_without_a_comparison(writer, prevent_comparison):
+@pytest.mark.parametrize(("changed", "copies"), [("id < 399", 1), ("id = 1", 0)])
+def test_a_replacement_neither_copies_nor_fetches_a_large_database(writer, monkeypatch, changed, copies):
+    monkeypatch.setattr(tracker.Tracker, "is_small", False)
     before = writer.snapshot(f"{CREATE}; {play(400)}")
-    prevent_comparison()
-    writer.replace_file("UPDATE games SET moves = randomblob(100) WHERE id < 399")
+    monkeypatch.setattr(tracker.Tracker, "_query_copy", lambda *_: pytest.fail("copied"))
+    monkeypatch.setattr(resets, "has_rows_of", lambda *_: pytest.fail("compared"))
+    writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}")
+    writer.snapshot()
+    assert writer.copied == [before] * copies
+
+
+def test_a_new_file_that_repeats_little_but_the_sampled_rows_is_a_reset(writer):
+    before = writer.snapshot(f"{CREATE}; {play(400)}")
+    writer.replace_file("UPDATE games SET moves = randomblob(100) WHERE id BETWEEN 6 AND 395")
     writer.snapshot()
     with known_fault("Missed reset"):
         assert writer.copied == [before]
@@ -250,11 +259,11 @@ def test_a_reset_that_repeats_sampled_rows_is_kept_without_a_comparison(writer, 
     "edit",
     [
         play(1),
-        "UPDATE games SET moves = randomblob(100) WHERE id BETWEEN 100 AND 298",
+        "UPDATE games SET moves = randomblob(100) WHERE id <= 200",
         "CREATE TABLE new AS SELECT * FROM games ORDER BY id DESC; DROP TABLE games; ALTER TABLE new RENAME TO games",
         "ALTER TABLE games ADD COLUMN winner; ALTER TABLE games RENAME TO matches",
     ],
-    ids=["appended", "just under half", "reordered", "migrated"],
+    ids=["appended", "half of the sample", "reordered", "migrated"],
 )
 def test_an_exporter_that_rebuilds_its_database_leaves_no_copy(writer, edit):
     writer.snapshot(f"{CREATE}; {play(400)}; {COUNTER}")
@@ -264,11 +273,13 @@ def test_an_exporter_that_rebuilds_its_database_leaves_no_copy(writer, edit):
     assert not writer.copied
 
 
-def test_equal_rows_are_counted_one_by_one(writer):
-    before = writer.snapshot(f"CREATE TABLE games(id, moves); {play(400)}; UPDATE games SET id = id % 2, moves = 'e4'")
-    writer.replace_file("DELETE FROM games WHERE rowid > 200")
+def test_equal_rows_are_counted_one_by_one_after_a_crash(writer):
+    writer.snapshot(f"CREATE TABLE games(id, moves); {play(400)}; UPDATE games SET id = id % 2, moves = 'e4'")
+    confirmed = writer.confirm_and_lose("INSERT INTO games VALUES (0, 'e4')")
+    writer.has_crashed = True
+    writer.start_agent()
     writer.snapshot()
-    assert writer.copied == [before]
+    assert writer.copied == [confirmed]
 
 
 @pytest.mark.usefixtures("any_size")
