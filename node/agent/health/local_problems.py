@@ -269,7 +269,7 @@ def _links(agent: Examined) -> Iterator[Problem]:
 
 
 def _clock(agent: Examined) -> Iterator[Problem]:
-    """Find that this node's clock differs from those of most persistent peers. Of two nodes, both report it.
+    """Find that this node's clock differs from those of most persistent peers. In a pair, both report it.
 
     Beyond `FUTURE_MS_MAX`, the logical clocks no longer follow each other. A rental reports no smaller difference.
     A guest has a limit of its own, at which it is rejected.

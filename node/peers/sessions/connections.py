@@ -21,7 +21,7 @@ class ConnectionLimits:
     unproven_per_address_max: int = 64  # one client must not take all of those; 64 handshakes cost 0.2 s of CPU
     bulk_threads_max: int = 64  # each is a thread with 1 MiB buffers: 64 MiB in all
     # One client that stalls its handshakes must not occupy every thread. Up to 32 connections may be idle, and they
-    # must not shut out the nodes that share their address.
+    # must not block the nodes that share their address.
     bulk_per_address_max: int = 48
     hello_seconds: float = 10.0  # a hello is one packet; this allows two retransmissions on a bad link
     handshake_seconds: float = 10.0  # two round trips and 5 ms of CPU, on a machine that may be busy training
