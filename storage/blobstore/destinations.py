@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from protocol.effects import Publication
 from protocol.names import PART_BYTES_MAX, PEERS_FOLDER, SQLITE_SIDECARS
+from protocol.replication.user_files import counts_as_replica
 from protocol.values import Place
 from storage.blobstore.appends import Appends
 from storage.blobstore.claims import Claims
@@ -112,10 +113,16 @@ class Destinations:
             digest = hash_file(self._files, fd).digest
             unchanged = stamp == signature_of(self._files.fstat(fd)) == signature_of(now)
         place = place_of(relpath, digest, stamp, published=True)
-        if not unchanged or (alone and not self._places.is_replica_of(name, place)):
+        if not unchanged or (alone and not self._is_replica_of(name, place)):
             return None
         self._places.remember(place)
         return place
+
+    def _is_replica_of(self, name: str, file: Place) -> bool:
+        """Return whether a file in a directory for replicas is a name's replica, although its stat is not recorded."""
+        listed = self._places.at(file.path)
+        was_only_touched = listed is not None and listed.published and listed.digest == file.digest
+        return was_only_touched or counts_as_replica(file, self._places.records_of(name))
 
     def _has_sidecars(self, parent_dir: _Parent, name: str) -> bool:
         """Return whether a SQLite sidecar exists, which means that a database at this path is in use."""

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 from protocol.collector.snapshots import ManifestRows
 from protocol.multimap import Multimap
-from protocol.replication.user_files import counts_as_replica
 from protocol.values import NO_DIGEST, Digest, Place, Record
 from storage.blobstore.own_removals import OwnRemovals
 from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
@@ -104,11 +103,8 @@ class Places:
         """Return whether a path is a directory artifact or is inside one."""
         return any(self.at("/".join(parts[:count]) + "/") for count in range(1, len(parts) + 1))
 
-    def is_replica_of(self, name: str, file: Place) -> bool:
-        """Return whether a file in a directory for replicas is a name's replica, although its stat is not recorded."""
-        listed = self.at(file.path)
-        was_only_touched = listed is not None and listed.published and listed.digest == file.digest
-        return was_only_touched or counts_as_replica(file, self._lookups.records_of(name))
+    def records_of(self, name: str) -> Sequence[Record]:
+        return self._lookups.records_of(name)
 
     def is_recorded(self, digest: Digest) -> bool:
         """Return whether any record has this digest, whether or not it is stored here."""
