@@ -466,6 +466,7 @@ class NodeCore:
     def _stop_accepting(self, stopping: bool, accept_puts: bool) -> None:
         """Stop or resume accepting replicas (`stopping`) and local puts (`accept_puts`)."""
         leaving = self.shutdown.is_leaving  # a drain, a notice and a shutdown each end independently
+        self.backlog.freeing.is_awaited = not (leaving or self.shutdown.has_notice)
         stopping = stopping or leaving or self.shutdown.has_notice or self.drain.active
         accept_puts = accept_puts and not leaving
         self.inbound.stopping, self.acceptance.stopping = stopping, not accept_puts

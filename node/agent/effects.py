@@ -207,6 +207,8 @@ class EffectExecutor:
         held_bytes = context.held_bytes
         doubtful_bytes = context.overcounted_bytes
         answer = await context.in_thread(context.blobstore.reserve, number, effect.parcels)
+        if context.core.ctx.routing.max_bytes is None:  # no other limit uses that count
+            return answer.missing, answer.refused
         doubtful_bytes += abs(context.held_bytes - held_bytes)
         refused = list(answer.refused)
         for at, why in enumerate(refused):

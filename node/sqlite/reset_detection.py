@@ -78,7 +78,7 @@ class ResetDetector:
 
     private_path: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
-    intact_version: Digest = b""  # the whole version whose rows the file is known to have since the last crash
+    has_survived_crash: bool = False  # since this agent started, the file has had the rows of its newest version
     _resets: ResetStreak = field(default_factory=ResetStreak)
     # The new files that only `has_half` rejects. They are counted apart, so that they use up no copies of other resets.
     _replacements: ResetStreak = field(default_factory=ResetStreak)

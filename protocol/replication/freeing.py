@@ -49,6 +49,7 @@ class Freeing:
         self.ctx = ctx
         self.members = members
         self.started_ms = 0
+        self.is_awaited = True  # not before a shutdown, when the newest save matters more than an old one
         self._retirements = Retirements(ctx)
         self._parts: dict[Digest, _RetiredPart] = {}
         self._inquiries: dict[str, _Inquiry] = defaultdict(_Inquiry)  # by `_folder_of`
@@ -77,8 +78,8 @@ class Freeing:
             return
         for record in retired:
             retirement = self.ctx.current(retirement_name(called(record.name), position_of(record.name).epoch))
-            # The members may refuse a guest's retirement of another writer's save, and do not tell it.
-            if record.origin == self.ctx.node or (retirement is not None and self._is_recent(retirement)):
+            # The members may refuse a guest's retirement, and do not tell it.
+            if retirement is not None and self._is_recent(retirement):
                 self._inquiries[_folder_of(record)].listed_ms[peer] = self.ctx.now_ms
 
     def on_holdings(self, holdings: Iterable[Holding]) -> None:
@@ -115,6 +116,9 @@ class Freeing:
 
     def inquire(self, anti_entropy: AntiEntropy, refused: Iterable[Record]) -> None:
         """Ask the connected nodes for the rows of the runs that lack space, and note who has answered."""
+        for folder, inquiry in list(self._inquiries.items()):
+            if self.ctx.now_ms >= max(self.started_ms, inquiry.retired_ms, *inquiry.listed_ms.values()) + STUCK_MS:
+                del self._inquiries[folder]
         if not self._inquiries and self.ctx.now_ms >= self.started_ms + STUCK_MS:
             return
         for folder in sorted({_folder_of(record) for record in refused} - {""}):

@@ -94,7 +94,7 @@ def shortage_among(
 def is_freeing(view: StreamView, node: NodeId, waiting: Sequence[PendingReplication]) -> bool:
     """Whether a full node may take one run's waiting parts once it has deleted what that run has retired already."""
     row = view.members.alive.get(node)
-    if row is None:
+    if row is None or not view.backlog.freeing.is_awaited:
         return False
     largest = max((pending.record for pending in waiting), key=lambda record: record.size)
     last = max((each.no_space[node] for each in waiting if each.no_space and node in each.no_space), default=None)

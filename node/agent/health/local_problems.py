@@ -279,7 +279,7 @@ def _clock(agent: Examined) -> Iterator[Problem]:
     persistent = [
         each for each in agent.sessions.facts() if not (members.is_ephemeral(each.peer) or each.peer in members.guests)
     ]
-    leads_ms = [each.clock_lead_ms for each in persistent if each.clock_lead_ms is not None] or [0]
+    leads_ms = [each.clock_lead_ms or 0 for each in persistent] or [0]  # an older release states no time
     lead_ms = min(median_low(leads_ms), median_high(leads_ms), key=abs)
     if abs(lead_ms) > (FUTURE_MS_MAX if ctx.host.ephemeral else CLOCK_MS_MAX):
         direction = "behind" if lead_ms > 0 else "ahead of"

@@ -263,7 +263,7 @@ class ResetGuard:
         Call this before its successor is committed, because only the record of `head` calls for the comparison.
         """
         is_kept = any(each.original.key == head.key for each in self._preserved)
-        if is_kept or not self._precedes_crash(head, self._saved):
+        if is_kept or head.digest == self._saved or not self._precedes_crash(head):
             return
         if await self._lacks_rows(tracker, threads, head):
             await self._preserve(head, CRASHED)
@@ -272,11 +272,14 @@ class ResetGuard:
 
     async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
         """Whether a crash calls for a copy of a whole version that the stream has followed."""
-        intact = self._context.ingestor.databases.reset_detector(self._path).intact_version
-        return self._precedes_crash(version, intact) and await self._lacks_rows(tracker, threads, version)
+        detector = self._context.ingestor.databases.reset_detector(self._path)
+        if detector.has_survived_crash or not self._precedes_crash(version):
+            return False
+        detector.has_survived_crash = not await self._lacks_rows(tracker, threads, version)
+        return not detector.has_survived_crash
 
-    def _precedes_crash(self, state: Record, intact: Digest) -> bool:
-        return state.digest != intact and has_crashed_since(self._context.manifest, modified_ns(state))
+    def _precedes_crash(self, state: Record) -> bool:
+        return has_crashed_since(self._context.manifest, modified_ns(state))
 
     async def _lacks_rows(self, tracker: Tracker, threads: Executor, state: Record) -> bool:
         """Whether the database may lack a row of a state's largest table. False if a user has deleted that state."""

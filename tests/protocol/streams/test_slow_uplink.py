@@ -341,16 +341,21 @@ def retract_oldest(run):
         run.bench.told(peer, *(held_by(peer, number, run.bench.core.ctx.clock.last + 1, False) for number in (10, 11)))
 
 
-@pytest.mark.costly
-@pytest.mark.parametrize("cause", ["a notice", "much time"])
-def test_only_a_retraction_ends_the_wait_for_slow_holders(cause):
+def test_the_last_save_before_a_preemption_does_not_wait_for_slow_holders():
     why = m.with_room(FULL, MIB)
     run = refused_after_three_saves(why)
     retire_oldest(run)
-    if cause == "a notice":
-        run.bench.done(e.Notice(run.bench.now_ms + 3_600_000, ""))
-    else:
-        run.bench.tick(3 * STUCK_MS)
+    run.bench.done(e.Notice(run.bench.now_ms + 3_600_000, ""))
+    keep_refusing(run, why, 1_000)
+    assert run.sacrifice()
+
+
+@pytest.mark.costly
+def test_only_a_retraction_ends_the_wait_for_slow_holders():
+    why = m.with_room(FULL, MIB)
+    run = refused_after_three_saves(why)
+    retire_oldest(run)
+    run.bench.tick(3 * STUCK_MS)
     keep_refusing(run, why, 12_000)
     assert not run.sacrifice()
     retract_oldest(run)

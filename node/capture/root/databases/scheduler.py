@@ -599,10 +599,10 @@ class SnapshotScheduler:
         check = replace(check, note=(*check.note, (FILE, file_mark(id_before, header))))
         if newest is None or newest in dict(check.apart):
             return check
-        needs_comparison = earlier.has_crashed and newest.digest != detector.intact_version
+        needs_comparison = earlier.has_crashed and not detector.has_survived_crash
         if needs_comparison and not self._ingestor.live.has_rows_of(newest, copy):
             return check.keeping([newest], CRASHED)
-        detector.intact_version = newest.digest
+        detector.has_survived_crash = True
         return check
 
     def reset_detector(self, path: str) -> ResetDetector:

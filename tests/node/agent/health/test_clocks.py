@@ -18,7 +18,8 @@ DAY_MS = 86_400_000
     ("own", "leads_ms", "expected"),
     [
         ("persistent", {"b": -DAY_MS, "c": -DAY_MS, "d": 0}, "error: the clock is 24 h ahead of"),
-        ("persistent", {"b": 30_000, "old": None}, "warning: the clock is 30 s behind"),
+        ("persistent", {"b": 30_000}, "warning: the clock is 30 s behind"),
+        ("persistent", {"b": 30_000, "old": None}, ""),
         ("persistent", {"b": DAY_MS, "c": 0}, ""),
         ("persistent", {"b": -DAY_MS, "c": 0}, ""),
         ("persistent", {"spot": DAY_MS, "guest": DAY_MS}, ""),
