@@ -31,6 +31,7 @@ NOT_PARTS = frozenset(("", ".", ".."))  # path components with a special meaning
 SQLITE_SIDECARS = ("-wal", "-shm", "-journal")  # SQLite replays such a file into the database beside it
 RESERVED_KIND = "spore"  # the kind of control records, such as revocations
 INCOMPLETE = "incomplete"  # the label of a directory that its writer never finished: `NAME~incomplete`
+BEFORE_CRASH = "~before-crash"  # ends the label of a database's copy whose rows the database probably still has
 FOLDER_KIND = "spore-folder"  # prefixes the name of a directory artifact, so older releases see an unknown kind
 PART_KIND, INDEX_KIND = "spore-part", "spore-index"  # likewise, for the records of a stream (see composites.py)
 COMPOSITE_NAME = re.compile(rf"(?:{PART_KIND}|{INDEX_KIND})/([^/]+/.+)/[0-9a-f]{{16}}/[0-9a-f]{{8}}")
@@ -229,13 +230,16 @@ def original_of_kept(name: str) -> str:
 
 
 def plain_name(name: str, conflict_of: str) -> str:
-    """Return the name from which a record's path is derived. A kept copy `x.db~LABEL` has the file `x~LABEL.db`."""
+    """Return the name from which a record's path is derived. A kept copy `x.db~LABEL` has the file `x~LABEL.db`.
+
+    A copy that ends in BEFORE_CRASH keeps its name, so that readers of `*.db` do not find its rows twice.
+    """
     if is_folder(name):
         return name
     whole = called(name)
     kept = _KEPT_STREAM.fullmatch(whole) if is_composite(name) else None
     original = kept[1] if kept else conflict_of
-    if not original or not whole.startswith(f"{original}~"):
+    if not original or not whole.startswith(f"{original}~") or whole.endswith(BEFORE_CRASH):
         return whole
     stem = re.sub(r"(?<!/)\.[^./]+\Z", "", original)
     extension = original.removeprefix(stem)

@@ -13,20 +13,32 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from node.sqlite.row_sample import Sample, continues, has_half, sample
 from protocol.clock import scanned, utc_label, version_ms
 from protocol.composites import Meta
-from protocol.names import name_apart
+from protocol.names import BEFORE_CRASH, name_apart
 from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
 from protocol.values import Digest, Record, State
 
 COMPARED_MAX = 16  # compared versions listed in a record; older ones are compared again
 RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
 RESETS_SECONDS = 3600.0
-RECREATED = "was recreated"
-CRASHED = "may have lost rows in a crash"
 UNCHANGED_SECONDS = 60.0  # a tiny live database is checked every second, also between two rewrites of its rows
+
+
+class Loss(NamedTuple):
+    """The reason for keeping a database's earlier state under a name of its own."""
+
+    event: str  # for the log, after the database's name
+    label_end: str = ""
+
+
+RECREATED = Loss("was recreated")
+CRASHED = Loss("may have lost rows in a crash")
+# Programs often update the rows of smaller tables, and such an update looks like one that the crash has undone.
+CHANGED_IN_CRASH = Loss("has changed or lost rows of a smaller table around a crash", BEFORE_CRASH)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +55,11 @@ class ResetCheck:
         """Whether the note has a row sample before its slash. A database without rows has none."""
         return any(not str(text).startswith("/") for _, text in self.note)
 
-    def keeping(self, versions: Sequence[Record], event: str) -> ResetCheck:
+    def keeping(self, versions: Sequence[Record], loss: Loss) -> ResetCheck:
         """Add versions, newest first, to those that are kept."""
-        apart = tuple((version, label_of(version)) for version in versions)
+        apart = tuple((version, label_of(version) + loss.label_end) for version in versions)
         newest, label = apart[0]
-        message = f"{newest.name} {event}; its previous content is kept as {name_apart(newest.name, label)}"
+        message = f"{newest.name} {loss.event}; its previous content is kept as {name_apart(newest.name, label)}"
         return replace(self, apart=apart + self.apart, message=message)
 
 

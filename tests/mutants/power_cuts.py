@@ -32,7 +32,8 @@ POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
         "node/capture",
         ("publishes a file that a crash has emptied", "root/cut_replicas", "accepted.size < newest.size", "False"),
         ("lists a file that a crash has emptied", "watch/crash_damage", "status.st_size >= listed.size", "True"),
-        ("drops the rows that a crash has undone", "live/resets", "state.digest != intact and", "False and"),
+        ("drops the rows that a crash has undone", "live/resets", "head.digest == self._saved or", "True or"),
+        ("ignores the smaller tables", "live/row_comparison", "in earlier_sizes.keys() - {largest}:", "in ():"),
     ),
     *caught_by(
         HEADING,

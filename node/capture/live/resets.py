@@ -6,9 +6,8 @@ A check shows only that a reset happened at some time since the rows were sample
 reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
 the sampled snapshot is kept as well. The copies share their segments.
 
-A sample cannot show that every row has survived a crash of the machine. The largest table is then compared in full
-before the next snapshot is committed. A crash may have undone rows of the other tables too, so the snapshot before it
-otherwise stays in the history, as before a rewrite.
+A sample cannot show that every row has survived a crash of the machine. All tables are then compared in full before
+the next snapshot is committed.
 
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
@@ -23,12 +22,12 @@ from typing import NamedTuple
 
 from node.capture.context.context import AgentContext
 from node.capture.live import marks
-from node.capture.live.row_comparison import has_rows_of
+from node.capture.live.row_comparison import crash_loss
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.root.power_cut import has_crashed_since
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
 from node.sqlite.header import used_meta
-from node.sqlite.reset_detection import CRASHED, RECREATED, RESETS_MAX, ResetCheck, label_of
+from node.sqlite.reset_detection import CRASHED, RECREATED, RESETS_MAX, Loss, ResetCheck, label_of
 from node.sqlite.succession import is_other_file
 from protocol import shell
 from protocol.clock import modified_ns
@@ -84,7 +83,6 @@ class ResetGuard:
         self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
         self._is_new_file = False  # another file has taken the path since the last snapshot
         self._saved: Digest = b""  # the last snapshot that this agent has found equal to the file
-        self._maybe_undone: Record | None = None  # the last snapshot before a crash, if it has got no copy
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it.
@@ -145,11 +143,6 @@ class ResetGuard:
         )
         found = rewrites.losses(head, change, now_ms)
         self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
-        if head == self._maybe_undone:
-            found.setdefault(rewrites.REPLACED, rewrites.Rewrite(0, now_ms, head.hlc))  # it displaces no measured loss
-            get = shell.command("spore", "get", self._name, "--version", head.digest.hex()[:12])
-            message = f"if the machine's crash has undone rows of {self._name}, `{get}` fetches the state before"
-            self._context.report(Report("info", "database_rewritten", f"{message}, for up to seven days"))
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
@@ -258,39 +251,37 @@ class ResetGuard:
         return check.note
 
     async def compare_after_crash(self, tracker: Tracker, threads: Executor, head: Record) -> None:
-        """Keep `head` under a new name if a crash may have undone rows of its largest table. Raises SporeError.
+        """Keep `head` under a new name if a crash may have undone any of its rows. Raises SporeError.
 
         Call this before its successor is committed, because only the record of `head` calls for the comparison.
         """
         is_kept = any(each.original.key == head.key for each in self._preserved)
         if is_kept or head.digest == self._saved or not self._precedes_crash(head):
             return
-        if await self._lacks_rows(tracker, threads, head):
-            await self._preserve(head, CRASHED)
-        else:
-            self._maybe_undone = head
+        if loss := await self._crash_loss(tracker, threads, head):
+            await self._preserve(head, loss)
 
     async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
         """Whether a crash calls for a copy of a whole version that the stream has followed."""
         detector = self._context.ingestor.databases.reset_detector(self._path)
         if detector.has_survived_crash or not self._precedes_crash(version):
             return False
-        detector.has_survived_crash = not await self._lacks_rows(tracker, threads, version)
+        detector.has_survived_crash = await self._crash_loss(tracker, threads, version) is None
         return not detector.has_survived_crash
 
     def _precedes_crash(self, state: Record) -> bool:
         return has_crashed_since(self._context.manifest, modified_ns(state))
 
-    async def _lacks_rows(self, tracker: Tracker, threads: Executor, state: Record) -> bool:
-        """Whether the database may lack a row of a state's largest table. False if a user has deleted that state."""
+    async def _crash_loss(self, tracker: Tracker, threads: Executor, state: Record) -> Loss | None:
+        """Return why a state must be kept, or None if the database has all its rows or a user has deleted it."""
         context = self._context
         records = context.ingestor.live.records_of(state)
         if not records:
-            return False
+            return None
         if context.ingestor.databases.is_final_flush and not tracker.is_small:
-            return True  # the last commits must not wait for a comparison
-        compare = partial(has_rows_of, context, records)
-        return not await context.loop.run_in_executor(threads, tracker.query_any_size, compare)
+            return CRASHED  # the last commits must not wait for a comparison
+        compare = partial(crash_loss, context, records)
+        return await context.loop.run_in_executor(threads, tracker.query_any_size, compare, CRASHED)
 
     def _warn(self, event: str) -> None:
         self._context.report(Report("warning", "begun_anew", f"{self._name} {event}"))
@@ -308,25 +299,26 @@ class ResetGuard:
             try:
                 await self._preserve(snapshot, RECREATED)
             except SporeError as error:  # the next check tries again, and until then the history keeps the old content
-                self._context.report(Report("warning", "snapshot_failed", f"{self._path} {RECREATED}, but {error}"))
+                message = f"{self._path} {RECREATED.event}, but {error}"
+                self._context.report(Report("warning", "snapshot_failed", message))
                 has_succeeded = False
         return has_succeeded
 
-    async def _preserve(self, snapshot: Record, event: str) -> None:
+    async def _preserve(self, snapshot: Record, loss: Loss) -> None:
         """Record the snapshot before a reset under a new name, and log that. Raises SporeError.
 
         Pruning of the old name would otherwise drop the only snapshots that have the old database's rows.
         """
-        label = label_of(snapshot)
+        label = label_of(snapshot) + loss.label_end
         number = 1
         while copies := states_of(self._context.core.ctx, name_apart(self._name, label)):  # from the same second
             if (marks.CHECKSUM, text_in(snapshot.meta, marks.CHECKSUM)) in copies[0].meta:
                 break  # an interrupted check has kept this content
             number += 1
-            label = f"{label_of(snapshot)}-{number}"
+            label = f"{label_of(snapshot)}-{number}{loss.label_end}"
         copy = await copy_under_new_name(self._context, snapshot, label)
         self._preserved.append(_Preserved(snapshot, copy))
-        self._warn(f"{event}; its previous content is kept as {called(copy.name)}")
+        self._warn(f"{loss.event}; its previous content is kept as {called(copy.name)}")
 
 
 def _cells_in_use(tracker: Tracker) -> int:

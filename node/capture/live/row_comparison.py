@@ -14,6 +14,7 @@ from pathlib import Path
 from node.capture.context.context import AgentContext
 from node.capture.live.stored_pages import open_copy_of
 from node.sqlite.checks import execute, load_schema
+from node.sqlite.reset_detection import CHANGED_IN_CRASH, CRASHED, Loss
 from node.sqlite.row_sample import Values, quoted
 from node.sqlite.snapshot import connect_at_rest, quick_check
 from protocol.effects import CompareRows
@@ -47,8 +48,8 @@ async def compare_rows(context: AgentContext, effect: CompareRows, turn: asyncio
         log.info("%s was renamed, but is kept because its rows could not be compared: %s", effect.name, error)
 
 
-def has_rows_of(context: AgentContext, records: Sequence[Record], copy: Path) -> bool:
-    """Whether an immutable database is known to be intact, with every row of a state's largest table. Blocks."""
+def crash_loss(context: AgentContext, records: Sequence[Record], copy: Path) -> Loss | None:
+    """Return why a state must be kept after a crash, or None if an immutable database has all its rows. Blocks."""
     began = time.monotonic()
 
     def stop() -> bool:
@@ -60,28 +61,38 @@ def has_rows_of(context: AgentContext, records: Sequence[Record], copy: Path) ->
             if not is_composite(records[-1].name):
                 file = stack.enter_context(copy.open("rb"))
                 if hash_file(FileLayer(), file.fileno()).digest == records[-1].digest:
-                    return True
+                    return None
                 if quick_check(copy, stop=stop):  # the copy of a closed file has had no check
-                    return False
+                    return CRASHED
             blobs = {record.digest: _fetch(context, record, stack, stop) for record in records}
             earlier = stack.enter_context(_opened(context, blobs, records, stop))
             later = stack.enter_context(closing(connect_at_rest(copy, stop)))
-            return _has_largest_table(_readable(later), earlier)
+            return _lost_rows(_readable(later), earlier)
     except _FAILURES as error:
         log.info("the rows of %s could not be compared: %s", records[-1].name, error)
-        return False
+        return CRASHED
 
 
-def _has_largest_table(later: sqlite3.Connection, earlier: sqlite3.Connection) -> bool:
-    """Compare the earlier database's largest table. Like a sample, this allows for a new name and appended columns."""
-    earlier_sizes = _table_sizes(earlier)
+def _lost_rows(later: sqlite3.Connection, earlier: sqlite3.Connection) -> Loss | None:
+    """Compare every table. Like a sample, this allows for a new name of the largest one."""
+    earlier_sizes = {table: size for table, size in _table_sizes(earlier).items() if size}
     later_sizes = _table_sizes(later)
-    if not any(earlier_sizes.values()):
-        return True
+    if not earlier_sizes:
+        return None
     if not later_sizes:
-        return False
-    table = _largest(earlier_sizes)
-    successor = table if table in later_sizes else _largest(later_sizes)
+        return CRASHED
+    largest = _largest(earlier_sizes)
+    successor = largest if largest in later_sizes else _largest(later_sizes)
+    if not _has_table(later, successor, earlier, largest):
+        return CRASHED
+    for table in earlier_sizes.keys() - {largest}:
+        if table not in later_sizes or not _has_table(later, table, earlier, table):
+            return CHANGED_IN_CRASH
+    return None
+
+
+def _has_table(later: sqlite3.Connection, successor: str, earlier: sqlite3.Connection, table: str) -> bool:
+    """Whether `successor` has all rows of an earlier table that is not empty. It may have further columns."""
     columns = len(next(_rows(earlier, table)))
     later_rows = (row[:columns] for row in _rows(later, successor))
     return _is_subsequence(_rows(earlier, table), later_rows)

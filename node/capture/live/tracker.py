@@ -403,12 +403,12 @@ class Tracker:
         is_same_file = not self.file_mark or self.file_mark.startswith(file_id(self._path))
         return check if is_same_file else None
 
-    def query_any_size(self, query: Callable[[Path], T]) -> T | None:
-        """Query a copy of the newest commit, whatever its size. None if it is damaged or cannot be made."""
+    def query_any_size(self, query: Callable[[Path], T], on_failure: T) -> T:
+        """Query a copy of the newest commit, whatever its size. That fails if it is damaged or cannot be made."""
         try:
             return self._query_copy(query)
         except (SnapshotError, StoreError, OSError, sqlite3.Error):
-            return None
+            return on_failure
 
     def _query(self, query: Callable[[Path], T]) -> T | None:
         """Return the result of a query of the live database, or None if it cannot be queried now."""

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 from node.capture.root.found import Found
+from node.sqlite.reset_detection import CRASHED, Loss
 from protocol.errors import Reason
 from protocol.values import Digest, Record
 
@@ -58,9 +59,9 @@ class LiveStreams:
         """Return the records with the content of a version or a snapshot, or nothing if one of them is missing."""
         return [state]
 
-    def has_rows_of(self, version: Record, copy: Path) -> bool:
-        """Whether a copy is known to have every row of a whole version's largest table. Blocks."""
-        return False
+    def crash_loss(self, version: Record, copy: Path) -> Loss | None:
+        """Return why a whole version must be kept after a crash, or None if a copy has all its rows. Blocks."""
+        return CRASHED
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         """Return when a follower's last successful attempt began, and the snapshot that has what it read."""

@@ -126,3 +126,50 @@ def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_tra
         started(fleet, "gpu")
         deliver(confirmed | marks_in(path))
         assert len(replicas()) == 1 + has_lost_rows
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("form", ["live", "whole"])
+def test_a_row_that_a_crash_has_undone_in_a_smaller_table_stays_with_the_trainer(tmp_path, form):
+    def execute(file: Path, sql: str) -> None:
+        with closing(sqlite3.connect(file, isolation_level=None)) as database:
+            database.executescript(sql)
+
+    draft = tmp_path / "draft.db"
+    create(draft, 1, "DELETE")
+    execute(draft, "CREATE TABLE rating AS SELECT 1500 AS elo")
+    older = draft.read_bytes()
+    execute(draft, "UPDATE rating SET elo = 1600")
+    backdate(draft, 1)
+    with running(HOSTS, {"kinds": KINDS}) as fleet:
+
+        def deliver(pattern: str, elo: int) -> None:
+            def ratings() -> list[int]:
+                found = []
+                for replica in fleet.nodes["trainer"].root.glob(f"peers/**/{pattern}"):
+                    with closing(sqlite3.connect(f"{replica.as_uri()}?mode=ro", uri=True)) as database:
+                        found += database.execute("SELECT elo FROM rating").fetchone()
+                return found
+
+            fleet.until(lambda: ratings() == [elo], f"the trainer's {pattern} has {elo}", GENEROUS_SECONDS)
+
+        path = fleet.nodes["gpu"].root / "games/play.db"
+        path.parent.mkdir(exist_ok=True)
+        if form == "live":
+            written(fleet, "gpu", "games/play.db", older)
+            deliver("*.db", 1500)
+            execute(path, "UPDATE rating SET elo = 1550")
+            deliver("*.db", 1550)
+        draft.rename(path)
+        deliver("*.db", 1600)
+        fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+
+        fleet.kill("gpu")
+        path.write_bytes(older)
+        started(fleet, "gpu")
+        deliver("play.db~*~before-crash", 1600)
+        deliver("*.db", 1500)
+        fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+        (copy,) = fleet.nodes["trainer"].root.glob("peers/**/*~before-crash")
+        fleet.spore("trainer", "rm", f"game/gpu/games/{copy.name}")
+        fleet.until(lambda: not copy.exists(), "the copy is removed", GENEROUS_SECONDS)

@@ -63,4 +63,5 @@ def test_only_a_kept_copy_has_its_label_before_the_extension() -> None:
     stream = f"spore-index/game/a/x.db~20270101T000000Z-2/{0:016x}/{1:08x}"
     assert plain_name(stream, "") == "game/a/x~20270101T000000Z-2.db"
     assert plain_name("game/a/x.db~gpu.1", "game/a/x.db") == "game/a/x~gpu.1.db"
+    assert plain_name("game/a/x.db~2027~before-crash", "game/a/x.db") == "game/a/x.db~2027~before-crash"
     assert plain_name("game/a/x.db~backup", "") == "game/a/x.db~backup"

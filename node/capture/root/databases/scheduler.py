@@ -26,7 +26,7 @@ from node.capture.root.found import Found
 from node.capture.root.power_cut import has_crashed_since
 from node.sqlite.header import HEADER_BYTES, used_meta
 from node.sqlite.offline_copy import copy_from_other_host, copy_in_use
-from node.sqlite.reset_detection import CRASHED, ResetCheck, ResetDetector
+from node.sqlite.reset_detection import ResetCheck, ResetDetector
 from node.sqlite.revalidation import revalidate_database
 from node.sqlite.snapshot import (
     BUSY_SECONDS,
@@ -600,8 +600,8 @@ class SnapshotScheduler:
         if newest is None or newest in dict(check.apart):
             return check
         needs_comparison = earlier.has_crashed and not detector.has_survived_crash
-        if needs_comparison and not self._ingestor.live.has_rows_of(newest, copy):
-            return check.keeping([newest], CRASHED)
+        if needs_comparison and (loss := self._ingestor.live.crash_loss(newest, copy)):
+            return check.keeping([newest], loss)
         detector.has_survived_crash = True
         return check
 

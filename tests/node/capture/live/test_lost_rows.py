@@ -24,7 +24,6 @@ pytestmark = pytest.mark.costly
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
 COUNTER = "CREATE TABLE progress(last_updated); INSERT INTO progress VALUES (0)"
 COUNT = "UPDATE progress SET last_updated = last_updated + 1"
-DAY_MS = 24 * HOUR_MS
 
 
 def play(rows):
@@ -43,6 +42,7 @@ class Writer:
         self.records = {}
         self.has_crashed = False
         self.copied = []
+        self.labels = []
         self.follower = None
         self.context = MagicMock(now_ms=lambda: self.now_ms, blobstore=self.store)
         self.store.open_stored_or_staged = lambda record: self.store.open_blob(record.digest)
@@ -61,6 +61,7 @@ class Writer:
 
     async def _copy(self, context, snapshot, label):
         self.copied.append(snapshot)
+        self.labels.append(label)
         return snapshot
 
     async def _commit(self, snapshot, meta):
@@ -240,7 +241,7 @@ def test_a_replacement_neither_copies_nor_fetches_a_large_database(writer, monke
     monkeypatch.setattr(tracker.Tracker, "is_small", False)
     before = writer.snapshot(f"{CREATE}; {play(400)}")
     monkeypatch.setattr(tracker.Tracker, "_query_copy", lambda *_: pytest.fail("copied"))
-    monkeypatch.setattr(resets, "has_rows_of", lambda *_: pytest.fail("compared"))
+    monkeypatch.setattr(resets, "crash_loss", lambda *_: pytest.fail("compared"))
     writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}")
     writer.snapshot()
     assert writer.copied == [before] * copies
@@ -283,30 +284,34 @@ def test_equal_rows_are_counted_one_by_one_after_a_crash(writer):
 
 
 @pytest.mark.usefixtures("any_size")
-def test_a_counter_row_that_changes_around_a_crash_leaves_only_seven_days_of_history(writer):
-    before = writer.snapshot(f"{CREATE}; {play(2000)}; {COUNTER}")
-    writer.execute(COUNT)
-    writer.has_crashed = True
-    writer.start_agent()
-    writer.snapshot(COUNT)
-    for _ in range(3):
-        writer.snapshot(play(1), 2 * DAY_MS)
-    assert before in writer.snapshots
-    (report,) = writer.context.report.call_args_list
-    assert f"--version {before.digest.hex()[:12]}" in str(report)
-    writer.snapshot(play(1), 2 * DAY_MS)
-    assert before not in writer.snapshots
-    assert not writer.copied
-
-
-def test_rows_that_a_crash_has_undone_in_a_smaller_table_are_kept(writer):
-    writer.snapshot(f"{CREATE}; {play(2000)}; CREATE TABLE results(winner)")
-    confirmed = writer.confirm_and_lose("INSERT INTO results VALUES ('white')")
+@pytest.mark.parametrize(
+    ("lost", "since"),
+    [
+        ("INSERT INTO results VALUES ('white')", ""),
+        ("INSERT INTO results VALUES ('white')", "INSERT INTO results VALUES ('black')"),
+        (COUNT, ""),
+        ("CREATE TABLE ratings AS SELECT 1500", ""),
+    ],
+    ids=["insert", "refilled", "update", "table"],
+)
+def test_rows_that_a_crash_has_undone_in_a_smaller_table_are_kept_where_no_glob_finds_them(writer, lost, since):
+    writer.snapshot(f"{CREATE}; {play(2000)}; {COUNTER}; CREATE TABLE results(winner)")
+    confirmed = writer.confirm_and_lose(lost)
+    writer.execute(since)
     writer.has_crashed = True
     writer.start_agent()
     writer.snapshot()
-    with known_fault("Undone rows in a smaller table"):
-        assert writer.copied == [confirmed]
+    writer.snapshot(COUNT)
+    assert writer.copied == [confirmed]
+    assert writer.labels[0].endswith("Z~before-crash")
+
+
+def test_smaller_tables_that_have_only_grown_since_a_crash_get_no_copy(writer):
+    writer.snapshot(f"{CREATE}; {play(2000)}; {COUNTER}; CREATE TABLE empty(x)")
+    writer.has_crashed = True
+    writer.start_agent()
+    writer.snapshot("ALTER TABLE progress ADD COLUMN host; INSERT INTO progress VALUES (1, 'a'); DROP TABLE empty")
+    assert not writer.copied
 
 
 def test_a_database_that_a_crash_has_damaged_outside_its_largest_table_is_kept(writer):
