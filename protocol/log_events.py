@@ -63,7 +63,7 @@ LogEvent = Literal[
     "not_accepted",  # A file could not be ingested.
     "watch_excluded",  # A watched directory has a likely secret, or a symlink to the outside, that is not protected.
     "run_finished",  # The files of a run whose command had succeeded became safe after `spore run` had exited.
-    "database_rewritten",  # A database had a large rewrite or deletion, or a crash. This names the snapshot before.
+    "database_rewritten",  # A database had a large rewrite or deletion. This names the snapshot before.
     "snapshot_protected",  # The snapshot before a regression is kept for seven days.
     "snapshot_released",  # A protected snapshot has lost its place to better ones.
     # A snapshot was deleted, and by which rule. Databases and watches without checkpoints log hourly counts. It is a
@@ -79,7 +79,7 @@ LogEvent = Literal[
     "snapshot_failed",  # A database snapshot failed.
     # A database outside WAL mode changes too fast to be read without a lock, so its copies block its writer.
     "writer_blocked",
-    "begun_anew",  # A database was reset.
+    "begun_anew",  # A database was reset, or may have lost rows in a crash.
     "older_file_found",  # A file of unknown history was kept as an older version.
     # The node deleted an unreplicated save that the trainer had removed, because the next save needs the space.
     "save_given_up",

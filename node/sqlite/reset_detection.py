@@ -95,6 +95,15 @@ class ResetDetector:
     # The new files that only `has_half` rejects. They are counted apart, so that they use up no copies of other resets.
     _replacements: ResetStreak = field(default_factory=ResetStreak)
     _discontinued_at: float = -math.inf
+    _kept_after_crash: str = ""  # the short digest of the version whose rows the file has lacked since a crash
+
+    def needs_crash_comparison(self, version: Record) -> bool:
+        """Whether the file may have lost a version's rows. A kept version's successor was read after the crash."""
+        is_successor = bool(self._kept_after_crash) and self._kept_after_crash in compared_with(version)
+        return not self.has_survived_crash and not is_successor
+
+    def note_crash_loss(self, version: Record) -> None:
+        self._kept_after_crash = _short_digest(version)
 
     def check(
         self,

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from protocol.clock import SCANNED_MAX
 from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
+from protocol.names import BEFORE_CRASH
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.causality import contains, is_shared
 from protocol.replication.cleanups import NOTHING
@@ -127,7 +128,8 @@ class DeletedReplicas:
     def _keeps_deleted_state(self, record: Record) -> bool:
         """Whether a new kept copy would deliver exactly the version or snapshot whose replica the user deleted."""
         name = artifact_name(record.name)
-        original = name.rpartition("~")[0] if is_index(record.name) else record.conflict_of
+        unlabelled, _, _ = name.removesuffix(BEFORE_CRASH).rpartition("~")
+        original = unlabelled if is_index(record.name) else record.conflict_of
         if not original or self.cleanups.through(original) != record.hlc:
             return False
         return self.cleanups.record_of(name) is None and self.policy.wants(record)

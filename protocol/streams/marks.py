@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from protocol.composites import is_index
 from protocol.fleet import WATCH_KIND
-from protocol.names import called, folder_name
+from protocol.names import BEFORE_CRASH, called, folder_name
 from protocol.shares.records import is_shared
 from protocol.values import Record, number_in, text_in
 
@@ -20,7 +20,8 @@ SOURCE = "source"  # a hash of the path of the directory that was put
 COPY_OF = "copy_of"  # the original name of a directory's conflict copy
 COPIED_FROM, COPIED_AT = "copied_from", "copied_at"  # the writer and the timestamp of its original
 CONVERTED_MARK = ("converted", 1)  # on an archive: it has the content of the snapshot whose timestamp it follows
-_KEPT_NAME = re.compile(r"(.+)~[0-9]{8}T[0-9]{6}Z(?:-[0-9a-f]+)?")  # a live file before a reset or a replacement
+# A live file before a reset, a replacement or a crash.
+_KEPT_NAME = re.compile(rf"(.+)~[0-9]{{8}}T[0-9]{{6}}Z(?:-[0-9a-f]+)?(?:{BEFORE_CRASH})?")
 
 
 def size_of(index: Record) -> int:

@@ -264,7 +264,7 @@ class ResetGuard:
     async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
         """Whether a crash calls for a copy of a whole version that the stream has followed."""
         detector = self._context.ingestor.databases.reset_detector(self._path)
-        if detector.has_survived_crash or not self._precedes_crash(version):
+        if not detector.needs_crash_comparison(version) or not self._precedes_crash(version):
             return False
         detector.has_survived_crash = await self._crash_loss(tracker, threads, version) is None
         return not detector.has_survived_crash

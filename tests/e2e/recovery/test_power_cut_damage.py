@@ -166,10 +166,18 @@ def test_a_row_that_a_crash_has_undone_in_a_smaller_table_stays_with_the_trainer
 
         fleet.kill("gpu")
         path.write_bytes(older)
+        backdate(path, 2)
         started(fleet, "gpu")
         deliver("play.db~*~before-crash", 1600)
         deliver("*.db", 1500)
+        execute(path, "UPDATE rating SET elo = 1700")  # this follows the crash, so it leaves no second copy
+        deliver("*.db", 1700)
         fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+        fleet.spore("trainer", "get", "--newest", "game/gpu/games/*", "-o", str(tmp_path / "newest"))
+        with closing(sqlite3.connect(tmp_path / "newest")) as newest:
+            assert newest.execute("SELECT elo FROM rating").fetchall() == [(1700,)]
+        assert fleet.spore("gpu", "ls").stdout.count("~before-crash") == 1
+        deliver("play.db~*~before-crash", 1600)
         (copy,) = fleet.nodes["trainer"].root.glob("peers/**/*~before-crash")
         fleet.spore("trainer", "rm", f"game/gpu/games/{copy.name}")
         fleet.until(lambda: not copy.exists(), "the copy is removed", GENEROUS_SECONDS)

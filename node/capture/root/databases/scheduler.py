@@ -599,8 +599,9 @@ class SnapshotScheduler:
         check = replace(check, note=(*check.note, (FILE, file_mark(id_before, header))))
         if newest is None or newest in dict(check.apart):
             return check
-        needs_comparison = earlier.has_crashed and not detector.has_survived_crash
+        needs_comparison = earlier.has_crashed and detector.needs_crash_comparison(newest)
         if needs_comparison and (loss := self._ingestor.live.crash_loss(newest, copy)):
+            detector.note_crash_loss(newest)
             return check.keeping([newest], loss)
         detector.has_survived_crash = True
         return check
