@@ -24,7 +24,7 @@ from protocol.names import (
     is_composite,
 )
 from protocol.replication import causality, found_files, links, protected_copies, withholding
-from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
+from protocol.replication.conflicts import describe_conflict_copy, lacking, set_all_apart
 from protocol.replication.group import marked_for_group, may_use_name
 from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
 from protocol.replication.pending import PendingReplication, ReplicationBacklog, Wait
@@ -390,7 +390,7 @@ class Acceptance:
         if not (versions or put.apart):
             return []
         ranked = sorted([record, *versions], key=lambda version: version.order, reverse=True)
-        restarted = [set_apart(version, label) for version, label in put.apart]
+        restarted = set_all_apart(self.ctx, put.apart)
         kept = [copy.digest for copy in restarted]
         restarted += [c for c in protected_copies.copies_for(self.ctx, record, versions) if c.digest not in kept]
         return lacking(self.ctx, ranked) + [version for version in restarted if not self.ctx.knows_record(version)]

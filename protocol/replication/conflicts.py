@@ -58,6 +58,28 @@ def set_apart(record: Record, label: str) -> Record:
     return replace(record, name=name_apart(record.name, label), meta=tuple(sorted(meta.items())))
 
 
+def set_all_apart(ctx: Context, labelled: Sequence[tuple[Record, str]]) -> list[Record]:
+    """Return a copy of each version. A label's time gets a number if a copy of other content has that name.
+
+    Two versions can be from one second. Under one name, retention would delete the older one.
+    """
+    copies: list[Record] = []
+    for version, label in labelled:
+        time, separator, end = label.partition("~")
+        copy = set_apart(version, label)
+        number = 1
+        while _is_name_taken(copy, [*copies, *ctx.versions(copy.name)]):
+            number += 1
+            copy = set_apart(version, f"{time}-{number}{separator}{end}")
+        copies.append(copy)
+    return copies
+
+
+def _is_name_taken(copy: Record, others: Sequence[Record]) -> bool:
+    digests = {other.digest for other in others if other.name == copy.name and other.state is State.LIVE}
+    return bool(digests) and copy.digest not in digests
+
+
 def describe_conflict_copy(copy: Record) -> str:
     """Return a log message that says where a version is kept and how to delete it."""
     remove = shell.command("spore", "rm", copy.name)

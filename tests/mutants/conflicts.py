@@ -77,7 +77,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "lets a recreated database supersede the old database's contents",
         "protocol/replication/acceptance.py",
-        "        restarted = [set_apart(version, label) for version, label in put.apart]",
+        "        restarted = set_all_apart(self.ctx, put.apart)",
         "        restarted = list[Record]()",
         "-x tests/protocol/replication/test_conflicts.py",
     ),

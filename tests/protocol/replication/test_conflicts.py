@@ -329,6 +329,20 @@ def test_a_version_that_a_put_does_not_continue_is_kept_under_the_given_label() 
     assert alpha.core.ctx.holds(digest(5))
 
 
+@pytest.mark.parametrize("end", ["", "~before-crash"])
+def test_versions_of_one_second_are_kept_under_different_names(end) -> None:
+    alpha = ready()
+    label = f"20261220T231500Z{end}"
+    first = alpha.accepted("three/games.db", 4, watched=False)
+    second = alpha.accepted("three/games.db", 5, watched=False)
+    third = alpha.accepted("three/games.db", 6, watched=False, apart=((second, label), (first, label)))
+    alpha.accepted("three/games.db", 7, watched=False, apart=((third, label), (first, label)))
+    for number, version in (("", second), ("-2", first), ("-3", third)):
+        copies = alpha.core.ctx.versions(f"three/games.db~20261220T231500Z{number}{end}")
+        assert [copy.digest for copy in copies] == [version.digest]
+    assert len(names(alpha, "three/games.db~")) == 3
+
+
 def test_old_games_stay_pending_after_the_databases_name_is_deleted() -> None:
     """No other node has them yet. Found by `swarm --seed 900153`."""
     alpha = ready()
