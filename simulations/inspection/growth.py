@@ -12,13 +12,14 @@ from enum import Enum
 
 from protocol.catalog_cache import BoundedCache
 from protocol.fleet import RESERVED_KIND
-from protocol.replication import lineage
+from protocol.replication import acceptance, lineage
 from protocol.retention import predecessors
 from protocol.transfers import outbound
 from simulations.fakes.node import SimNode
 
 LEAKING_ROUNDS = 3  # a table of a few fixed keys may get one or two of them late
 CAPPED = {  # caches that take longer than a run to reach their limits
+    "core.acceptance._withdrawn": acceptance.WITHDRAWN_MAX,
     "core.outbound._given_up": outbound.GIVEN_UP_MAX,
     "core.predecessors._agents": predecessors.NAMES_MAX,
     "core.policy.lineages._newest": lineage.REMEMBERED_MAX,
