@@ -341,7 +341,7 @@ class Acceptance:
         )
         places = (put.place.left_alone(),) if put.place else ()
         replaced = self._replaced(put)
-        rows = Rows(holdings=self._withdrawals(replaced))
+        rows = Rows(holdings=self.retractions_for(places))  # such a file counts as no copy, even with the same bytes
 
         def done() -> None:
             self._report_replaced(replaced)
