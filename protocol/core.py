@@ -253,7 +253,7 @@ class NodeCore:
             e.Renamed: self.temporary_names.on_renamed,
             e.Acknowledged: self.temporary_names.on_acknowledged,
             e.RowsContained: self.temporary_names.on_rows_contained,
-            e.CopiesChecked: lambda event: self.deleted_replicas.on_copies_checked(),
+            e.FilesChecked: self.deleted_replicas.on_files_checked,
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,
             e.BackupLost: self.backlog.backups.on_lost,
@@ -512,6 +512,7 @@ class NodeCore:
         self.sweep.on_records(len(rows.records))
         self.sweep.settled.on_rows(rows)
         self.window_upkeep.on_rows(rows)
+        self.deleted_replicas.on_arrived(rows.records)
         for record in rows.records:
             self.retention.on_record(record)
             self.predecessors.on_record(record)

@@ -322,6 +322,13 @@ class CheckHeld:
 
 
 @dataclass(frozen=True, slots=True)
+class CheckFiles:
+    """Withdraw those of these files that are missing. Answered by `FilesChecked`."""
+
+    places: tuple[Place, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class CompareRows:
     """Check whether the database `later` has every row of all `earlier` ones, and if so post `RowsContained`.
 
@@ -460,6 +467,7 @@ Effect = (
     | Publish
     | Unlink
     | CheckHeld
+    | CheckFiles
     | ReadAgain
     | CompareRows
     | Mark

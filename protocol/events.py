@@ -471,8 +471,10 @@ class ReplicaFoldersKnown:
 
 
 @dataclass(frozen=True, slots=True)
-class CopiesChecked:
-    """Every file that was deleted before this start has been withdrawn."""
+class FilesChecked:
+    """The answer to `CheckFiles`. It follows the `Withdrawn` of each missing file."""
+
+    places: tuple[Place, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -654,7 +656,7 @@ Event = (
     | Indexed
     | PrivateListed
     | ReplicaFoldersKnown
-    | CopiesChecked
+    | FilesChecked
     | RootKnown
     | PutsAhead
     | BackupVerified

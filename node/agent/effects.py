@@ -115,6 +115,8 @@ class EffectExecutor:
                 shared_root.perform(self.context, effect)
             case f.CheckHeld():
                 self.context.spawn(check_held(self.context, effect))
+            case f.CheckFiles():
+                self.context.spawn(self._check_files(effect))
             case f.CompareRows():
                 self.context.spawn(compare_rows(self.context, effect, self._comparing))
             case f.ReadAgain():
@@ -336,6 +338,12 @@ class EffectExecutor:
         for place in await self.context.in_thread(self.context.blobstore.missing, named):
             self.context.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
             self._refresh_databases(self.context.manifest.sharers(place.digest))
+
+    async def _check_files(self, effect: f.CheckFiles) -> None:
+        try:
+            await self.context.ingestor.withdraw_if_missing(list(effect.places))
+        finally:
+            self.context.post(e.FilesChecked(effect.places))
 
     async def _read_again(self, digest: Digest) -> None:
         for place in self.context.manifest.places(digest):

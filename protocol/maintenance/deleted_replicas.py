@@ -10,6 +10,8 @@ from collections.abc import Iterable
 
 from protocol.clock import SCANNED_MAX
 from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
+from protocol.effects import CheckFiles
+from protocol.events import FilesChecked
 from protocol.names import BEFORE_CRASH
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.causality import contains, is_shared
@@ -19,7 +21,7 @@ from protocol.replication.removals import standing
 from protocol.replication.user_files import was_rescued
 from protocol.streams.view import StreamView
 from protocol.transfers.inbound import Inbound
-from protocol.values import UNDELETED_MARK, Hlc, Place, Record, RecordKey
+from protocol.values import UNDELETED_MARK, Hlc, Place, Record, RecordKey, State
 
 
 class DeletedReplicas:
@@ -32,10 +34,21 @@ class DeletedReplicas:
         self.acceptance = acceptance
         self.policy = inbound.policy
         self.cleanups = inbound.policy.cleanups
-        self._unchecked: set[RecordKey] | None = set()  # versions whose file was already listed, until `CopiesChecked`
+        self._unchecked: dict[Place, set[RecordKey]] = {}  # the versions that have arrived since a file was last seen
 
-    def on_copies_checked(self) -> None:
-        self._unchecked = None
+    def on_arrived(self, records: Iterable[Record]) -> None:
+        """Check the listed files that new versions would reuse. A user may have deleted them without any event."""
+        asked = []
+        for record in filter(self._is_peers_write, records):
+            for place in self._listed_files(record):
+                self._unchecked.setdefault(place, set()).add(record.key)
+                asked.append(place)
+        if asked:
+            self.ctx.emit(CheckFiles(tuple(dict.fromkeys(asked))))
+
+    def on_files_checked(self, event: FilesChecked) -> None:
+        for place in event.places:
+            self._unchecked.pop(place, None)
 
     def note(self, name: str, hlc: Hlc) -> None:
         """Record that the user deleted the replica of a version or a snapshot."""
@@ -63,22 +76,34 @@ class DeletedReplicas:
             would_return = is_foreign and (self.policy.wants(record) or is_shared(self.ctx, record.name))
             is_restored = UNDELETED_MARK in record.meta  # it is published at once, and again when it is durable
             if (place.published or would_return or is_restored) and place.path in self.policy.paths(record):
-                self.note(record.name, record.hlc - 1 if self._may_follow_deletion(record) else record.hlc)
+                self.note(record.name, record.hlc - 1 if self._may_follow_deletion(record, place) else record.hlc)
+            elif place.published and self._is_superseded(record):  # its rescued copy would block equal bytes later
+                self.note(record.name, record.hlc)
 
-    def _may_follow_deletion(self, version: Record) -> bool:
-        """Whether a peer's write has arrived since the start, and its file may have been missing all that time."""
-        if self._unchecked is None or version.origin == self.ctx.node or version.hlc < SCANNED_MAX:
-            return False
-        return version.key in self._unchecked or self.ctx.catalog.record(version.key) is None
+    def _is_superseded(self, version: Record) -> bool:
+        newest = self.ctx.current(version.name)
+        return newest is not None and newest.state is State.LIVE and newest.digest != version.digest
 
-    def _has_listed_file(self, record: Record) -> bool:
-        return any(place and place.digest == record.digest for place in map(self.ctx.place, self.policy.paths(record)))
+    def _may_follow_deletion(self, version: Record, place: Place) -> bool:
+        """Whether a file may have been missing ever since a peer's write arrived."""
+        is_unchecked = version.key in self._unchecked.get(place, ())
+        return self._is_peers_write(version) and (is_unchecked or self.ctx.catalog.record(version.key) is None)
+
+    def _is_peers_write(self, version: Record) -> bool:
+        return version.origin != self.ctx.node and version.hlc >= SCANNED_MAX
+
+    def _listed_files(self, record: Record) -> list[Place]:
+        paths = self.policy.paths(record) if self.ctx.holds(record.digest) else []
+        return [place for place in map(self.ctx.place, paths) if place and place.digest == record.digest]
 
     def _note_dropped_version(self, newest: Record) -> None:
-        """Record a deletion that preceded spore's own. The rescued file would otherwise block a restore of its name."""
+        """Record the deletion of a file without a version. Its rescued copy would block equal bytes at its path."""
         if newest.deleted_version is not None:
             deleted_hlc, _ = newest.deleted_version
             self.note(newest.name, deleted_hlc)
+        elif newest.state is State.LIVE:
+            oldest_hlc = min(version.hlc for version in (newest, *self.ctx.versions(newest.name)))
+            self.note(newest.name, oldest_hlc - 1)
 
     def reconcile(self, record: Record) -> None:
         """Before an eviction, record a deletion that no event reported, or that the user has moved the file back."""
@@ -113,8 +138,6 @@ class DeletedReplicas:
 
     def on_record(self, record: Record) -> None:
         """Fetch the older parts of a new snapshot, or deliver an artifact whose clean-up has ended."""
-        if self._unchecked is not None and self.ctx.holds(record.digest) and self._has_listed_file(record):
-            self._unchecked.add(record.key)
         if name := self.cleanups.name_in(record):
             self.cleanups.exist = True
             if not self.cleanups.through(name):

@@ -19,6 +19,7 @@ from protocol.events import (
     Boot,
     DiskChanged,
     Event,
+    FilesChecked,
     HeldChecked,
     Indexed,
     MarkSeen,
@@ -385,6 +386,7 @@ class SimNode:
             f.Publish: self._publish,
             f.Unlink: self._unlink,
             f.CheckHeld: self._check_held,
+            f.CheckFiles: lambda effect: self.later(RESERVE_MS, self._check_files, effect),
             f.CompareRows: lambda effect: None,  # simulated content has no rows
             f.ReadAgain: lambda effect: None,  # stream faults are random, and corruption is found soon anyway
             f.Mark: lambda effect: self.store.marks.update({self.name: effect.nonce}),
@@ -526,6 +528,12 @@ class SimNode:
     def _held_checked(self, effect: f.CheckHeld) -> None:
         held = tuple(digest for digest in effect.stays if self._has_file(digest))
         self.handle(HeldChecked(effect.peer, effect.asked, held, effect.audit))
+
+    def _check_files(self, effect: f.CheckFiles) -> None:
+        for place in () if self.store.gone else effect.places:
+            if place.path not in self.store.files:
+                self.handle(self.withdrawal(place, "the file was removed"))
+        self.handle(FilesChecked(effect.places))
 
     def _set_timer(self, effect: f.SetTimer) -> None:
         self._timers[effect.token] = effect.at_ms

@@ -14,7 +14,6 @@ from protocol.core import NodeCore
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
 from protocol.events import (
     Acknowledged,
-    CopiesChecked,
     Put,
     Renamed,
     ReplicaFoldersKnown,
@@ -167,8 +166,6 @@ class SimWatcher:
         places = self.node.disk.catalog.tables.places
         for path in sorted({**self.node.store.files, **places}):
             self._check_path(path)
-        if not self.scanned and isinstance(self.node.core, NodeCore):
-            self.node.handle(CopiesChecked())
         self.scanned = True
         self._check_root_known()
         interval = self.node.env.fleet.routing_for(self.node.name).auto_sync_interval_seconds

@@ -50,7 +50,7 @@ from node.sqlite.header import HEADER_BYTES
 from node.sqlite.succession import file_id
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
-from protocol.events import CopiesChecked, Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
+from protocol.events import Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
 from protocol.fleet import Fleet, Kind
 from protocol.log_events import LogEvent
 from protocol.names import InvalidNameError, is_folder_path, is_held
@@ -358,7 +358,6 @@ class Ingestor:
                 if not await self.withdraw_if_missing([place for place in page if place.published or place.private]):
                     await budget.spend(len(page))
                 after = page[-1].path
-            self.post(CopiesChecked())
         finally:
             self.missing_due_seconds = due_seconds
 

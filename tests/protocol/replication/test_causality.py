@@ -8,7 +8,7 @@ import pytest
 
 from protocol import events as e
 from protocol.clock import first_stamp
-from protocol.effects import Index, PrivateCopy, Publish, Unlink
+from protocol.effects import CheckFiles, Index, PrivateCopy, Publish, Referenced, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.names import rescued_path
@@ -29,7 +29,6 @@ from protocol.values import (
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
-from tests.support.known_faults import known_fault
 
 KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="propagate", versions=2))
 NAME = "shared/x"
@@ -318,27 +317,38 @@ def test_a_replica_leaves_peers_if_only_a_root_peer_lists_the_found_copy_at_the_
 
 
 @pytest.mark.parametrize("published", [False, True])
-@pytest.mark.parametrize("was_down", [False, True])
-def test_a_deletion_while_the_agent_was_down_spares_a_later_version_with_equal_bytes(
-    was_down: bool, published: bool
+@pytest.mark.parametrize("was_missing", [False, True])
+def test_a_deletion_that_is_noticed_late_spares_a_later_version_with_equal_bytes(
+    was_missing: bool, published: bool
 ) -> None:
     file = replace(place("x", 1), published=published)
     again = record(NAME, 1, "gamma", NOW - 500)
     alpha = ready(role="training").has(OLD, holding("alpha", 1), places=[file])
-    alpha.told("gamma", again)
-    if not was_down:
-        alpha.done(e.CopiesChecked())
+    assert only(alpha.told("gamma", again), CheckFiles) == [CheckFiles((file,))]
+    if not was_missing:
+        alpha.done(e.FilesChecked((file,)))
     alpha.done(e.Withdrawn(file, "it is missing", vacated=True))
     assert alpha.core.policy.cleanups.covers(OLD)
-    assert alpha.core.policy.cleanups.has_ended_for(again) is was_down
-    assert bool(alpha.core.policy.paths(again)) is was_down
+    assert alpha.core.policy.cleanups.has_ended_for(again) is was_missing
+    assert bool(alpha.core.policy.paths(again)) is was_missing
 
 
-def test_a_version_with_equal_bytes_checks_that_its_file_still_exists() -> None:
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_equal_bytes_return_to_the_path_of_an_outdated_replica_that_the_user_deleted(is_dropped: bool) -> None:
     replica = replace(place("x", 1), published=True)
-    again = record(NAME, 1, "gamma", NOW - 500)
-    alpha = ready(role="training").has(OLD, holding("alpha", 1), places=[replica])
-    alpha.done(e.CopiesChecked())
-    effects = alpha.told("gamma", again)  # the file is already missing
-    with known_fault("Deletion noticed late"):
-        assert only(effects, Index) or only(effects, Publish)
+    rescued = replace(replica, path=rescued_path(replica.digest, replica.path), private=True)
+    newer = record(NAME, 2, "gamma", NOW - 700)
+    versions = [newer] if is_dropped else [OLD, newer]
+    alpha = ready(role="training").has(*versions, holding("alpha", 1), places=[replica])
+    alpha.done(e.Withdrawn(replica, "it is missing", aside=rescued, vacated=True))
+    effects = alpha.told("gamma", record(NAME, 1, "gamma", NOW - 500))
+    assert [item.path for publish in only(effects, Publish) for item in publish.items] == ["x"]
+
+
+def test_a_file_that_is_left_alone_no_longer_counts_as_a_copy_of_its_bytes() -> None:
+    file = place("x", 1)
+    deletion = replace(OLD, state=State.DELETED, hlc=OLD.hlc + 1, digest=NO_DIGEST)
+    alpha = ready(role="training").has(OLD, deletion, holding("alpha", 1), places=[file])
+    alpha.done(e.Put(0, NAME, file.digest, file.digest, file.size, 0o644, Referenced(file), file, known=False))
+    assert alpha.core.ctx.place("x") == file.left_alone()
+    assert not alpha.core.ctx.states(digest(1))
