@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
+from protocol.clock import SCANNED_MAX
 from protocol.events import Adopt, Remove
 from protocol.fleet import MIB, Kind
 from protocol.retention.undeletion import restored_record
@@ -16,6 +17,7 @@ from protocol.values import Digest, NodeId, Record, RecordKey, State
 from simulations.checks.expected_paths import is_consumer, replica_paths, written_path
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
+from simulations.engine.links import Cut
 from simulations.fakes.node import SimNode
 from simulations.workloads.clients import Clients
 from simulations.workloads.fleets import SHARED_KINDS
@@ -25,6 +27,7 @@ SIZES = (0, 1_000, 100_000, 2 * MIB)  # empty, inside the WAL, in a batch, and w
 EQUAL_CHANCE = 0.5  # that a new file has one of the few common contents
 FIRST_MS = 2_000  # after the first scan
 RERUN_MS_MAX = 2_500  # between a deletion and the rerun; the tombstone follows after two seconds
+CUT_MS = 5_000  # outlasts a rerun and the tombstone
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +57,7 @@ class SharedFiles:
         self.random = Random(f"{clients.seed}/shared files")
         self.kinds = [kind for kind in self.env.fleet.kinds if kind in SHARED_KINDS]
         self._common = [(self.random.randbytes(32), size) for size in SIZES]
+        self._copied: set[Digest] = set()  # the contents that all roots start with
         self._intended: set[tuple[NodeId, str]] = set()  # the names of `spore rm` on each node
         self._vacated: set[tuple[NodeId, str]] = set()  # the paths that a writer or a consumer has emptied
         self._due: dict[str, Removal] = {}  # by path
@@ -63,11 +67,31 @@ class SharedFiles:
         options = self.clients.options
         if self.kinds and self.random.random() < 0.5:
             self._copy_old_disk()
-        for _ in range(options.shared_files if self.kinds else 0):
-            self.env.schedule.after(self.random.randint(FIRST_MS, max(FIRST_MS, options.busy_ms)), self._operate)
+        if not self.kinds or not options.shared_files:
+            return
+        last_ms = max(FIRST_MS, options.busy_ms - CUT_MS)
+        for _ in range(options.shared_files):
+            self.env.schedule.after(self.random.randint(FIRST_MS, last_ms), self._operate)
+        self.env.schedule.after(last_ms, self._rerun_unseen)
+
+    def _machines(self) -> list[SimNode]:
+        return [node for node in self.clients.nodes.values() if not (node.gone or node.store.gone)]
+
+    def _rerun_unseen(self) -> None:
+        """Let a cut-off host delete files that others write again. This is last, as `judge` sees only last writes."""
+        if not (machines := self._machines()):
+            return
+        node = self.random.choice(machines)
+        cut = Cut({node.name: None}, {name: None for name in self.clients.nodes if name != node.name})
+        self.env.network.cut(cut)
+        self.env.schedule.after(CUT_MS, self.env.network.mend, cut)
+        self.clients.last_ms = self.env.schedule.now_ms
+        for kind in self.kinds:
+            for _ in FILES:
+                self._rerun(node, kind)
 
     def _operate(self) -> None:
-        machines = [node for node in self.clients.nodes.values() if not (node.gone or node.store.gone)]
+        machines = self._machines()
         operations = (self._write, self._delete, self._move, self._rm, self._rerun, self._undelete)
         (operation,) = self.random.choices(operations, weights=(9, 4, 3, 2, 4, 2))
         if machines:
@@ -81,6 +105,7 @@ class SharedFiles:
         for kind in (kind for kind in self.kinds if kind.namespace != "node"):
             path = self._draw_path(kind)
             digest = self.random.randbytes(32)
+            self._copied.add(digest)
             for node in self.clients.nodes.values():
                 file = node.store.files.get(path) or node.store.write(path, digest, SIZES[1], 0)
                 file.users = True
@@ -188,9 +213,14 @@ class SharedFiles:
         if self._awaits_upgrade(node):
             return
         for version in versions:
-            is_entitled = version.origin == node.name or (actor == "consumer" and not host.ephemeral)
+            is_original = version.origin == node.name and not self._was_found_in_several_roots(version)
+            is_entitled = is_original or (actor == "consumer" and not host.ephemeral)
             if is_entitled and action == "deleted" and self._is_seen(node, path, version):
                 self._due[path] = Removal(node, node.life, version)
+
+    def _was_found_in_several_roots(self, version: Record) -> bool:
+        """Whether a version is a file of `_copy_old_disk`, which counts as a replica in every root."""
+        return version.digest in self._copied and version.hlc < SCANNED_MAX
 
     def _awaits_upgrade(self, node: SimNode) -> bool:
         """Whether an older release keeps a node's deletions from spreading: a rental's, or those on its own root."""
