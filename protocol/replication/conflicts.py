@@ -68,16 +68,21 @@ def set_all_apart(ctx: Context, labelled: Sequence[tuple[Record, str]]) -> list[
         time, separator, end = label.partition("~")
         copy = set_apart(version, label)
         number = 1
-        while _is_name_taken(copy, [*copies, *ctx.versions(copy.name)]):
+        while _is_name_taken(ctx, copy, copies):
             number += 1
             copy = set_apart(version, f"{time}-{number}{separator}{end}")
+        if number > 1:
+            why = f"{name_apart(version.name, label)} has other content, so the new copy is named {copy.name}"
+            ctx.report("warning", "begun_anew", why)
         copies.append(copy)
     return copies
 
 
-def _is_name_taken(copy: Record, others: Sequence[Record]) -> bool:
-    digests = {other.digest for other in others if other.name == copy.name and other.state is State.LIVE}
-    return bool(digests) and copy.digest not in digests
+def _is_name_taken(ctx: Context, copy: Record, earlier: Sequence[Record]) -> bool:
+    """Whether a copy's name has other content, a kept stream, or the tombstone of other content."""
+    others = [each for each in earlier if each.name == copy.name]
+    others += [*ctx.versions(copy.name), *states_of(ctx, copy.name)]
+    return bool(others) and not any(each.digest == copy.digest or each.deletes(copy.digest) for each in others)
 
 
 def describe_conflict_copy(copy: Record) -> str:

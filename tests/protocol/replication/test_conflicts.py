@@ -343,6 +343,19 @@ def test_versions_of_one_second_are_kept_under_different_names(end) -> None:
     assert len(names(alpha, "three/games.db~")) == 3
 
 
+def test_a_removed_copy_does_not_cover_another_version_of_its_second() -> None:
+    alpha = ready()
+    first = alpha.accepted("three/games.db", 4, watched=False)
+    second = alpha.accepted("three/games.db", 5, watched=False, apart=((first, "label"),))
+    durable(alpha, first)
+    alpha.done(e.Remove(3, "three/games.db~label"))
+    alpha.tick()
+    alpha.accepted("three/games.db", 6, watched=False, apart=((second, "label"), (first, "label")))
+    assert [copy.digest for copy in alpha.core.ctx.versions("three/games.db~label-2")] == [second.digest]
+    assert alpha.core.ctx.current("three/games.db~label").state is State.DELETED
+    assert not alpha.core.ctx.versions("three/games.db~label-3")
+
+
 def test_old_games_stay_pending_after_the_databases_name_is_deleted() -> None:
     """No other node has them yet. Found by `swarm --seed 900153`."""
     alpha = ready()
