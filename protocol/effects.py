@@ -13,7 +13,7 @@ from protocol.errors import NO_REASON, Reason
 from protocol.fleet import Priority
 from protocol.log_events import LogEvent
 from protocol.messages import Farewell, Message, Prints, TableRows, TableWanted
-from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, OfferItem, Place, Record
+from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, OfferItem, Place, Record, RecordKey
 from protocol.verdict import CopyReport
 
 INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
@@ -326,6 +326,7 @@ class CheckFiles:
     """Withdraw those of these files that are missing. Answered by `FilesChecked`."""
 
     places: tuple[Place, ...]
+    versions: tuple[RecordKey, ...]  # repeated in the answer
 
 
 @dataclass(frozen=True, slots=True)

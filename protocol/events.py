@@ -474,7 +474,7 @@ class ReplicaFoldersKnown:
 class FilesChecked:
     """The answer to `CheckFiles`. It follows the `Withdrawn` of each missing file."""
 
-    places: tuple[Place, ...]
+    versions: tuple[RecordKey, ...]
 
 
 @dataclass(frozen=True, slots=True)

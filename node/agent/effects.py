@@ -343,7 +343,7 @@ class EffectExecutor:
         try:
             await self.context.ingestor.withdraw_if_missing(list(effect.places))
         finally:
-            self.context.post(e.FilesChecked(effect.places))
+            self.context.post(e.FilesChecked(effect.versions))
 
     async def _read_again(self, digest: Digest) -> None:
         for place in self.context.manifest.places(digest):

@@ -7,6 +7,7 @@ The role no longer wants a deleted replica. The node keeps the content privately
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from protocol.clock import SCANNED_MAX
 from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
@@ -21,7 +22,7 @@ from protocol.replication.removals import standing
 from protocol.replication.user_files import was_rescued
 from protocol.streams.view import StreamView
 from protocol.transfers.inbound import Inbound
-from protocol.values import UNDELETED_MARK, Hlc, Place, Record, RecordKey, State
+from protocol.values import UNDELETED_MARK, Batch, Hlc, Place, Record, RecordKey, State
 
 
 class DeletedReplicas:
@@ -34,21 +35,25 @@ class DeletedReplicas:
         self.acceptance = acceptance
         self.policy = inbound.policy
         self.cleanups = inbound.policy.cleanups
-        self._unchecked: dict[Place, set[RecordKey]] = {}  # the versions that have arrived since a file was last seen
+        self._unchecked: set[RecordKey] = set()  # new versions whose file was already listed, until `FilesChecked`
 
     def on_arrived(self, records: Iterable[Record]) -> None:
         """Check the listed files that new versions would reuse. A user may have deleted them without any event."""
-        asked = []
-        for record in filter(self._is_peers_write, records):
-            for place in self._listed_files(record):
-                self._unchecked.setdefault(place, set()).add(record.key)
-                asked.append(place)
-        if asked:
-            self.ctx.emit(CheckFiles(tuple(dict.fromkeys(asked))))
+        peers_writes = filter(self._is_peers_write, records)
+        reused = [(record.key, place) for record in peers_writes for place in self._listed_files(record)]
+        if reused:
+            versions = tuple(dict.fromkeys(key for key, _ in reused))
+            places = tuple(dict.fromkeys(place for _, place in reused))
+            self._unchecked.update(versions)
+            self.ctx.emit(CheckFiles(places, versions))
 
     def on_files_checked(self, event: FilesChecked) -> None:
-        for place in event.places:
-            self._unchecked.pop(place, None)
+        """Deliver the versions whose file was missing, once its withdrawal is committed."""
+        self._unchecked.difference_update(event.versions)
+        versions = filter(None, map(self.ctx.catalog.record, event.versions))
+        spared = [each for each in versions if self.cleanups.has_ended_for(each) and not self._listed_files(each)]
+        for version in spared:
+            self.ctx.commit(Batch(), partial(self._deliver, version.name))
 
     def note(self, name: str, hlc: Hlc) -> None:
         """Record that the user deleted the replica of a version or a snapshot."""
@@ -76,7 +81,7 @@ class DeletedReplicas:
             would_return = is_foreign and (self.policy.wants(record) or is_shared(self.ctx, record.name))
             is_restored = UNDELETED_MARK in record.meta  # it is published at once, and again when it is durable
             if (place.published or would_return or is_restored) and place.path in self.policy.paths(record):
-                self.note(record.name, record.hlc - 1 if self._may_follow_deletion(record, place) else record.hlc)
+                self.note(record.name, record.hlc - 1 if self._may_follow_deletion(record) else record.hlc)
             elif place.published and self._is_superseded(record):  # its rescued copy would block equal bytes later
                 self.note(record.name, record.hlc)
 
@@ -84,10 +89,10 @@ class DeletedReplicas:
         newest = self.ctx.current(version.name)
         return newest is not None and newest.state is State.LIVE and newest.digest != version.digest
 
-    def _may_follow_deletion(self, version: Record, place: Place) -> bool:
+    def _may_follow_deletion(self, version: Record) -> bool:
         """Whether a file may have been missing ever since a peer's write arrived."""
-        is_unchecked = version.key in self._unchecked.get(place, ())
-        return self._is_peers_write(version) and (is_unchecked or self.ctx.catalog.record(version.key) is None)
+        is_unchecked = version.key in self._unchecked or self.ctx.catalog.record(version.key) is None
+        return is_unchecked and self._is_peers_write(version)
 
     def _is_peers_write(self, version: Record) -> bool:
         return version.origin != self.ctx.node and version.hlc >= SCANNED_MAX

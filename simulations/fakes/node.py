@@ -533,7 +533,7 @@ class SimNode:
         for place in () if self.store.gone else effect.places:
             if place.path not in self.store.files:
                 self.handle(self.withdrawal(place, "the file was removed"))
-        self.handle(FilesChecked(effect.places))
+        self.handle(FilesChecked(effect.versions))
 
     def _set_timer(self, effect: f.SetTimer) -> None:
         self._timers[effect.token] = effect.at_ms

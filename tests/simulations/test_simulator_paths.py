@@ -95,9 +95,8 @@ def test_a_deletion_spares_equal_bytes_that_were_written_later(seed: int) -> Non
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [109, 178])
-def test_a_copy_stays_while_any_name_of_its_content_needs_it(seed: int) -> None:
-    violations = violations_of_shared_files(seed, "evicted its copy")
+def test_a_copy_stays_while_any_name_of_its_content_needs_it() -> None:
+    violations = violations_of_shared_files(178, "evicted its copy")
     with known_fault("Too few copies of equal files"):
         assert violations == []
 

@@ -324,13 +324,26 @@ def test_a_deletion_that_is_noticed_late_spares_a_later_version_with_equal_bytes
     file = replace(place("x", 1), published=published)
     again = record(NAME, 1, "gamma", NOW - 500)
     alpha = ready(role="training").has(OLD, holding("alpha", 1), places=[file])
-    assert only(alpha.told("gamma", again), CheckFiles) == [CheckFiles((file,))]
+    assert only(alpha.told("gamma", again), CheckFiles) == [CheckFiles((file,), (again.key,))]
     if not was_missing:
-        alpha.done(e.FilesChecked((file,)))
+        alpha.done(e.FilesChecked((again.key,)))
     alpha.done(e.Withdrawn(file, "it is missing", vacated=True))
     assert alpha.core.policy.cleanups.covers(OLD)
     assert alpha.core.policy.cleanups.has_ended_for(again) is was_missing
     assert bool(alpha.core.policy.paths(again)) is was_missing
+
+
+def test_a_version_whose_file_was_missing_is_published_right_after_its_own_check() -> None:
+    replica = replace(place("x", 1), published=True)
+    rescued = replace(replica, path=rescued_path(replica.digest, replica.path), private=True)
+    earlier, later = record(NAME, 1, "gamma", NOW - 700), record(NAME, 1, "gamma", NOW - 500)
+    alpha = ready(role="training").has(OLD, holding("alpha", 1), places=[replica])
+    alpha.told("gamma", earlier)
+    alpha.told("gamma", later)
+    alpha.done(e.FilesChecked((earlier.key,)))
+    alpha.done(e.Withdrawn(replica, "it is missing", aside=rescued, vacated=True))
+    effects = alpha.done(e.FilesChecked((later.key,)))
+    assert [(item.record, item.path) for publish in only(effects, Publish) for item in publish.items] == [(later, "x")]
 
 
 @pytest.mark.parametrize("is_dropped", [False, True])
