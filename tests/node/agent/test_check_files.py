@@ -1,0 +1,33 @@
+"""The core learns of a missing file before it gets the answer to its check."""
+
+import asyncio
+from contextlib import suppress
+from unittest.mock import MagicMock
+
+import pytest
+
+from node.agent.effects import EffectExecutor
+from protocol.effects import CheckFiles
+from protocol.events import FilesChecked
+from tests.support.core.cores import NOW, place, record
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_check_is_answered_after_its_withdrawals_even_if_it_fails(fails):
+    file = place("x", 1)
+    versions = (record("shared/x", 1, "beta", NOW).key,)
+    steps = []
+
+    async def withdraw_if_missing(places):
+        await asyncio.sleep(0)
+        steps.append(places)
+        if fails:
+            raise OSError("the disk has failed")
+
+    context = MagicMock(post=steps.append)
+    context.ingestor.withdraw_if_missing = withdraw_if_missing
+    EffectExecutor(context).perform(CheckFiles((file,), versions))
+    (check,) = context.spawn.call_args.args
+    with suppress(OSError):
+        asyncio.run(check)
+    assert steps == [[file], FilesChecked(versions)]
