@@ -26,6 +26,7 @@ from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 
 CLAIM_SECONDS_MAX = 7 * 86_400  # by then every node has the record, or the file is no longer relevant
+CLAIM_TIMEOUT_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died
 RECORD_WAIT_SECONDS = 600.0  # records spread in seconds; one that is missing this long was lost with its node
 CLAIM_BYTES_MAX = 96  # a node name of at most 63 characters, the digest prefix and PUBLISHED
 MARK_CHARACTERS = 12
@@ -43,7 +44,8 @@ class Claims:
     def claim(self, relpath: str, size: int, mtime_ns: int, take_over: bool = False) -> None:
         """Reserve a file for ingestion by this node. Raises ClaimedElsewhereError if another node has done so.
 
-        `take_over` breaks that claim unless its put was committed: a second ingestion could supersede newer versions.
+        `take_over` breaks that claim once it has timed out, unless its put was committed: a second ingestion could
+        supersede newer versions.
         """
         if not self.store.shared:
             return
@@ -54,7 +56,7 @@ class Claims:
             claimer, age_seconds = self._read(path)
             if claimer == self.store.node:
                 return
-            if not take_over or self._content(path).endswith(RECORDED):
+            if not take_over or age_seconds < CLAIM_TIMEOUT_SECONDS or self._content(path).endswith(RECORDED):
                 raise ClaimedElsewhereError(claimer, age_seconds)
             self._set_aside(path)
             take_over = False

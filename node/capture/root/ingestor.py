@@ -60,7 +60,7 @@ from protocol.replication.withholding import CUT_MARK
 from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
-from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
+from storage.blobstore.claims import CLAIM_TIMEOUT_SECONDS, RECORD_WAIT_SECONDS, Claims
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.leases import OpenState
 from storage.blobstore.replica_links import ReplicaLinks
@@ -73,7 +73,6 @@ from storage.manifest.manifest import Manifest
 WORKERS = 2  # files hashed concurrently: one per core of the smallest machines in use
 TOGETHER_BYTES = 512 << 10  # per batch; a file too large to inline in the WAL is a batch by itself
 RETRY_SECONDS = 1.0  # before retrying a file that changed while it was read
-CLAIM_TIMEOUT_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died
 MISSING_SECONDS = 600.0  # between checks for files deleted without an event, which cost one stat each
 MISSING_PER_SECOND = 50  # files in such a check, while it finds none missing
 PLACES_PAGE = 500

@@ -259,6 +259,8 @@ def test_only_one_of_two_shared_root_peers_ingests_a_file(tmp_path: Path) -> Non
     a.blobstore.accept_file(PATH)
     with pytest.raises(ClaimedElsewhereError, match="node-a"):
         b.blobstore.accept_file(PATH)
+    for claim in a.blobstore.store.claims.iterdir():
+        os.utime(claim, (0, 0))
     assert b.blobstore.accept_file(PATH, take_over=True).size == len(BIG)
 
 

@@ -126,6 +126,11 @@ def test_a_replica_replaces_the_claim_of_an_identical_earlier_file(tmp_path: Pat
     assert a.proves("models/m", 10, 77, MINE)
 
 
+def _age_claims(claims: Claims) -> None:
+    for path in claims.store.claims.iterdir():
+        os.utime(path, (0, 0))
+
+
 def test_a_recorded_claim_proves_only_its_own_digest(tmp_path: Path) -> None:
     a, b = _claims(tmp_path, "node-a"), _claims(tmp_path, "node-b")
     a.claim("models/m", 10, 77)
@@ -136,6 +141,7 @@ def test_a_recorded_claim_proves_only_its_own_digest(tmp_path: Path) -> None:
     assert b.proves("models/m", 10, 77, MINE)
     assert not b.proves("models/m", 10, 78, MINE)
     assert not b.proves("models/m", 10, 77, bytes(32))  # another version of the same size
+    _age_claims(a)
     with pytest.raises(ClaimedElsewhereError, match="node-a claimed this file"):
         b.claim("models/m", 10, 77, take_over=True)
 
@@ -149,13 +155,16 @@ def test_a_claim_distinguishes_replicas_from_users_files(tmp_path: Path) -> None
     assert (b.proves("models/made", 10, 77, MINE), b.published("models/made", 10, 77)) == (True, True)
 
 
-def test_a_claim_can_be_taken_over_once(tmp_path: Path) -> None:
+def test_a_claim_can_be_taken_over_only_after_its_timeout(tmp_path: Path) -> None:
     a, b, c = (_claims(tmp_path, node) for node in ("node-a", "node-b", "node-c"))
     a.claim("games/1.db", 10, 77)
+    with pytest.raises(ClaimedElsewhereError, match="node-a"):
+        b.claim("games/1.db", 10, 77, take_over=True)
+    _age_claims(a)
     b.claim("games/1.db", 10, 77, take_over=True)
 
     with pytest.raises(ClaimedElsewhereError, match="node-b"):
-        c.claim("games/1.db", 10, 77)
+        c.claim("games/1.db", 10, 77, take_over=True)
 
 
 def test_an_old_recorded_claim_is_released_unless_it_is_for_a_replica(tmp_path: Path) -> None:
