@@ -177,10 +177,8 @@ class Releases:
                 self._protected.pop(record.digest, None)
             else:
                 self._delete_duplicates(record.digest)
-        elif self._is_removed(record, removed):
-            is_replica = not self.ctx.excluded and any(sharer.origin != self.ctx.node for sharer in sharers)
-            if not is_replica:
-                self._delete_last_copy(record, removed, spooled)
+        elif self._is_removed(record, removed) and all(sharer.origin == self.ctx.node for sharer in sharers):
+            self._delete_last_copy(record, removed, spooled)
         elif self.ctx.excluded:
             self._give_up(record, spooled)
         elif is_composite(record.name) and all(map(self._is_disposable, sharers)):

@@ -8,7 +8,7 @@ from protocol import messages as m
 from protocol.fleet import Host
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.maintenance.sweep import FIRST_MS
-from tests.support.core.cores import NOW, Bench, fleet, holding, only, private, record, sent
+from tests.support.core.cores import NOW, Bench, fleet, holding, only, place, private, record, sent
 from tests.support.core.eviction import confirms
 from tests.support.core.expiry import unlinked
 from tests.support.core.streams import Writing
@@ -126,3 +126,14 @@ def test_an_excluded_node_repairs_another_origins_version_only_from_the_last_cop
     alpha.has(reused, holding("gamma", 5, present=has_holder), places=[private(5)])
     receivers = {peer for peer, _ in sent(end_sweep(alpha), m.Offer)}
     assert receivers == (set() if has_holder else {"gamma", "delta"})
+
+
+@pytest.mark.parametrize("has_other_name", [False, True])
+def test_the_copy_of_a_deleted_file_stays_while_another_nodes_name_lacks_copies(has_other_name):
+    alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", excluded=True))).boot().connect("gamma", "delta")
+    made = alpha.accepted(NAME, 5)
+    alpha.done(e.Withdrawn(place("checkpoints/step-5", 5), "removed", vacated=True))
+    if has_other_name:
+        alpha.told("gamma", record("checkpoint/checkpoints/best", 5, "gamma"))
+    out = alpha.receipt("gamma", made) + alpha.receipt("delta", made) + alpha.tick()
+    assert unlinked(out) == ([] if has_other_name else [private(5).path])
