@@ -47,6 +47,7 @@ class ReplicaPaths:
         self.deletions = retention.deletions
         self._waiting: dict[str, _Removal] = {}  # by path
         self._shared: dict[Digest, bool] = {}  # examined during this tick, and whether it was announced again since
+        self._postponed: dict[str, None] = {}  # the names to review again on the next tick
 
     # --- the rule ---
 
@@ -106,8 +107,10 @@ class ReplicaPaths:
             if version := self.extra_version(place):
                 self.remove(place, version)
         for newest in standing(self.ctx.versions(name))[:1]:
+            if self.ctx.is_naming(newest):  # it may be on its way to the fallback path
+                self._postponed[name] = None
+            self.publications.move_to_path(newest)
             if self.policy.wants(newest):
-                self.publications.move_to_path(newest)
                 self.inbound.consider(newest, waited=True)
 
     def _look_for_unlisted(self, name: str) -> None:
@@ -164,6 +167,9 @@ class ReplicaPaths:
         self._shared.clear()
         for digest in postponed:
             self._review_sharers(digest)
+        names = tuple(self._postponed)
+        self._postponed.clear()
+        self.on_review(ReviewPaths(names))
         for path in list(islice(self._waiting, CHECKS_PER_TICK)):
             self._advance(self._waiting.pop(path))
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import SCANNED_MAX, scanned, stamp_ms
@@ -184,6 +185,8 @@ class Deletions:
         borrowed = tuple(place for place in drop.removable if is_root_peers_file(self.backlog.members, place))
         ours = [place for place in drop.removable if place not in borrowed]
         unlinked = self.unlink_unreferenced(ours, drop.live, drop.replicas, borrowed)
+        for original in filterfalse(is_ours, unlinked):  # a newer version cannot replace it, and waits for its path
+            self.begin_vacating(original)
         shared = [place for place in drop.unclaimed if place not in unlinked]
         for place in shared:
             self.on_unclaimed(place, next(record for record in drop.live if record.digest == place.digest))

@@ -92,7 +92,8 @@ class Policy:
         if self.ctx.states(digest):
             return False
         holdings = (each for each in self.ctx.catalog.holdings(digest) if each.store == self.ctx.store)
-        return any(each.node in self.members.alive for each in holdings)
+        live = (each.node for each in holdings if each.node in self.members.alive)
+        return any(self.ctx.writers.shares_root(node, self.ctx.fleet) for node in live)  # a cloned disk has our id too
 
     def receives(self, kind: str) -> bool:
         """Whether this node may hold a kind, according to the hosts file or its join token."""

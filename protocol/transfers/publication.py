@@ -39,6 +39,7 @@ from protocol.values import (
 PUBLISH_COUNT = 1_000  # own artifacts published together, with one sync of the file system
 FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
 COPY_AGAIN_MS = 60_000  # after a borrowed part could not be copied; longer than a sender waits between offers
+OCCUPIED_MS = 10_000  # until a path is tried again; retention drops the older versions meanwhile
 REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier ones are stored privately
 
 
@@ -61,6 +62,7 @@ class Publications:
         self._followed: dict[RecordKey, tuple[list[int], str]] = {}  # the waiting `Follow` requests, and their path
         self._repairs: dict[RecordKey, None] = {}  # own files that the disk damaged and that are fetched again
         self._copy_again_ms: dict[Digest, int] = {}  # for each borrowed part whose copy has just failed
+        self._occupied_until_ms: dict[str, int] = {}  # the paths that a publication has just failed to take
         self._op = 0
         self._settled: list[Record] = []
         self._own_published: Callable[[Record], None] = lambda record: None
@@ -135,12 +137,24 @@ class Publications:
         if self.policy.is_own(record) and not self._has_outdated_path(record):
             return
         places = tuple(self.ctx.places(record.digest))  # includes uncommitted places
-        if not places or self.ctx.is_naming(record):
+        if not places or self.ctx.is_naming(record) or self._has_occupied_path(record):
             return
         if self.lacks_name(record, places):
             self._create_or_index(record)
         elif self.ctx.host.nfs_group and len({place.path for place in places} & {*self.policy.paths(record)}) > 1:
             self.publish([record])  # two nodes have published it at once; this deletes the copy below `peers/`
+
+    def _has_occupied_path(self, record: Record) -> bool:
+        """Whether a file that the manifest does not list has just kept a version from its path."""
+        path = self.policy.publication(record, self.policy.paths(record)).path if self._occupied_until_ms else None
+        return path is not None and self.ctx.now_ms < self._occupied_until_ms.get(path, 0) and not self.ctx.place(path)
+
+    def _note_occupied_paths(self, event: Published) -> None:
+        now_ms = self.ctx.now_ms
+        unnamed = {record.key for record, place in event.done if place.private}
+        refused = [item.path for item in self._taking.get(event.op, ()) if item.path and item.record.key in unnamed]
+        recent = {path: until_ms for path, until_ms in self._occupied_until_ms.items() if now_ms < until_ms}
+        self._occupied_until_ms = recent | dict.fromkeys(refused, now_ms + OCCUPIED_MS)
 
     def _create_or_index(self, record: Record) -> None:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
@@ -378,6 +392,7 @@ class Publications:
         for record, why in event.failed:
             self.ctx.report("warning", "not_published", f"could not move {record.name} to its final path: {why}")
         self._postpone_copies([record for record, _ in event.failed if self.policy.is_borrowed_part(record)])
+        self._note_occupied_paths(event)
         self._record(event, incoming)
 
     def _postpone_copies(self, failed: list[Record]) -> None:

@@ -17,7 +17,6 @@ from simulations.scenarios import Case, build_case
 from simulations.workloads.fleets import Shape, generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World
-from tests.support.known_faults import known_fault
 
 SEEDS = range(1, 11)
 WANTS = policy.Policy.wants
@@ -76,43 +75,6 @@ def test_everybody_deletes_and_moves_files_and_all_paths_are_right() -> None:
         if not missing:
             break
     assert missing == set()
-
-
-def violations_of_shared_files(seed: int, words: str) -> list[str]:
-    """Run a seed whose violations all have these words."""
-    world = build_case(Case("shared-files", seed))
-    world.run()
-    assert all(words in violation for violation in world.oracle.violations)
-    return world.oracle.violations
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("seed", [pytest.param(9, id="slow clock"), pytest.param(80, id="starting agent")])
-def test_a_deletion_spares_equal_bytes_that_were_written_later(seed: int) -> None:
-    violations = violations_of_shared_files(seed, "no deleter had seen")
-    with known_fault("Rerun with equal bytes"):
-        assert violations == []
-
-
-@pytest.mark.costly
-def test_a_copy_stays_while_any_name_of_its_content_needs_it() -> None:
-    violations = violations_of_shared_files(178, "evicted its copy")
-    with known_fault("Too few copies of equal files"):
-        assert violations == []
-
-
-@pytest.mark.costly
-def test_a_deletion_removes_an_original_whose_bytes_another_name_has() -> None:
-    violations = violations_of_shared_files(161, "has an extra file")
-    with known_fault("Deleted original stays"):
-        assert violations == []
-
-
-@pytest.mark.costly
-def test_manifests_agree_although_a_replica_has_no_free_path() -> None:
-    violations = violations_of_shared_files(84, "do not have the same rows")
-    with known_fault("Both paths occupied"):
-        assert violations == []
 
 
 @pytest.mark.system

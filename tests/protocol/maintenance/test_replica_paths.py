@@ -10,6 +10,7 @@ from protocol.catalog import SHARERS_MAX
 from protocol.fleet import Kind
 from protocol.replication.lineage import lineage_of
 from protocol.replication.path_rule import deleted_parents, files_of, names_at
+from protocol.transfers.publication import OCCUPIED_MS
 from protocol.values import (
     DELETED_BYTES,
     DELETED_ORIGIN,
@@ -303,3 +304,47 @@ def test_a_review_hands_over_a_path_whose_file_the_fetching_root_peer_does_not_l
     gamma.boot().connect("alpha", "beta")
     publications = only(gamma.done(e.ReviewPaths((A.name,))), f.Publish)
     assert [each.items[0].path for each in publications] == (["nets/a"] if handover else [])
+
+
+@pytest.mark.parametrize(("shares_root", "expected"), [(True, []), (False, ["nets/a"])])
+def test_a_deleted_original_is_left_only_to_a_node_that_really_has_our_root(shares_root: bool, expected: list) -> None:
+    own = replace(A, origin="alpha")
+    root = store_of("alpha")
+    alpha = Bench(of=fleet(kinds=KINDS)).has(own, B, holding("beta", 5, store=root))
+    alpha.has(places=[place("nets/a", 5), place("nets/b", 5)]).boot().connect("gamma").connect("beta", store=root)
+    alpha.core.ctx.writers.record_root("beta", shares_root)
+    delete(alpha, own)
+    assert unlinked(alpha) == expected
+
+
+def test_a_version_whose_paths_are_occupied_supersedes_the_older_ones_and_is_tried_again_later() -> None:
+    older = record(A.name, 4, at_ms=NOW - 5)
+    one_version = (replace(KINDS[0], versions=1),)
+    holdings = [holding(each, 5) for each in ("alpha", "beta", "gamma", "delta")]
+    alpha = Bench(of=fleet(kinds=one_version)).has(older, A, *holdings, places=[private(5)])
+    alpha.boot().connect("beta", "gamma", "delta")
+    alpha.core.retention.committed(A)
+    (publish,) = only(alpha.tick(), f.Publish)
+    alpha.done(e.Published(publish.op, ((A, private(5)),)))
+    assert only(alpha.tick(), f.Publish) == []
+    assert list(alpha.catalog.versions(A.name)) == [A]
+    alpha.tick(OCCUPIED_MS)
+    assert only(alpha.done(e.ReviewPaths((A.name,))), f.Publish)
+
+
+@pytest.mark.parametrize("is_unlinked_first", [False, True])
+def test_a_copy_below_peers_takes_the_path_that_a_deleted_original_leaves(is_unlinked_first: bool) -> None:
+    own = record("other/a", 5, "alpha")
+    again = record(own.name, 6, "gamma", NOW + 2)
+    alpha = node([own], [place("a", 5)])
+    delete(alpha, own)
+    assert unlinked(alpha) == ["a"]
+    alpha.told("gamma", again)
+    alpha.offer("gamma", again)
+    (publish,) = only(alpha.arrives("gamma", again), f.Publish)
+    assert publish.items[0].path == "peers/other/a"
+    events = [e.Published(publish.op, ((again, place("peers/other/a", 6)),)), e.Withdrawn(place("a", 5), "removed")]
+    for event in reversed(events) if is_unlinked_first else events:
+        alpha.done(event)
+    alpha.tick()
+    assert only(alpha.effects, f.Publish)[-1].items[0].path == "a"
