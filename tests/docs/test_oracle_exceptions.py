@@ -19,8 +19,8 @@ GUARANTEES = LINK.sub(r"\1", " ".join(read("guarantees.md").split()))
 PAGES = {"user's choice": GUARANTEES, "unpreventable": GUARANTEES, "known fault": read("known-faults.md")}
 # Predicates that excuse nothing, or are only steps of a listed exception.
 FACTS = """
-_agree _all_ephemeral _exists _has _has_place _is_deleted _is_deleted_original _is_earlier
-_is_end _is_extra _is_host _is_intact _is_matched _is_newest _is_old _is_restorable _is_resurrected _is_same_writer
+_agree _all_ephemeral _exists _has _has_place _is_deleted _is_deleted_original _is_earlier _is_end _is_extra
+_is_host _is_intact _is_logged_again _is_matched _is_newest _is_old _is_restorable _is_resurrected _is_same_writer
 _is_unsent _is_unserved _is_unused _lacks_part _only _per_node _shows_older _still_has_copy _succeeds _survives
 _was_replicated blocks deleted elsewhere ever_held has_inline has_outdated_paths in_bucket is_awaited
 is_consumer is_destroyed is_listed is_retired_on is_waiting lacks_copy lacks_space may_differ needs_space_of

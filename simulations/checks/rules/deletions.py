@@ -19,7 +19,7 @@ def released(oracle: Oracle, node: NodeId, record: Record) -> None:
     if record.key not in oracle.disks[node].wal or record.key in oracle.disks[node].released:
         return
     oracle.released_ms.setdefault(record.key, oracle.schedule.now_ms)
-    if oracle.rests_in_bucket(record.digest):
+    if oracle.rests_in_bucket(record.digest) or _is_logged_again(oracle, node, record):
         return
     was_changed = record.digest in oracle.stores[node].by_user
     is_given_up = _may_release_for_space(oracle, node, record.digest)
@@ -28,6 +28,13 @@ def released(oracle: Oracle, node: NodeId, record: Record) -> None:
     if oracle.kept(record) < needed and not oracle.superseded(record) and not broken:
         have = f"{oracle.kept(record)} of {needed} required remote copies"
         oracle.violation(f"{node} released {record.name} from its WAL with {have}", Failure.WRONG_SAFE)
+
+
+def _is_logged_again(oracle: Oracle, node: NodeId, record: Record) -> bool:
+    """Whether the WAL keeps a later version with the same name and content. Its own release is checked in turn."""
+    disk = oracle.disks[node]
+    logged = (entry.record for key, entry in disk.wal.items() if key not in disk.released)
+    return any((each.name, each.digest) == (record.name, record.digest) and each.hlc > record.hlc for each in logged)
 
 
 def _was_taken_by_user(oracle: Oracle, node: NodeId, record: Record) -> bool:
