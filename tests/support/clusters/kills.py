@@ -34,6 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 from blake3 import blake3
 
+from node.agent.transfers.speculative_upload import STILL_SECONDS
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentResponseError, CommandError
 from node.capture.root.open_files import SIZE_BYTES_MIN
@@ -371,13 +372,14 @@ def left_behind(fleet: LocalFleet) -> Iterator[str]:
     def temp_files() -> list[Path]:
         return [path for node in fleet.nodes.values() for path in node.root.glob(".spore/staging/*/draft-*")]
 
-    if not _comes(fleet, lambda: not temp_files()):
+    # The origin continues the upload of a save whose trainer was killed until `STILL_SECONDS` have passed.
+    if not _comes(fleet, lambda: not temp_files(), STILL_SECONDS + SETTLE_SECONDS):
         yield from (f"{path} is left behind" for path in temp_files())
 
 
-def _comes(fleet: LocalFleet, condition: Callable[[], bool]) -> bool:
+def _comes(fleet: LocalFleet, condition: Callable[[], bool], seconds: float = SETTLE_SECONDS) -> bool:
     try:
-        return bool(fleet.until(condition, "", SETTLE_SECONDS))
+        return bool(fleet.until(condition, "", seconds))
     except LocalFleetError:
         return False
 
