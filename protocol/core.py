@@ -505,6 +505,8 @@ class NodeCore:
         """Pass newly committed rows, ours or a peer's, to every component that they affect."""
         if any(map(self.members.has_lost_store, rows.members)):
             self.sweep.hurry(self.ctx.now_ms)  # its copies stop counting, so repair begins
+        for member in filter(self.members.has_gained_room, rows.members):
+            self.backlog.forget_full_disk(member.node)
         if sum(self.members.on_member(member) for member in rows.members):  # `any` would skip the later members
             self.outbound.stop_barred()
             self._replan()

@@ -27,7 +27,7 @@ from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
 from protocol.gossip.guest_view import GuestView
 from protocol.gossip.live_members import LiveMembers, placement_fields
-from protocol.gossip.own_row import OwnRow
+from protocol.gossip.own_row import USED_SHARE, OwnRow
 from protocol.gossip.peers import PeerTable
 from protocol.messages import Hello
 from protocol.placement.ranking import PlacementCandidates
@@ -512,6 +512,14 @@ class Membership:
         """Whether this new row reports that a node's store has failed or was replaced."""
         before = self._rows.get(member.node)
         return before is not None and (before.store != member.store or member.failed > before.failed)
+
+    def has_gained_room(self, member: Member) -> bool:
+        """Whether this new row reports that a node accepts replicas again, or has clearly more free space."""
+        before = self._rows.get(member.node)
+        if before is None or member.seq <= before.seq or not member.accepting:
+            return False
+        gained_bytes = (member.capacity_bytes - member.used_bytes) - (before.capacity_bytes - before.used_bytes)
+        return not before.accepting or gained_bytes > USED_SHARE * member.capacity_bytes
 
     def on_swim_message(self, peer: NodeId, message: SwimMessage) -> None:
         self._execute(self.swim.on_message(peer, message, self.ctx.now_ms))

@@ -588,6 +588,13 @@ class ReplicationBacklog:
         willing = {each.store for each in self.candidates_of(pending.record) if each.node not in refusals}
         return refusals if len({*willing, *pending.receipts}) < self.ctx.min_copies(pending.record) else {}
 
+    def forget_full_disk(self, node: NodeId) -> None:
+        """Drop the refusals of a node that has gained room, so that no history is deleted unless it refuses again."""
+        for pending in self.open.values():
+            for refusals in (pending.refused, pending.no_space or {}):
+                if node in refusals and refusals[node][1].limit is Limit.DISK:
+                    del refusals[node]
+
     def without_space(self) -> Iterator[Record]:
         """Yield this node's pending records that a full node or a quota may keep from their copies."""
         is_any_closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())

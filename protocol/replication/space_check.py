@@ -46,7 +46,7 @@ def _is_arriving(backlog: ReplicationBacklog, node: NodeId, record: Record) -> b
 
 
 def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Record], freed_bytes: int) -> int:
-    """Return a node's room after a deletion. Its last refusal is more exact than its member row."""
+    """Return a node's room after a deletion. Its last refusal for space is more exact than its member row."""
     row = backlog.members.alive[node]
     routing = backlog.ctx.fleet.routing_for(node)
     cap_bytes = int(row.capacity_bytes * routing.disk_cap_percent / 100)
@@ -58,6 +58,7 @@ def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Reco
         return room_bytes + freed_bytes if reopens else 0
     waiting = (backlog.open[record.key] for record in wanted if record.key in backlog.open)
     never = (0, NO_REASON)
-    _, refusal = max(((each.no_space or each.refused).get(node, never)[:2] for each in waiting), default=never)
+    refusals = ((each.no_space or each.refused).get(node, never)[:2] for each in waiting)
+    _, refusal = max(((at_ms, why) for at_ms, why in refusals if why.limit), default=never)
     stated_bytes = refusal.room_bytes
     return freed_bytes + (max(0, room_bytes) if stated_bytes is None else stated_bytes)

@@ -14,7 +14,6 @@ from simulations.workloads.programs import run_program
 from simulations.workloads.run_attempts import End, Plan, Start
 from simulations.workloads.run_directories import Layout
 from tests.support.core.scripted_runs import SAVE_BYTES, play, scripted
-from tests.support.known_faults import known_fault
 
 pytestmark = pytest.mark.system
 SEEDS = range(1, 17)
@@ -133,8 +132,5 @@ def test_an_undelete_on_a_node_that_is_cut_off_succeeds_only_once_the_next_attem
     assert not run("runs", seed=341).violations
 
 
-def test_an_attempt_starts_only_from_a_snapshot_that_can_be_restored() -> None:
-    violations = run("runs-home", seed=462720510305).violations
-    assert all("which cannot be restored" in violation for violation in violations)
-    with known_fault("Start from an unrestorable snapshot"):
-        assert violations == ()
+def test_the_start_of_an_attempt_stays_if_a_full_holder_has_room_again() -> None:
+    assert run("runs-home", seed=462720510305).violations == ()

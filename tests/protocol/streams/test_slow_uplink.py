@@ -312,6 +312,43 @@ def keep_refusing(run, why, duration_ms):
         run.answer(why)
 
 
+def advertise_disks(run, used_bytes, accepting=True):
+    for peer in HOLDERS:
+        row = run.view.members.row(peer)
+        disk = {"capacity_bytes": 100_000 * MIB, "used_bytes": used_bytes, "accepting": accepting}
+        run.bench.told(peer, replace(row, seq=row.seq + 1, **disk))
+
+
+@pytest.mark.parametrize(
+    ("was_accepting", "used_mib", "is_outdated"),
+    [(False, 69_000, True), (True, 10_000, True), (True, 68_900, False)],
+    ids=["reopened", "emptied", "still full"],
+)
+def test_no_history_gives_way_for_a_refusal_from_before_the_holder_gained_room(was_accepting, used_mib, is_outdated):
+    why = m.with_room(FULL, MIB)
+    run = refused_after_three_saves(why)
+    advertise_disks(run, 69_000 * MIB)
+    keep_refusing(run, why, 2_000)
+    advertise_disks(run, 69_000 * MIB, was_accepting)
+    advertise_disks(run, used_mib * MIB)
+    assert bool(run.sacrifice()) is not is_outdated
+    keep_refusing(run, why, 1_000)  # another writer has used the space
+    assert run.sacrifice()
+
+
+def test_another_refusal_does_not_hide_that_the_save_would_not_fit():
+    run = refused_after_three_saves(m.FETCHING)
+    advertise_disks(run, 10_000 * MIB)
+    run.saves_step(5)
+    run.delivers()
+    verdicts = (m.with_room(FULL, -1_000 * MIB), m.BUSY)
+    for peer in HOLDERS:
+        for offer, verdict in zip(run.offers(peer), verdicts, strict=True):
+            run.bench.done(e.Received(peer, m.take_of(offer.transfer, [verdict])))
+    assert making_space.shortage_of(run.view, run.bench.core.rotation, run.policy()[1])
+    assert not run.sacrifice()
+
+
 @pytest.mark.parametrize(("limit", "text"), [(Limit.DISK, m.OVER_QUOTA), (Limit.QUOTA, FULL)])
 def test_the_field_of_a_refusal_tells_a_disk_from_a_quota_whatever_its_text(limit, text):
     run = refused_after_three_saves(Reason(Code.UNSPECIFIED, text, 0, limit))
