@@ -12,6 +12,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,26 +85,34 @@ class ResetStreak:
         self._times = []
 
 
+class _CrashCheck(Enum):
+    DUE = auto()
+    PASSED = auto()  # since this agent started, the file has had the rows of its newest version
+
+
 @dataclass(slots=True)
 class ResetDetector:
     """Detects that one database was deleted and recreated. `check` runs in a thread, one call at a time."""
 
     private_path: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
-    has_survived_crash: bool = False  # since this agent started, the file has had the rows of its newest version
     _resets: ResetStreak = field(default_factory=ResetStreak)
     # The new files that only `has_half` rejects. They are counted apart, so that they use up no copies of other resets.
     _replacements: ResetStreak = field(default_factory=ResetStreak)
     _discontinued_at: float = -math.inf
-    _kept_after_crash: str = ""  # the short digest of the version whose rows the file has lacked since a crash
+    _crash_check: _CrashCheck | Record = _CrashCheck.DUE  # a record is the version whose rows the file has lacked
 
     def needs_crash_comparison(self, version: Record) -> bool:
         """Whether the file may have lost a version's rows. A kept version's successor was read after the crash."""
-        is_successor = bool(self._kept_after_crash) and self._kept_after_crash in compared_with(version)
-        return not self.has_survived_crash and not is_successor
+        if isinstance(self._crash_check, Record):
+            return _short_digest(self._crash_check) not in compared_with(version)
+        return self._crash_check is _CrashCheck.DUE
 
     def note_crash_loss(self, version: Record) -> None:
-        self._kept_after_crash = _short_digest(version)
+        self._crash_check = version
+
+    def note_no_crash_loss(self) -> None:
+        self._crash_check = _CrashCheck.PASSED
 
     def check(
         self,

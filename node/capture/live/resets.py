@@ -266,8 +266,10 @@ class ResetGuard:
         detector = self._context.ingestor.databases.reset_detector(self._path)
         if not detector.needs_crash_comparison(version) or not self._precedes_crash(version):
             return False
-        detector.has_survived_crash = await self._crash_loss(tracker, threads, version) is None
-        return not detector.has_survived_crash
+        if await self._crash_loss(tracker, threads, version):
+            return True
+        detector.note_no_crash_loss()
+        return False
 
     def _precedes_crash(self, state: Record) -> bool:
         return has_crashed_since(self._context.manifest, modified_ns(state))

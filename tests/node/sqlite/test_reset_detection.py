@@ -249,6 +249,18 @@ def test_the_last_version_before_a_reset_is_kept_under_its_time(story: Story, tm
     assert [story.snapshot(new).apart for _ in range(3)] == [(), (), ()]
 
 
+def test_only_the_successor_of_a_kept_version_needs_no_comparison_after_a_crash(story: Story, tmp_path: Path) -> None:
+    for _ in range(2):
+        story.snapshot(made(tmp_path / "a", rows=5))
+    successor, kept = story.versions
+    needs_comparison = story.detector.needs_crash_comparison
+    assert [needs_comparison(kept), needs_comparison(successor)] == [True, True]
+    story.detector.note_crash_loss(kept)
+    assert [needs_comparison(kept), needs_comparison(successor)] == [True, False]  # the copy may not get recorded
+    story.detector.note_no_crash_loss()
+    assert [needs_comparison(kept), needs_comparison(successor)] == [False, False]
+
+
 def test_a_replacement_machine_detects_a_reset_from_the_records(story: Story, tmp_path: Path) -> None:
     old = made(tmp_path / "old", rows=50)
     for _ in range(2):

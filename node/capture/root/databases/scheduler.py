@@ -603,7 +603,7 @@ class SnapshotScheduler:
         if needs_comparison and (loss := self._ingestor.live.crash_loss(newest, copy)):
             detector.note_crash_loss(newest)
             return check.keeping([newest], loss)
-        detector.has_survived_crash = True
+        detector.note_no_crash_loss()
         return check
 
     def reset_detector(self, path: str) -> ResetDetector:
