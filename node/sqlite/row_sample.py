@@ -22,6 +22,7 @@ from node.sqlite.snapshot import connect_at_rest
 END_ROWS = 5  # sampled at each end; the first ones count only if all of them match, because databases may start alike
 SAMPLED = 16
 MIDDLE_ROWS = 6  # rows from the middle; the rest come from both ends, where rows are deleted and appended
+MIDDLE_MISSING_MAX = 4  # in a replacement; with fewer, scattered updates would often count as a reset
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
 COLUMNS_MAX = 999  # hashed in a row; `_Table.read` selects two results for each and the rowid, and SQLite allows 2,000
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
@@ -221,9 +222,11 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
 def has_half(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
     """Return whether a snapshot has at least half of a sample's rows, as a file that replaces a database must.
 
+    The rows at the ends outnumber those from the middle, but stand for little of the table, so they do not suffice.
     The rows are looked up as by `continues`. Raises sqlite3.Error.
     """
     wanted = {row_hash for _, row_hash in earlier.rows}
+    middle_rows = {row_hash for rowid, row_hash in earlier.rows[2 * END_ROWS :] if rowid is not None}
     missing = set(wanted)
     with closing(_connect(database, stop)) as connection:
         table = _sampled_table(connection, earlier)
@@ -232,7 +235,7 @@ def has_half(database: Path, earlier: Sample, *, scan: bool = True, stop: Callab
         old_rowids = [rowid for rowid, _ in earlier.rows if table.rowid and rowid is not None]
         for values in _candidate_rows(table, earlier.columns, old_rowids, scan):
             missing.discard(_row_hash(values))
-            if 2 * len(missing) <= len(wanted):
+            if 2 * len(missing) <= len(wanted) and len(missing & middle_rows) <= MIDDLE_MISSING_MAX:
                 return True
     return False
 

@@ -11,13 +11,13 @@ import pytest
 
 from node.capture.live import resets, row_comparison, tracker
 from node.capture.live.follower import Follower, Shared
+from node.sqlite import source
 from node.sqlite.reset_detection import RESETS_MAX, ResetDetector
 from protocol.composites import Position, index_name
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.values import Record
 from tests.support.components.live_files import MemoryStore, tracker_of
 from tests.support.core.cores import NOW
-from tests.support.known_faults import known_fault
 
 pytestmark = pytest.mark.costly
 
@@ -247,12 +247,31 @@ def test_a_replacement_neither_copies_nor_fetches_a_large_database(writer, monke
     assert writer.copied == [before] * copies
 
 
-def test_a_new_file_that_repeats_little_but_the_sampled_rows_is_a_reset(writer):
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize("first", [6, 100])
+def test_a_new_file_that_repeats_little_but_the_sampled_rows_is_a_reset(writer, first):
     before = writer.snapshot(f"{CREATE}; {play(400)}")
-    writer.replace_file("UPDATE games SET moves = randomblob(100) WHERE id BETWEEN 6 AND 395")
+    writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE id BETWEEN {first} AND 395")
     writer.snapshot()
-    with known_fault("Missed reset"):
-        assert writer.copied == [before]
+    assert writer.copied == [before]
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize("how", ["rename", "while the agent is stopped"])
+@pytest.mark.parametrize("added", [1, 3000])
+@pytest.mark.parametrize("cause", ["matching sample", "no rowid", "reused inode"])
+def test_the_snapshot_before_a_missed_reset_stays_for_seven_days(writer, monkeypatch, cause, added, how):
+    if cause == "reused inode":
+        for module in (source, tracker):
+            monkeypatch.setattr(module, "file_id", lambda file: "00000000")
+    before = writer.snapshot(f"{CREATE} {'WITHOUT ROWID' * (cause == 'no rowid')}; {play(400)}")
+    changed = {"matching sample": "id % 57 != 1 AND id BETWEEN 6 AND 395", "no rowid": "id > 8"}.get(cause, "id < 399")
+    writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}; {play(added)}", how)
+    writer.snapshot()
+    for _ in range(3):
+        writer.snapshot(play(100), pause_ms=55 * HOUR_MS)
+    assert not writer.copied
+    assert before in writer.snapshots
 
 
 @pytest.mark.usefixtures("any_size")
@@ -261,10 +280,12 @@ def test_a_new_file_that_repeats_little_but_the_sampled_rows_is_a_reset(writer):
     [
         play(1),
         "UPDATE games SET moves = randomblob(100) WHERE id <= 200",
+        "UPDATE games SET moves = randomblob(100) WHERE id BETWEEN 100 AND 299",
+        f"DELETE FROM games WHERE id <= 200; {play(200)}; VACUUM",
         "CREATE TABLE new AS SELECT * FROM games ORDER BY id DESC; DROP TABLE games; ALTER TABLE new RENAME TO games",
         "ALTER TABLE games ADD COLUMN winner; ALTER TABLE games RENAME TO matches",
     ],
-    ids=["appended", "half of the sample", "reordered", "migrated"],
+    ids=["appended", "half of the sample", "the middle half", "sliding window", "reordered", "migrated"],
 )
 def test_an_exporter_that_rebuilds_its_database_leaves_no_copy(writer, edit):
     writer.snapshot(f"{CREATE}; {play(400)}; {COUNTER}")
