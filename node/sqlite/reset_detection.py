@@ -21,6 +21,7 @@ from protocol.clock import scanned, utc_label, version_ms
 from protocol.composites import Meta
 from protocol.names import BEFORE_CRASH, name_apart
 from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
+from protocol.replication.protected_copies import HALVED_MARK
 from protocol.values import Digest, Record, State
 
 COMPARED_MAX = 16  # compared versions listed in a record; older ones are compared again
@@ -54,7 +55,7 @@ class ResetCheck:
     @property
     def has_sample(self) -> bool:
         """Whether the note has a row sample before its slash. A database without rows has none."""
-        return any(not str(text).startswith("/") for _, text in self.note)
+        return any(key == NOTE and not str(text).startswith("/") for key, text in self.note)
 
     def keeping(self, versions: Sequence[Record], loss: Loss) -> ResetCheck:
         """Add versions, newest first, to those that are kept."""
@@ -126,6 +127,8 @@ class ResetDetector:
         """Compare a snapshot's rows with `versions` (newest first), and return those to keep under separate names.
 
         With `is_replaced`, the snapshot is of another file than the newest version, and needs half of its sampled rows.
+        A replacement can go unnoticed, so any other whole version with fewer gets HALVED_MARK. A stream needs no such
+        mark, because it measures its overwritten pages.
 
         After RESETS_MAX resets in a row, no more are kept until a snapshot continues its predecessors again. Otherwise
         an application that always rewrites its rows would fill the disks.
@@ -137,8 +140,9 @@ class ResetDetector:
         rows = _try_sample(copy, stop)  # first, because a live file may be reset between the two queries
         discontinued = self._discontinued(copy, live, stop, is_live)
         streak = self._resets
-        is_in_doubt = is_replaced and live and live[0] not in discontinued
-        if is_in_doubt and self._lacks_half(live[0], copy, stop, is_live):
+        is_in_doubt = (is_replaced or not is_live) and live and live[0] not in discontinued
+        lacks_half = is_in_doubt and self._lacks_half(live[0], copy, stop, is_live)
+        if lacks_half and is_replaced:
             if not discontinued:
                 self._resets.end()
                 streak = self._replacements
@@ -151,7 +155,10 @@ class ResetDetector:
             if not is_unchanged or self.clock() - self._discontinued_at > UNCHANGED_SECONDS:
                 self._resets.end()
                 self._replacements.end()
-        check = ResetCheck(_note_for(rows, live))
+        note = _note_for(rows, live)
+        if lacks_half and not is_replaced:
+            note += (HALVED_MARK,)
+        check = ResetCheck(note)
         if not discontinued or not streak.admit(self.clock()):
             return check
         check = check.keeping(discontinued, RECREATED)

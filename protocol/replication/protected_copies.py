@@ -24,6 +24,7 @@ LABEL = "shrank"
 PROTECTED_MS = 7 * 24 * 3600 * 1000  # as for a run
 COPIES_MAX = 4  # per name, as for a run
 FULL_SHARE = 0.98  # a later version with this much of the largest one's data is the better one to keep
+HALVED_MARK = ("halved", 1)  # in a database's meta: it lacks most sampled rows of the version before, whatever its size
 
 Measure = Callable[[Record], int | None]  # None: the record does not say
 
@@ -76,7 +77,10 @@ def copies_for(ctx: Context, record: Record, versions: Sequence[Record]) -> list
     earlier = [version for version in standing(versions) if continues(ctx, record, version)]
     losses = halvings([record, *earlier], used_bytes)
     copies = [_copy(ctx, before) for before, after in losses if after == record and not _is_in_stream(ctx, before)]
-    return [copy for copy in copies if _is_worth_keeping(ctx, copy)]
+    is_routine = any(HALVED_MARK in version.meta for version in earlier[:1])  # its program keeps rewriting the rows
+    if earlier and HALVED_MARK in record.meta and not is_routine:
+        copies.append(_copy(ctx, earlier[0]))
+    return [copy for copy in dict.fromkeys(copies) if _is_worth_keeping(ctx, copy)]
 
 
 def _copy(ctx: Context, version: Record) -> Record:

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
+from tests.support.clusters.agents import GENEROUS_SECONDS, logged, running, started
 from tests.support.programs.self_play import marks_in
 
 pytestmark = pytest.mark.processes
@@ -49,3 +49,46 @@ def test_only_a_new_file_that_lacks_most_sampled_rows_leaves_a_copy(tmp_path, fo
         publish("UPDATE games SET moves = randomblob(2000) WHERE id > 40")
         fleet.until(lambda: earlier in map(marks_in, delivered.glob("play~*.db")), "it is kept", GENEROUS_SECONDS)
         assert len(list(delivered.glob("*.db"))) == 2
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("form", ["whole versions", "whole version and stream", "stream"])
+def test_the_rows_before_an_unnoticed_replacement_can_be_fetched(tmp_path, form):
+    """Overwriting the file stands for a reused inode without a birth time. The new file repeats the last rows."""
+    name = "game/gpu/games/play.db"
+    with running(HOSTS, {"kinds": {"game": GAME | {"snapshot": "sqlite", "versions": 1}}}) as fleet:
+        path = fleet.nodes["gpu"].root / "games/play.db"
+        path.parent.mkdir(exist_ok=True)
+        delivered = fleet.nodes["trainer"].root / "peers/gpu/games"
+
+        def publish(sql: str) -> set[bytes]:
+            with closing(sqlite3.connect(tmp_path / "work.db")) as database:
+                database.executescript(f"BEGIN; {sql}; COMMIT")
+            if form == "whole versions":
+                fleet.terminate("gpu")
+            path.touch()
+            with path.open("r+b") as file:  # the agent must not see an empty file, which is a reset
+                file.write((tmp_path / "work.db").read_bytes())
+            if form == "whole versions":
+                started(fleet, "gpu")
+            games = marks_in(tmp_path / "work.db")
+            fleet.until(lambda: games in map(marks_in, delivered.glob("play.db")), "it arrives", GENEROUS_SECONDS)
+            fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+            return games
+
+        earlier = publish(f"CREATE TABLE games(id INTEGER PRIMARY KEY, moves); {PLAY * 100}")
+        if form == "stream":
+            earlier = publish(PLAY)
+        version = fleet.ask("gpu", "where", name=name)["digest"][:12]
+        publish("UPDATE games SET moves = randomblob(2000) WHERE id <= 95")
+        for _ in range(2):  # the trash takes these for the growth of one database
+            publish(PLAY)
+        assert len(list(delivered.glob("*.db"))) == 1
+        if form == "whole version and stream":
+            trash = fleet.nodes["trainer"].root / ".spore/trash"
+            fleet.until(lambda: list(trash.glob(f"*{version}*")), "it is in the trash", GENEROUS_SECONDS)
+            fleet.spore("trainer", "undelete", name, "--version", version)
+        else:
+            logged(fleet, "gpu", name, f"--version {version}")
+        fleet.spore("trainer", "get", name, "--version", version, "-o", str(tmp_path / "earlier.db"))
+        assert marks_in(tmp_path / "earlier.db") == earlier

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from node.sqlite.reset_detection import RESETS_MAX, RESETS_SECONDS, ResetCheck, ResetDetector
 from node.sqlite.row_sample import SAMPLED, Sample, continues, sample
 from protocol.names import NAME_BYTES_MAX
+from protocol.replication.protected_copies import HALVED_MARK
 from protocol.values import Record
 from protocol.wire.fields import META_BYTES_MAX, as_meta
 from tests.support.known_faults import known_fault
@@ -249,6 +250,24 @@ def test_the_last_version_before_a_reset_is_kept_under_its_time(story: Story, tm
     assert [story.snapshot(new).apart for _ in range(3)] == [(), (), ()]
 
 
+@pytest.mark.parametrize("table", [TABLE, NUMBERED])
+@pytest.mark.parametrize(
+    ("change", "is_marked"),
+    [
+        ("UPDATE games SET moves = randomblob(20) WHERE rowid < 399", True),
+        ("UPDATE games SET moves = randomblob(20) WHERE rowid BETWEEN 6 AND 395", True),
+        ("UPDATE games SET moves = randomblob(20) WHERE rowid > 300", False),
+        ("INSERT INTO games(moves) SELECT randomblob(20) FROM games", False),
+        ("DELETE FROM games WHERE rowid < 200", False),
+    ],
+)
+def test_a_whole_version_that_lacks_most_rows_is_marked(story: Story, tmp_path: Path, table, change, is_marked) -> None:
+    story.snapshot(made(tmp_path / "a", table, rows=400), kept_here=False)
+    check = story.snapshot(changed(tmp_path / "a", change, "VACUUM"))
+    assert not check.apart
+    assert (HALVED_MARK in check.note) is is_marked
+
+
 def test_only_the_successor_of_a_kept_version_needs_no_comparison_after_a_crash(story: Story, tmp_path: Path) -> None:
     for _ in range(2):
         story.snapshot(made(tmp_path / "a", rows=5))
@@ -342,7 +361,13 @@ def test_a_worker_that_recreates_its_database_repeatedly_loses_nothing(story: St
 def test_a_sample_fits_into_a_record_with_its_other_meta_fields(seed: int) -> None:
     sampled = Sample("f" * 16, 32767, tuple((-(2**63) + n, "f" * 16) for n in range(SAMPLED)))
     known = ",".join(["f" * 12] * 16)
-    others = (("snapshot", "sqlite"), ("copies", 16), ("file", "f" * 35), ("sibling_of", "n" * NAME_BYTES_MAX))
+    others = (
+        ("snapshot", "sqlite"),
+        HALVED_MARK,
+        ("copies", 16),
+        ("file", "f" * 35),
+        ("sibling_of", "n" * NAME_BYTES_MAX),
+    )
     meta = [*map(list, others), ["rows", f"{sampled.text()}/{known}"]]
     assert as_meta(meta)
     assert sum(len(str(key)) + len(str(value)) for key, value in meta) <= META_BYTES_MAX

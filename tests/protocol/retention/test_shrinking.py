@@ -20,6 +20,7 @@ from protocol.retention.live_expiry import has_expired
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.streams.holding import PROTECTED_MS
 from protocol.streams.writer import EpochWriter
+from protocol.values import SNAPSHOT_MARK
 from tests.support.core.cores import Bench, fleet, holding, only, record
 from tests.support.core.streams import Writing
 
@@ -123,8 +124,8 @@ def test_losing_half_of_the_files_counts_although_the_bytes_stay():
     assert [each.point.index for each in shrinking.protected_in(directory.view, NAME)] == [before]
 
 
-def put_all(bench, name, sizes, **facts):
-    for number, size in enumerate(sizes, 1):
+def put_all(bench, name, sizes, first=1, **facts):
+    for number, size in enumerate(sizes, first):
         bench.tick()
         out = bench.done(replace(bench.put(name, number, watched=False, **facts), size=size))
         bench.has(*(holding(peer, number) for peer in PEERS))
@@ -147,6 +148,16 @@ def test_a_plain_file_a_numbered_checkpoint_and_a_smaller_loss_get_no_protected_
     assert not put_all(connected(), NAME, (100, 1))
     assert not put_all(connected(keep=3), folder_name("data/step-5"), (100, 1))
     assert not put_all(connected(), folder_name(NAME), (100, 51))
+
+
+@pytest.mark.parametrize("sizes", [(100, 200, 300), (10,)])
+def test_the_version_before_a_database_first_lacks_half_of_its_rows_is_protected(sizes):
+    bench = connected()
+    put_all(bench, NAME, (90, 100), meta=(SNAPSHOT_MARK,))
+    before = bench.core.ctx.current(NAME)
+    copies = put_all(bench, NAME, sizes, first=3, meta=(SNAPSHOT_MARK, protected_copies.HALVED_MARK))
+    assert [copy.digest for copy in copies] == [before.digest]
+    assert [report.event for report in only(bench.effects, f.Report)].count("snapshot_protected") == 1
 
 
 def test_the_agent_deletes_a_protected_copy_only_after_its_seven_days():
