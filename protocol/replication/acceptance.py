@@ -311,6 +311,7 @@ class Acceptance:
         Returns whether there is such a record.
         """
         newest = versions[0]
+        misplaced = misplaced or causality.unseen_rewrite(self.ctx, versions)
         found = next(filter(self.backlog.is_unsent, found_files.survivors(self.ctx, versions)), None)
         if (misplaced or found) and self.ctx.current(newest.name) != newest:
             return True

@@ -17,12 +17,23 @@ from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 
-from protocol.clock import AGAIN, FOLLOWED_MAX, SCANNED_MAX, first_stamp, modified_ns, saved_stamp
+from protocol.clock import (
+    AGAIN,
+    FOLLOWED_MAX,
+    FUTURE_MS_MAX,
+    SCANNED_MAX,
+    first_stamp,
+    modified_ns,
+    saved_stamp,
+    stamp_ms,
+)
 from protocol.composites import Meta
 from protocol.context import Context
 from protocol.events import Put
 from protocol.replication.lineage import LINEAGE
+from protocol.replication.path_rule import files_of, is_ours
 from protocol.replication.removals import removed_of, standing
+from protocol.replication.user_files import is_copy_of
 from protocol.values import (
     EXTENDS,
     FIRST_STAMP,
@@ -30,6 +41,7 @@ from protocol.values import (
     REWRITTEN_MARK,
     SAVED,
     SEEN,
+    SPACE_MARK,
     Digest,
     Hlc,
     NodeId,
@@ -124,6 +136,31 @@ def is_rewrite(ctx: Context, put: Put, current: Record) -> bool:
     return is_written and put.place.digest == current.digest
 
 
+def unseen_rewrite(ctx: Context, versions: Sequence[Record]) -> list[Record]:
+    """Return our write, ranked directly above a concurrent change of the same bytes. `versions` is newest first.
+
+    Equal bytes get no conflict copy, so the deletion of the other writer's version would cover our write. That write
+    can be the later one if our clock is behind. A change that was recorded again causes no further record.
+    """
+    newest = versions[0]
+    own = next((each for each in versions if ctx.writer(each.origin) == ctx.writer(ctx.node)), newest)
+    if own is newest or own.state is not State.LIVE or own.conflict_of or not is_shared(ctx, own.name):
+        return []
+    stamp, origin, names_version = causal_order(newest)
+    deletes_bytes = names_version and newest.deletes(own.digest) and SPACE_MARK not in newest.meta
+    if not (newest.digest == own.digest or deletes_bytes) or first_stamp(newest) or first_stamp(own):
+        return []
+    may_be_later = SCANNED_MAX <= own.hlc <= stamp and stamp_ms(newest.hlc - own.hlc) < FUTURE_MS_MAX
+    above = versions[: versions.index(own)]
+    was_deleted = any(each.state is State.DELETED for each in above[1:])
+    was_seen = ctx.writer(origin) == ctx.writer(ctx.node) or any(has_seen(each, own) for each in above)
+    if not may_be_later or was_deleted or was_seen:
+        return []
+    is_at_path = any(is_copy_of(own, file) and not is_ours(file) for file in files_of(ctx, own.name))
+    meta = tuple(dict.fromkeys((*own.meta, REWRITTEN_MARK)))
+    return [replace(own, hlc=stamp + 1, meta=meta)] if is_at_path and _has_room(meta, ADDED_BYTES_MAX) else []
+
+
 def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:
     """Return the versions whose writer has written the same bytes again. They would only displace older content."""
     rewrites = [version for version in versions if REWRITTEN_MARK in version.meta]
@@ -153,16 +190,15 @@ def has_seen(change: Record, version: Record) -> bool:
 def seen_by(ctx: Context, put: Put, versions: Sequence[Record], overwritten: Digest | None) -> Meta:
     """Return the metadata that lists the other writers' versions which a put succeeds. `versions` is newest first.
 
-    `overwritten` is the last content that the put's path had.
+    `overwritten` is the last content that the put's path had. A write also succeeds the versions with its own bytes.
     """
-    if not is_shared(ctx, put.name):
-        overwritten = None
-        if ctx.scope is not None:
-            return ()  # a member cannot check that a guest has only added files
+    if not is_shared(ctx, put.name) and ctx.scope is not None:
+        return ()  # a member cannot check that a guest has only added files
+    succeeded = (overwritten, put.digest) if is_shared(ctx, put.name) and put.known else ()
     seen: dict[str, Hlc] = {}
     for version in standing(versions):
         is_extended = _prefix(version.digest) in text_in(put.meta, EXTENDS).split()
-        if not (is_extended or version.digest == overwritten):
+        if not (is_extended or version.digest in succeeded):
             continue
         entries = _seen(version)
         if ctx.writer(version.origin) != ctx.writer(ctx.node):

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from protocol.clock import is_same_mtime, modified_ns
+from protocol.fleet import Kind
 from protocol.names import is_rescued, rescued_path
-from protocol.values import Place, Record, State
+from protocol.values import NO_DIGEST, Place, Record, State
 
 # In a record's meta: a user wrote the file in the root of its origin. The record is in the WAL, so the mark survives a
 # restart. The origin must not publish such a version: if its path is empty, the user deleted or renamed the file.
@@ -24,6 +25,19 @@ def identity_of(place: Place) -> int:
 def is_copy_of(version: Record, file: Place) -> bool:
     """Whether a file has a version's content and modification time, as its replicas do. A write changes the time."""
     return version.digest == file.digest and is_same_mtime(file.mtime_ns, modified_ns(version))
+
+
+def is_written_again(kind: Kind, file: Place, listed: Place | None, versions: Sequence[Record]) -> bool:
+    """Whether a file's time shows a write that needs a version, even with known bytes. `versions` is newest first.
+
+    `listed` is the manifest's entry for the path. A replica or a found copy has the time of a version or of that entry.
+    Outdated content never counts, because it would replace a newer version.
+    """
+    if kind.delete != "propagate" or file.digest == NO_DIGEST or not versions:
+        return False
+    is_outdated = versions[0].state is State.LIVE and versions[0].digest != file.digest
+    is_unchanged = listed is not None and is_same_mtime(file.mtime_ns, listed.mtime_ns)
+    return not (is_outdated or is_unchanged or any(is_copy_of(version, file) for version in versions))
 
 
 def counts_as_replica(file: Place, versions: Sequence[Record]) -> bool:

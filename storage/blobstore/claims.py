@@ -92,6 +92,10 @@ class Claims:
         with opened(self.files, path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW) as fd:
             self.files.write(fd, b" " + _mark(digest) + word)
 
+    def exists(self, relpath: str, size: int, mtime_ns: int) -> bool:
+        """Return whether any node has claimed the file with this path, size and mtime."""
+        return self.store.shared and os.path.lexists(self._path(relpath, size, mtime_ns))
+
     def proves(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> bool:
         """Return whether a committed claim gives this digest for the file with this path, size and mtime."""
         words = self._content(self._path(relpath, size, mtime_ns)).split()

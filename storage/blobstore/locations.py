@@ -71,6 +71,8 @@ class Places:
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
         self.is_read_only: Callable[[str], bool] = lambda path: False  # `vacate` applies to such a guest's path too
         self.vacate: Callable[[str], bool] = lambda path: False  # sets aside a file in a `replicas` directory
+        # Whether a program has written known bytes again. With a location, the watcher would not ingest that file.
+        self.awaits_version: Callable[[Place], bool] = lambda file: False
         # Gets each uncommitted path in `.spore/`, and whether a note of it must be durable.
         self.on_private: Callable[[Collection[str], bool], None] = lambda paths, is_durable: None
 
@@ -138,6 +140,13 @@ class Places:
             while len(self._recent) > RECENT_MAX:
                 self._drop(next(iter(self._recent)))
         return before
+
+    def update_stat(self, place: Place, now: Place) -> bool:
+        """Record the new stat of verified content. Return False if the path has a newer location or a new write."""
+        if self.at(place.path) != place or self.awaits_version(now):
+            return False
+        self.remember(now)
+        return True
 
     def note_removal(self, path: str) -> None:
         """Note that spore is about to delete or move the file at a path."""

@@ -300,8 +300,7 @@ class Revalidator:
     def _recognised(self, place: Place, stamp: StatSignature) -> Place:
         """Update a location's stat, after its content was fully verified."""
         now = replace(place, device=stamp.device, inode=stamp.inode, mtime_ns=stamp.mtime_ns)
-        if self.places.at(place.path) == place:  # otherwise the path has a newer location
-            self.places.remember(now)
+        if self.places.update_stat(place, now):
             self.on_recognised(place, now)
         return now
 

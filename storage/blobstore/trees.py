@@ -152,8 +152,7 @@ class Trees:
                 self.withdraw(place, f"{place.path} was changed after it was accepted")
                 return None
             now = replace(place, device=tree.device, inode=tree.mark, mtime_ns=tree.mtime_ns)
-            if self.places.at(place.path) == place:
-                self.places.remember(now)
+            if self.places.update_stat(place, now):
                 self.recognised(place, now)
             found = found._replace(place=now)
         self._keep(found)

@@ -56,8 +56,9 @@ from protocol.log_events import LogEvent
 from protocol.names import InvalidNameError, is_folder_path, is_held
 from protocol.replication.group import name_under
 from protocol.replication.links import target_field
+from protocol.replication.user_files import is_written_again
 from protocol.replication.withholding import CUT_MARK
-from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place
+from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place, Record
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import CLAIM_TIMEOUT_SECONDS, RECORD_WAIT_SECONDS, Claims
@@ -158,6 +159,7 @@ class Ingestor:
         self.overwrites = Overwrites(self.root, self.blobstore.revalidator.places)
         self.sources = SourceSync(FileLayer(), lambda: self.databases.is_final_flush)
         self.blobstore.revalidator.keeps_as_written = partial(keeps_as_written, self)
+        self.blobstore.revalidator.places.awaits_version = self._awaits_version
 
     async def start(self) -> None:
         checked = self.manifest.fact(overwrites.FACT) or ""
@@ -717,8 +719,8 @@ class Ingestor:
         """Return whether a file found by a scan was newly written by a user, and so may supersede existing versions.
 
         It is new if it replaces a known file or postdates the first scan, unless a known version has the same digest:
-        then it is a replica stored just before a crash. An unwatched file is never new: no scan would identify it as
-        such a replica before its version is dropped.
+        then it is a replica stored just before a crash, or `is_written_again`. An unwatched file is never new: no scan
+        would identify it as such a replica before its version is dropped.
         """
         if self.watcher is None or not self.watcher.watches(found.path, found.kind):
             return False
@@ -728,7 +730,26 @@ class Ingestor:
         changed = before is not None and before.digest != accepted.digest
         if not changed and self.preexisting.include(found.path, found.size_bytes, found.mtime_ns, time.time_ns()):
             return False
-        return all(known.digest != accepted.digest for known in self.manifest.versions(name))
+        versions = self.manifest.versions(name)
+        kind = self.fleet().kind(found.kind)
+        if kind and accepted.place and is_written_again(kind, accepted.place, before, versions):
+            return True
+        return all(known.digest != accepted.digest for known in versions)
+
+    def _awaits_version(self, file: Place) -> bool:
+        """Whether a program has written a file's bytes again, and no agent has begun to ingest it. Runs in a thread."""
+        fleet = self.fleet()
+        kind = None if file.private or fleet.is_for_replicas(file.path) else fleet.kind_of_artifact(file.path)
+        if kind is None:
+            return False
+        versions: list[Record] = []
+        with contextlib.suppress(InvalidNameError):
+            for name in self.group.possible_names(kind.name, file.path):
+                versions += self.manifest.thread_catalog.versions(name)
+        versions.sort(key=lambda version: version.order, reverse=True)
+        if not is_written_again(kind, file, self.blobstore.place_at(file.path), versions):
+            return False
+        return not Claims(self.blobstore.store, FileLayer()).exists(file.path, file.size, file.mtime_ns)
 
     def _claim_is_orphaned(self, found: Found) -> bool:
         """Return whether to take over a file that another node on the shared root claimed but did not record in

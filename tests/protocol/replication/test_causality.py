@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from protocol import events as e
-from protocol.clock import first_stamp
+from protocol.clock import FUTURE_MS_MAX, first_stamp
 from protocol.effects import CheckFiles, Index, PrivateCopy, Publish, Referenced, Unlink
 from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.names import rescued_path
-from protocol.replication.causality import extension_of, is_rewrite
+from protocol.replication.causality import extension_of, has_seen, is_rewrite, recorded_above
 from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
 from protocol.values import (
@@ -179,6 +179,59 @@ def test_a_rewrite_with_equal_bytes_survives_a_deletion_that_had_not_seen_it(mti
     alpha.done(alpha.put(NAME, 1, mtime_s=mtime_s))
     hears(alpha, tombstone(first, alpha.now_ms + 2_000))
     assert contents(alpha) == [first.digest] * survives
+
+
+@pytest.mark.parametrize("hears_version", [True, False])
+@pytest.mark.parametrize(("ahead_ms", "survives"), [(30_000, True), (FUTURE_MS_MAX + 5_000, False)])
+def test_a_write_on_a_slow_clock_survives_the_deletion_of_concurrent_equal_bytes(
+    ahead_ms: int, survives: bool, hears_version: bool
+) -> None:
+    alpha = ready()
+    own = saves(alpha, NAME, 1)
+    other = record(NAME, 1, "beta", alpha.now_ms + ahead_ms)
+    deletion = tombstone(other, alpha.now_ms + ahead_ms + 2_000)
+    versions = hears(alpha, *[other] * hears_version, deletion)
+    assert contents(alpha) == [own.digest] * survives
+    assert ("x" in [each.path for unlink in only(alpha.effects, Unlink) for each in unlink.places]) is not survives
+    peer = ready().has(holding("gamma", 1))
+    assert hears(peer, other, deletion, *versions)[0] == versions[0]
+    alpha.done(e.Remove(1, NAME))
+    hears(alpha, other)
+    assert contents(alpha) == []
+
+
+def test_a_write_that_is_recorded_above_equal_bytes_stays_below_a_later_write() -> None:
+    alpha = ready().has(holding("gamma", 2))
+    saves(alpha, NAME, 1)
+    later = record(NAME, 2, "gamma", alpha.now_ms + 1_001)
+    assert hears(alpha, record(NAME, 1, "beta", alpha.now_ms + 1_000), later)[0] == later
+
+
+def test_two_writers_of_equal_bytes_do_not_keep_outranking_each_other() -> None:
+    alpha = ready()
+    own = saves(alpha, NAME, 1)
+    (again,) = recorded_above([record(NAME, 1, "beta", alpha.now_ms + 1)], own)
+    assert hears(alpha, again)[0] == again
+
+
+@pytest.mark.parametrize("hears_version", [True, False])
+def test_a_deletion_covers_the_equal_bytes_that_the_last_writer_knew(hears_version: bool) -> None:
+    alpha = ready()
+    own = saves(alpha, NAME, 1)
+    beta = Bench(of=fleet(Host("beta", address="beta:7946"), kinds=KINDS), node="beta").boot().has(own)
+    beta.tick(5_000)
+    rewrite = beta.accepted(NAME, 1, mtime_s=1_750_000_009)
+    assert has_seen(rewrite, own)
+    beta.done(e.Remove(1, NAME))
+    hears(alpha, *[rewrite] * hears_version, beta.catalog.versions(NAME)[0])
+    assert contents(alpha) == []
+
+
+def test_a_tombstone_that_names_only_bytes_covers_a_recent_write() -> None:
+    alpha = ready()
+    own = saves(alpha, NAME, 1)
+    hears(alpha, replace(tombstone(own, alpha.now_ms + 2_000), meta=((DELETED_BYTES, own.digest.hex()),)))
+    assert contents(alpha) == []
 
 
 def test_equal_bytes_make_no_version_in_other_kinds() -> None:
