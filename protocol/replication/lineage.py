@@ -217,7 +217,7 @@ class Lineages:
         fields = {LINEAGE: self._own if chain is None else text_in(chain.meta, LINEAGE)}
         self._written.add(fields[LINEAGE])
         if has_session:
-            before = next(filter(self.knows, states), None)
+            before = next(filter(self.knows, states), None) or _deleted_state(versions, fields[LINEAGE])
             fields[UNSEEN] = ",".join(f"{after}-{until}" for after, until in self._intervals(record, before))
             fields[SESSION] = self._session
         others = (item for item in record.meta if item[0] not in (LINEAGE, UNSEEN, SESSION))
@@ -325,6 +325,17 @@ class Lineages:
         # Since this agent's start, the other members of a group have read the same file, and not a lost one.
         until = min(record.hlc, self._started_hlc) if self.ctx.host.nfs_group else record.hlc
         return [(before.hlc if before else 0, until), *inherited][:UNSEEN_MAX]
+
+
+def _deleted_state(versions: Sequence[Record], lineage: str) -> Record | None:
+    """Describe the deleted version of a chain that a new file follows. A later tombstone will replace its own."""
+    if not versions or versions[0].state is not State.DELETED:
+        return None
+    tombstone = versions[0]
+    if tombstone.deleted_version is None or text_in(tombstone.meta, LINEAGE) != lineage:
+        return None
+    hlc, origin = tombstone.deleted_version
+    return replace(tombstone, hlc=hlc, origin=origin)
 
 
 def _set_back_name(state: Record) -> str:

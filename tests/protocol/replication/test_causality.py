@@ -13,6 +13,7 @@ from protocol.fleet import Host, Kind
 from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.names import rescued_path
 from protocol.replication.causality import extension_of, has_seen, is_rewrite, recorded_above
+from protocol.replication.lineage import descends
 from protocol.replication.removals import standing
 from protocol.retention.undeletion import restored_record
 from protocol.values import (
@@ -29,6 +30,7 @@ from protocol.values import (
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
+from tests.support.known_faults import known_fault
 
 KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="propagate", versions=2))
 NAME = "shared/x"
@@ -198,6 +200,30 @@ def test_a_write_on_a_slow_clock_survives_the_deletion_of_concurrent_equal_bytes
     alpha.done(e.Remove(1, NAME))
     hears(alpha, other)
     assert contents(alpha) == []
+
+
+def test_a_deletion_covers_both_concurrent_writes_that_its_node_knew() -> None:
+    alpha = ready()
+    own = saves(alpha, NAME, 1)
+    other = record(NAME, 1, "beta", alpha.now_ms + 100)
+    beta = Bench(of=fleet(Host("beta", address="beta:7946"), kinds=KINDS), node="beta").boot().has(own, other)
+    beta.tick(5_000)
+    beta.done(e.Remove(1, NAME))
+    hears(alpha, other, beta.catalog.versions(NAME)[0])
+    with known_fault("Deleted file returns"):
+        assert contents(alpha) == []
+
+
+def test_a_deleted_version_is_not_kept_as_unseen_after_a_later_deletion() -> None:
+    alpha = Bench(of=fleet(kinds=(Kind("game", namespace="node"),))).boot().connect("beta", "gamma")
+    name = "game/alpha/x"
+    first = saves(alpha, name, 1)
+    alpha.done(e.Remove(1, name))
+    alpha.tick()
+    assert first not in alpha.catalog.versions(name)
+    second = saves(alpha, name, 2)
+    assert descends(second, first)
+    assert not descends(second, replace(first, hlc=first.hlc - 1))  # the disk may have been restored before that
 
 
 def test_a_write_that_is_recorded_above_equal_bytes_stays_below_a_later_write() -> None:
