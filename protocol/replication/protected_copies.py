@@ -77,8 +77,7 @@ def copies_for(ctx: Context, record: Record, versions: Sequence[Record]) -> list
     earlier = [version for version in standing(versions) if continues(ctx, record, version)]
     losses = halvings([record, *earlier], used_bytes)
     copies = [_copy(ctx, before) for before, after in losses if after == record and not _is_in_stream(ctx, before)]
-    is_routine = any(HALVED_MARK in version.meta for version in earlier[:1])  # its program keeps rewriting the rows
-    if earlier and HALVED_MARK in record.meta and not is_routine:
+    if earlier and HALVED_MARK in record.meta and not copies_of(ctx, record.name):  # mass updates must leave room
         copies.append(_copy(ctx, earlier[0]))
     return [copy for copy in dict.fromkeys(copies) if _is_worth_keeping(ctx, copy)]
 

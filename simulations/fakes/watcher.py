@@ -25,7 +25,6 @@ from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of, rescued_path
 from protocol.replication.group import name_in_root
 from protocol.replication.removals import standing
-from protocol.replication.user_files import is_written_again
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import NO_DIGEST, Digest, Place
 from simulations.checks.rules import records
@@ -271,16 +270,13 @@ class SimWatcher:
     def _is_new(self, name: str, path: str, file: SimFile) -> bool:
         """Whether a file found at startup counts as a user's new version.
 
-        A replica that a crash left unrecorded has a known version's content and time or an unwatched path, and must
-        not become the newest version.
+        A replica that a crash left unrecorded has a known version's content or an unwatched path, and must not become
+        the newest version.
         """
         kind = self.node.env.fleet.kind_of_path(path)
         if kind is None or kind_in(name) != kind.name or not self.node.disk.known or file.inode in self.preexisting:
             return False
-        versions = self.node.disk.catalog.versions(name)
-        if is_written_again(kind, self.node.store.place(path, False), self.node.disk.catalog.place(path), versions):
-            return True
-        return all(version.digest != file.digest for version in versions)
+        return all(version.digest != file.digest for version in self.node.disk.catalog.versions(name))
 
     def _accepted(self, path: str, file: SimFile, kind: Kind, live: bool) -> None:
         if self.node.store.files.get(path) is not file:

@@ -719,8 +719,8 @@ class Ingestor:
         """Return whether a file found by a scan was newly written by a user, and so may supersede existing versions.
 
         It is new if it replaces a known file or postdates the first scan, unless a known version has the same digest:
-        then it is a replica stored just before a crash, or `is_written_again`. An unwatched file is never new: no scan
-        would identify it as such a replica before its version is dropped.
+        then it is a replica stored just before a crash. An unwatched file is never new: no scan would identify it as
+        such a replica before its version is dropped.
         """
         if self.watcher is None or not self.watcher.watches(found.path, found.kind):
             return False
@@ -730,11 +730,7 @@ class Ingestor:
         changed = before is not None and before.digest != accepted.digest
         if not changed and self.preexisting.include(found.path, found.size_bytes, found.mtime_ns, time.time_ns()):
             return False
-        versions = self.manifest.versions(name)
-        kind = self.fleet().kind(found.kind)
-        if kind and accepted.place and is_written_again(kind, accepted.place, before, versions):
-            return True
-        return all(known.digest != accepted.digest for known in versions)
+        return all(known.digest != accepted.digest for known in self.manifest.versions(name))
 
     def _awaits_version(self, file: Place) -> bool:
         """Whether a program has written a file's bytes again, and no agent has begun to ingest it. Runs in a thread."""

@@ -160,6 +160,16 @@ def test_the_version_before_a_database_first_lacks_half_of_its_rows_is_protected
     assert [report.event for report in only(bench.effects, f.Report)].count("snapshot_protected") == 1
 
 
+def test_mass_updates_leave_room_for_the_version_before_a_real_loss():
+    bench = connected()
+    for number in range(1, 12):
+        marks = (SNAPSHOT_MARK, protected_copies.HALVED_MARK) if number % 2 == 0 else (SNAPSHOT_MARK,)
+        put_all(bench, NAME, (100,), first=number, meta=marks)
+    before = bench.core.ctx.current(NAME)
+    copies = put_all(bench, NAME, (30,), first=12, meta=(SNAPSHOT_MARK,))
+    assert before.digest in [copy.digest for copy in copies]
+
+
 def test_the_agent_deletes_a_protected_copy_only_after_its_seven_days():
     bench = connected()
     (copy,) = put_all(bench, folder_name(NAME), (100, 1))
