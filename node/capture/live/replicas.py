@@ -437,10 +437,13 @@ class Replicas(Assembler):
         """Return the oldest version of a name whose stored copy is at the name's path, with that copy.
 
         Releases up to 0.5.0 stored small databases in this way, and a cluster-wide kind does so for a closed one. A
-        user's own file counts if `successor` may replace it, as with `handover`.
+        user's own file counts if `successor` may replace it, as with `handover`. So does a version that the stream has
+        replaced and retention has yet to drop: until it is taken over, a reader's change would make it a user's file.
         """
         core = self._context.core
-        for version in reversed(self._live_versions(name)):
+        versions = core.ctx.versions(name) if successor else self._live_versions(name)
+        undeleted = takewhile(lambda version: version.state is State.LIVE or version.has_replacement, versions)
+        for version in reversed(list(undeleted)):
             for place in core.ctx.places(version.digest):
                 if not _is_file_of(place, version):
                     continue
