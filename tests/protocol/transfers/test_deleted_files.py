@@ -14,6 +14,7 @@ from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.transfers.publication import FOUND
 from protocol.values import Place, Record
 from tests.support.core.cores import Bench, digest, fleet, holding, only, place, private, record
+from tests.support.core.eviction import confirms
 
 NAME, PATH, BESIDE = "npz/training/a.npz", "training/a.npz", "peers/npz/training/a.npz"
 FLEET = fleet(kinds=(Kind("npz", strategy="broadcast"),))
@@ -52,11 +53,13 @@ def test_a_file_deleted_before_it_is_replicated_is_not_recreated(source: f.Sourc
 @pytest.mark.parametrize("is_excluded", [False, True])
 def test_the_copy_of_a_deleted_file_stays_while_it_is_a_replica_of_another_nodes_version(is_excluded: bool) -> None:
     hosts = fleet(Host("alpha", address="alpha:7946", excluded=is_excluded), kinds=FLEET.kinds)
-    alpha = Bench(of=hosts).boot().connect("beta", "gamma")
+    alpha = Bench(of=hosts).boot().connect("beta", "gamma", "delta")
     made = alpha.accepted(NAME, 5, source=f.PrivateCopy(private(5)))
-    alpha.told("beta", record("npz/training/same.npz", 5))
+    alpha.told("beta", record("npz/training/same.npz", 5), holding("delta", 5))
     alpha.done(e.Withdrawn(place(PATH, 5), "deleted"))
     acknowledged(alpha, made)
+    assert private(5) in alpha.catalog.places(made.digest)
+    confirms(alpha, "beta", "gamma", "delta")
     assert (private(5) in alpha.catalog.places(made.digest)) != is_excluded
 
 
