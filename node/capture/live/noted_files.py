@@ -82,6 +82,7 @@ class NotedFiles:
         self._records: dict[str, Sequence[Record]] = {}  # of the snapshot or version that the file has
         self._needs_wal: set[str] = set()  # a long query has delayed an update
         self._examined: set[str] = set()  # by the last `needing_attention`
+        self.given_up: set[str] = set()  # changed or cut replicas, until `Replicas` has scheduled their rebuild
         self._locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
         self._locks_guard = threading.Lock()
 
@@ -253,6 +254,7 @@ class NotedFiles:
                 return NoUpdate.DELETED_BY_USER
             if note is not None and self._is_cut_short(note):
                 self._unlink(note, to_trash=False)
+                self.given_up.add(stream)
                 return NoUpdate.CUT_SHORT
             try:
                 return work(note)
@@ -263,6 +265,7 @@ class NotedFiles:
                 if self._blobstore.store.shared and self._notes.reload(stream) != note:
                     return NoUpdate.IN_USE  # by a node of release 0.7.0, which takes other locks
                 self._forget(stream)
+                self.given_up.add(stream)
                 return NoUpdate.CHANGED_BY_USER
             except InUseError as error:
                 if not self._is_shared and _is_own_users(error.reader):

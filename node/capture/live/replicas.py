@@ -213,6 +213,8 @@ class Replicas(Assembler):
                 for kind in self._kinds():  # a new `expire_after` also applies to this node's own streams
                     names += context.core.streams.names(kind)
                 names += [*self.files.notes, *await context.manifest.queries.held_databases()]
+            while self.files.given_up:  # the ingestor or a query may have found the change
+                names.append(self.files.given_up.pop())
             if self.files.notes or context.store.shared:
                 names += await asyncio.to_thread(self.files.needing_attention)
             if context.loop.time() > connected_at:

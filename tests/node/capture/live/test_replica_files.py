@@ -542,6 +542,13 @@ def lock_from_another_host(holder, *ranges, is_reader=False):
 
 
 @pytest.mark.costly
+def test_a_change_that_the_ingestor_finds_asks_for_a_rebuild(holder):
+    holder.reader.run(EDIT)
+    assert not holder.files.recognizes(holder.files.notes[STREAM].path)
+    assert holder.files.given_up == {STREAM}
+
+
+@pytest.mark.costly
 def test_a_replica_that_another_member_has_made_is_examined_once(shared):
     """That member may have started with the records of a database that has expired since."""
     other = ReplicaFiles(shared.blobstore, lambda: False, lambda: shared.fleet)
