@@ -45,6 +45,7 @@ class SimFile:
     before: SimFile | None = None
     users: bool = False  # written by a user, not published by spore
     open: list[bytes] | None = None  # its chunks so far, while a program is still writing it
+    has_lost_link: bool = False  # it is a replica at a watched path, and a crash has left no proof of that
 
 
 @dataclass(slots=True, eq=False)

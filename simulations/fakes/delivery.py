@@ -27,9 +27,13 @@ def take_inventory(node: SimProcess, watcher: SimWatcher, has_links: bool) -> No
     found = []
     for path, file in node.store.files.items():
         is_unlisted = not (file.users or path.startswith(f"{OWN_FOLDER}/") or node.disk.catalog.place(path))
-        if is_unlisted and not file.synced_by and (has_links or not watcher.is_artifact(path)):
+        if not is_unlisted or file.synced_by:
+            continue
+        if has_links or not watcher.is_artifact(path):
             place = replace(node.store.place(path, False), published=True)
             found += [(version, place) for version in claims(node.core.ctx, place)[:1]]
+        elif not node.store.shared:
+            file.has_lost_link = True
     if found:
         node.handle(Published(FOUND, tuple(found)))
 

@@ -173,7 +173,12 @@ class PathComparison:
             return False
         if self._is_users_own(store, path, file):
             return any(self._is_deleted_original(file, each) for each in self._written_here(store, path, file))
-        return True
+        return not self._passes_for_users_file(store, path, file)
+
+    def _passes_for_users_file(self, store: StoreDisk, path: str, file: SimFile) -> bool:
+        """Whether a power cut has taken a replica's row and its hard link, so that its node leaves it alone."""
+        places = (node.disk.catalog.place(path) for node in self.roots[store])
+        return file.has_lost_link and all(place is not None and not place.published for place in places)
 
     def _has_missed_deletion(self, store: StoreDisk, path: str) -> bool:
         """Whether a node has rejoined after so long that the cluster has forgotten the deletion of a path's name."""
