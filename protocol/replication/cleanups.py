@@ -49,6 +49,11 @@ class Cleanups:
         """Return the artifact that one of our store's clean-up records is about, or "" for any other record."""
         return text_in(record.meta, NAME) if record.name.startswith(self._folder) else ""
 
+    def name_ended_by(self, record: Record) -> str:
+        """Return the artifact whose clean-up in our store a record ends, or "" for any other record."""
+        name = self.name_in(record)
+        return name if name and not number_in(record.meta, THROUGH) else ""
+
     def record_of(self, name: str) -> Record | None:
         return self.ctx.current(self._record_name(name)) if self.exist else None
 

@@ -120,11 +120,12 @@ class DeliveryMonitor:
 
     def on_committed(self, batches: Iterable[Batch]) -> None:
         node = self._context.node
+        cleanups = self._context.core.policy.cleanups
         for record in (record for batch in batches for record in batch.rows.records):
             if len(self._changed) + len(self._snapshots) >= NAMES_MAX:
                 self.sweep_soon()
                 return
-            name = subject_of(record.name, node)
+            name = subject_of(cleanups.name_ended_by(record) or record.name, node)
             for listener, glob in self._listeners.items():
                 if fnmatchcase(name, glob):
                     listener.set()
@@ -291,7 +292,7 @@ class DeliveryMonitor:
     def _may_be_awaited(self, name: str, record: Record) -> bool:
         """Return False if a name's new record is an unwanted version, or the manifest lists it at its normal path."""
         core = self._context.core
-        if record.name != name:  # a pin, a broadcast or a directory
+        if record.name != name:  # a pin, a broadcast, an ended clean-up or a directory
             return True
         if not core.policy.wants(record):
             return False
