@@ -187,6 +187,12 @@ class Cluster:
             return self.database_host not in self.down
         return bool(self.running_on(site))
 
+    def nfs_watcher(self, site: str) -> int | None:
+        """Return the process id of the running agent on the NFS host of a site's programs, if there is one."""
+        if self._nfs and site == SHARED and self.gets_events(site):
+            return self.fleet_of(self.database_host).pid_of(self.database_host)
+        return None
+
     def awaits_database_host(self, item: Item) -> bool:
         """Whether a database was changed on a host whose agent is down."""
         return item.kind.shape is Shape.DATABASE and SHARED in item.changed_by and self.database_host in self.down

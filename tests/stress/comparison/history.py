@@ -67,7 +67,18 @@ class History:
         weights = [(1 + 2 * (site == item.writer)) * (1 + bool(item.changed_by)) for site, item in pairs]
         ((site, item),) = self.random.choices(pairs, weights)
         self.await_change(site, item)
+        if item.exists and item.kind.propagates and site != item.writer:
+            self.journal.expect_none(lambda: self._unwatched(site, item))
         return site, item
+
+    def _unwatched(self, site: str, item: Item) -> list[Difference]:
+        """On NFS, a replica is visible before this host's agent watches a directory that the other has created."""
+        pid = self.cluster.nfs_watcher(site)
+        if pid is None:
+            return []
+        has_many_artifacts = item.kind.shape is Shape.DIRECTORY and not item.kind.is_archive
+        folders = self.reference.sites[site].unwatched(item.path, pid, has_many_artifacts)
+        return [Difference(site, folder, "is not watched") for folder in folders]
 
     def can_see(self, site: str, item: Item) -> bool:
         """Whether a site can recognize an item's newest state. After two changes, an older state may look the same."""

@@ -18,6 +18,9 @@ class FleetOfOne(LocalFleet):
     def send_signal(self, name: str, number: int) -> None:
         self.nodes[name].process.send_signal(number)
 
+    def pid_of(self, name: str) -> int:
+        return self.nodes[name].process.pid
+
 
 def fleet_of_one(name: str, folder: Path, port: int) -> LocalFleet:
     return FleetOfOne(folder.parent, {}, nodes={name: Node(name, folder, port)})
@@ -27,7 +30,7 @@ class Member(BaseManager):
     """Creates objects in the virtual machine, and returns their proxies."""
 
 
-FLEET_METHODS = ("start", "kill", "terminate", "send_signal", "ask", "rows", "spore")
+FLEET_METHODS = ("start", "kill", "terminate", "send_signal", "pid_of", "ask", "rows", "spore")
 Member.register("fleet_of_one", fleet_of_one, exposed=FLEET_METHODS)
 Member.register("site", Site)
 
