@@ -33,9 +33,15 @@ def test_only_the_replicas_of_a_large_directory_wait_for_their_check(pauses, ext
     assert sum(pauses) == extra / replica_folders.FILES_PER_SECOND
 
 
+def context_without_cleanups():
+    context = MagicMock()
+    context.core.policy.cleanups.name_ended_by.return_value = ""
+    return context
+
+
 def test_doctor_reports_on_all_files_only_when_all_are_counted(pauses, monkeypatch):
     assembler = SimpleNamespace(leftovers=list)
-    checker = monitor.DeliveryMonitor(MagicMock(), assembler, assembler)
+    checker = monitor.DeliveryMonitor(context_without_cleanups(), assembler, assembler)
     checker.check = AsyncMock(return_value=(budget.FREE_ROWS, []))
 
     def said():
@@ -60,7 +66,7 @@ def test_the_delivery_check_leaves_the_published_files_of_a_burst_to_the_sweep(m
     places = {each.name: place(each.name, number) for number, each in enumerate(records, 1)}
     del places["game/1"]
     places["game/2"] = place("game/2", count)
-    context = MagicMock()
+    context = context_without_cleanups()
     context.core.policy.paths = lambda version: [version.name]
     context.core.ctx.place = places.get
     checker = monitor.DeliveryMonitor(context, None, None)
