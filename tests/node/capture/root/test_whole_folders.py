@@ -22,6 +22,7 @@ from protocol.fleet import Host, Kind
 from protocol.names import called, folder_name
 from protocol.values import OPEN_MARK
 from storage.archive.tree import Tree
+from storage.blobstore import claims
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from tests.support.components.ingestors import FOLDERS, Node
@@ -383,6 +384,7 @@ def test_a_directory_claimed_by_a_peer_is_taken_over_only_if_the_peer_died(
     survivor.live(until_then=lambda: time.monotonic() > ends)
     assert survivor.puts == {}
     monkeypatch.setattr(ingest, "RECORD_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(claims, "CLAIM_TIMEOUT_SECONDS", 0.1)
     survivor.live(NAME)
 
 
