@@ -90,6 +90,14 @@ def test_a_later_deletion_of_an_older_version_spares_the_newer_one(records: tupl
     assert conflict_copies(alpha) == []
 
 
+def test_a_stale_deletion_spares_an_unseen_version_that_has_a_successor() -> None:
+    alpha = ready().has(holding("gamma", 2), holding("gamma", 3))
+    hears(alpha, NEW, record(NAME, 3, "gamma", NOW - 500), tombstone(OLD, NOW - 1_000))
+    assert contents(alpha)[0] == digest(3)
+    with known_fault("Unseen version dropped"):
+        assert NEW.digest in [version.digest for version in alpha.catalog.versions(NAME)]
+
+
 def test_all_nodes_derive_the_same_record() -> None:
     records = (NEW, tombstone(OLD, NOW - 1_000))
     one, other = ready().has(holding("gamma", 2)), ready().has(holding("gamma", 2))
