@@ -114,15 +114,22 @@ class ReplicaPaths:
                 self.inbound.consider(newest, waited=True)
 
     def _look_for_unlisted(self, name: str) -> None:
-        """Index a deleted name's replica that a root peer stored while we were down, if that peer is down now."""
+        """Index a deleted version's replica that a root peer stored while we were down, if that peer is down now."""
+        versions = self.ctx.versions(name) if self.ctx.host.nfs_group else ()
+        for version in versions:  # newest first
+            if version.state is State.DELETED:
+                self._index_deleted(version)
+            elif self.policy.wants(version) or self.ctx.is_naming(version):
+                return  # its publication replaces that replica
+
+    def _index_deleted(self, tombstone: Record) -> None:
         ctx = self.ctx
-        tombstone = ctx.current(name) if ctx.host.nfs_group else None
-        if tombstone is None or tombstone.state is not State.DELETED or tombstone.deleted_version is None:
+        if tombstone.deleted_version is None:
             return
         _, origin = tombstone.deleted_version
         try:
             deleted = replace(tombstone, digest=bytes.fromhex(text_in(tombstone.meta, DELETED_BYTES)))
-            path = ctx.fleet.path_of(name, origin, path_rule.ANOTHER_NODE)
+            path = ctx.fleet.path_of(tombstone.name, origin, path_rule.ANOTHER_NODE)
         except (ValueError, InvalidNameError):
             return
         holders = {each.node for each in ctx.catalog.holdings(deleted.digest) if each.store == ctx.store}

@@ -220,6 +220,8 @@ class Sweep:
         is_due = self.ctx.expired(record) or self.retention.retirements.covers(record)
         if is_due or record.name == self._before or record.state is not State.LIVE or record.conflict_of:
             self.retention.committed(record)  # the name may have a version to drop, or a conflict copy without a path
+        if self.ctx.host.nfs_group and record.state is State.DELETED and len(self.ctx.versions(record.name)) > 1:
+            self.retention.review_paths(record.name)  # retention reviews only a tombstone that is alone
         self._before = record.name
         hold = hold_of(record)  # `held_copies` retries in each sweep
         if (is_due and record.state is State.LIVE) or (hold is not None and hold.label and not hold.released):

@@ -34,6 +34,7 @@ from protocol.names import (
 from protocol.replication.user_files import counts_as_replica
 from protocol.values import DELETED_BYTES, DIGEST_BYTES, Digest, Place, Record, State, text_in
 from storage.archive.tree import read_tree
+from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import Pace, hash_from_disk
 from storage.blobstore.replica_links import MARKER_SUFFIX, ReplicaLinks, saved_layout, verified
 from storage.blobstore.safe_paths import StatSignature, place_of, signature_of
@@ -100,7 +101,8 @@ class Inventory:
         """Yield (record, location) for each copy on disk that the manifest lacks. Blocks.
 
         `kinds` maps each artifact kind to whether its names include the node's name. A file of a deleted artifact is
-        yielded with the tombstone and a location without a digest.
+        yielded with the tombstone, and its location has no digest if the file is a user's. Such a replica without our
+        link stays unlisted: `ReplicaPaths` finds a root peer's, and a publication can replace it.
         """
         self.unknown = self.unknown_private = 0
         self._unattached = _NameSet(entry.name for entry in _entries(self.links.folder))
@@ -182,10 +184,15 @@ class Inventory:
             return
         self._unattached.discard(link.name)
         is_proven = linked and self._proves_replica(link, record, place)
+        is_replica = is_proven or is_reserved or self._is_root_peers_replica(place)
         if is_live or is_proven:  # the core removes a deleted name's replica
-            yield record, replace(place, published=is_proven or is_reserved)
-        else:
+            yield record, replace(place, published=is_replica)
+        elif not is_replica:  # no later version could replace a file that is left alone
             yield record, place.left_alone()
+
+    def _is_root_peers_replica(self, place: Place) -> bool:
+        claims = Claims(self.trees.store, self.trees.files)
+        return claims.published_by_peer(place.path, place.size, place.mtime_ns)
 
     def _proves_replica(self, link: Path, record: Record, place: Place) -> bool:
         """Whether a link shows that spore wrote this file. It may be left from a replica that a user overwrote."""

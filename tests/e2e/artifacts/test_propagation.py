@@ -118,6 +118,23 @@ def test_deletions_spread_from_a_guest_and_from_a_shared_root(tmp_path):
         expect(fleet, "a", "chunks/moved.dat", "chunks/c.dat")
 
 
+@pytest.mark.ci
+def test_a_new_member_replaces_the_deleted_replica_that_a_killed_member_has_left(tmp_path):
+    shared = {"role": "training", "root": str(tmp_path)}
+    hosts = {"a": {"role": "training"}, "b": shared, "c": shared}
+    replica = tmp_path / "data/synced/a/plays/x"
+    with running(hosts, KINDS, only=("a", "b"), min_copies=1, nfs_sharing_groups=[["b", "c"]]) as fleet:
+        original = written(fleet, "a", "plays/x", b"first")
+        fleet.until(replica.exists, "the replica arrives", GENEROUS_SECONDS)
+        durable(fleet, "a", "play/a/plays/x")
+        fleet.kill("b")
+        fleet.spore("a", "rm", "play/a/plays/x", "--yes")
+        fleet.until(lambda: not original.exists(), "the original is deleted", GENEROUS_SECONDS)
+        original.write_bytes(b"second")
+        started(fleet, "c")
+        fleet.until(lambda: replica.exists() and replica.read_bytes() == b"second", "it is replaced", GENEROUS_SECONDS)
+
+
 @pytest.mark.slow
 def test_a_burst_of_deletions_spreads_although_inotify_overflows():
     with running(HOSTS, KINDS, min_copies=1) as fleet:

@@ -252,6 +252,19 @@ def test_a_deleted_replica_that_only_an_absent_peer_has_listed_is_removed() -> N
     assert [unlink.places for unlink in only(alpha.done(e.ReviewPaths(("net/x",))), f.Unlink)] == [(replica,)]
 
 
+def test_the_sweep_finds_such_a_replica_although_its_name_was_written_again() -> None:
+    meta = ((DELETED_BYTES, digest(5).hex()), (DELETED_ORIGIN, "gamma"), (DELETED_STAMP, 1))
+    tombstone = replace(record("npz/x", 0, "gamma", meta=meta), state=State.DELETED, size=0)
+    unwanted = replace(record("npz/x", 6, "gamma"), hlc=tombstone.hlc + 1)
+    alpha = Bench(of=fleet(*GROUP, kinds=KINDS)).has(tombstone, unwanted, holding("beta", 5, store=OURS))
+    alpha.boot().connect("gamma")
+    (scan,) = only(alpha.tick(600_000), f.Scan)
+    (look,) = only(alpha.done(e.Scanned(scan.op, ((tombstone, ()), (unwanted, ())), True)), f.Index)
+    replica = replace(place(look.path, 5), published=True)
+    alpha.done(e.Indexed(look.record, replica))
+    assert [unlink.places for unlink in only(alpha.done(e.ReviewPaths(("npz/x",))), f.Unlink)] == [(replica,)]
+
+
 def test_relocation_does_not_restore_a_peers_original_that_a_user_has_moved() -> None:
     kinds = (Kind("game", namespace="node", replicas="synced"),)
     made = record("game/beta/x", 5, meta=(IN_ROOT_MARK,))

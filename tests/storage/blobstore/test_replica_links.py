@@ -84,6 +84,10 @@ def scan(bench: Bench, *records: Record, watched: bool = False) -> dict[str, Pla
     return {place.path: place for _, place in inventory.scan(KINDS, keep_unrecorded=False)}
 
 
+def tombstone_of(record: Record) -> Record:
+    return replace(record, digest=NO_DIGEST, state=State.DELETED, meta=((DELETED_BYTES, record.digest.hex()),))
+
+
 def restored(tmp_path: Path, bench: Bench) -> Holder:
     """Copy the root like a backup without hard links, and open it with an empty manifest."""
     shutil.copytree(bench.root, tmp_path / "restored" / "files")
@@ -284,15 +288,45 @@ def test_the_inventory_lists_no_older_version_that_a_user_wrote_below_peers(
 def test_the_file_of_a_deleted_name_is_left_alone(tmp_path: Path) -> None:
     bench, record = Holder(tmp_path), record_of(b"deleted", "model/a.pth")
     bench.write("a.pth", b"deleted")
-    tombstone = replace(record, digest=NO_DIGEST, state=State.DELETED, meta=((DELETED_BYTES, record.digest.hex()),))
-    assert [place.digest for place in scan(bench, tombstone).values()] == [NO_DIGEST]
+    assert [place.digest for place in scan(bench, tombstone_of(record)).values()] == [NO_DIGEST]
 
 
 def test_an_unlisted_replica_of_a_deleted_name_is_recognized_by_its_link(tmp_path: Path) -> None:
     record = Holder(tmp_path).replica()
-    tombstone = replace(record, digest=NO_DIGEST, state=State.DELETED, meta=((DELETED_BYTES, record.digest.hex()),))
-    found = scan(Holder(tmp_path), tombstone, watched=True)[PATH]
+    found = scan(Holder(tmp_path), tombstone_of(record), watched=True)[PATH]
     assert (found.digest, found.published) == (record.digest, True)
+
+
+@pytest.mark.parametrize("path", [PATH, BESIDE])
+def test_a_root_peers_replica_of_a_deleted_name_stays_replaceable(tmp_path: Path, path: str) -> None:
+    one, other = (Bench(tmp_path, node=node, shared=True) for node in ("one", "other"))
+    older = one.arrive(OLD, record_of(OLD, f"model/{PATH}"))
+    one.publish(older, path)
+    assert scan(other, tombstone_of(older)) == {}
+    other.publish(other.arrive(NEW, record_of(NEW, older.name)), path)
+    assert (other.root / path).read_bytes() == NEW
+
+
+def test_the_inventory_tells_a_root_peers_replicas_from_a_users_files(tmp_path: Path) -> None:
+    origin = Bench(tmp_path / "origin")
+    one, other = (Bench(tmp_path / "shared", node=node, shared=True) for node in ("one", "other"))
+    folders.write_folder(origin.root / folders.PATH)
+    directory = folders.bring(origin, one, origin.blobstore.accept_folder(folders.PATH), folders.NAME)
+    one.publish(directory, folders.PATH)
+    files = {path: record_of(OLD, f"model/{path}") for path in ("replica.pth", "rewritten.pth")}
+    for path, record in files.items():
+        one.publish(one.arrive(OLD, record), path)
+    (one.root / "rewritten.pth").write_bytes(OLD)
+    found = scan(other, directory, *files.values())
+    published = {path: place.published for path, place in found.items()}
+    assert published == {folders.PATH: True, "replica.pth": True, "rewritten.pth": False}
+    assert list(scan(other, *map(tombstone_of, (directory, *files.values())))) == ["rewritten.pth"]
+
+
+def test_deleted_bytes_in_a_directory_for_replicas_are_not_listed_as_a_users_file(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    bench.write(BESIDE, OLD)
+    assert scan(bench, tombstone_of(record_of(OLD, f"model/{PATH}"))) == {}
 
 
 def test_the_inventory_rescues_replicas_that_were_deleted_while_the_manifest_was_lost(tmp_path: Path) -> None:
