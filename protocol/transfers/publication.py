@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from typing import TypeVar
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.context import Context
@@ -41,6 +42,8 @@ FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory 
 COPY_AGAIN_MS = 60_000  # after a borrowed part could not be copied; longer than a sender waits between offers
 OCCUPIED_MS = 10_000  # until a path is tried again; retention drops the older versions meanwhile
 REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier ones are stored privately
+
+Key = TypeVar("Key")
 
 
 class Publications:
@@ -146,15 +149,25 @@ class Publications:
 
     def _has_occupied_path(self, record: Record) -> bool:
         """Whether a file that the manifest does not list has just kept a version from its path."""
-        path = self.policy.publication(record, self.policy.paths(record)).path if self._occupied_until_ms else None
-        return path is not None and self.ctx.now_ms < self._occupied_until_ms.get(path, 0) and not self.ctx.place(path)
+        if not self._occupied_until_ms:
+            return False
+        paths = self.policy.paths(record)
+        path = self.policy.publication(record, paths).path
+        if path is None:
+            return False
+        is_postponed = self.ctx.now_ms < self._occupied_until_ms.get(path, 0)
+        return is_postponed and self.ctx.place(path) is None
 
     def _note_occupied_paths(self, event: Published) -> None:
-        now_ms = self.ctx.now_ms
         unnamed = {record.key for record, place in event.done if place.private}
         refused = [item.path for item in self._taking.get(event.op, ()) if item.path and item.record.key in unnamed]
-        recent = {path: until_ms for path, until_ms in self._occupied_until_ms.items() if now_ms < until_ms}
-        self._occupied_until_ms = recent | dict.fromkeys(refused, now_ms + OCCUPIED_MS)
+        self._occupied_until_ms = self._postponed(self._occupied_until_ms, refused, OCCUPIED_MS)
+
+    def _postponed(self, deadlines_ms: dict[Key, int], keys: list[Key], delay_ms: int) -> dict[Key, int]:
+        """Return the deadlines that have not passed, and a new one for each of `keys`."""
+        now_ms = self.ctx.now_ms
+        pending = {key: due_ms for key, due_ms in deadlines_ms.items() if now_ms < due_ms}
+        return pending | dict.fromkeys(keys, now_ms + delay_ms)
 
     def _create_or_index(self, record: Record) -> None:
         """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
@@ -399,10 +412,8 @@ class Publications:
         """Treat offers of these parts like any other for a while, because the root peer's file may be damaged."""
         if not failed:
             return
-        now_ms = self.ctx.now_ms
-        self._copy_again_ms = {digest: due_ms for digest, due_ms in self._copy_again_ms.items() if now_ms < due_ms}
-        for record in failed:
-            self._copy_again_ms[record.digest] = now_ms + COPY_AGAIN_MS
+        digests = [record.digest for record in failed]
+        self._copy_again_ms = self._postponed(self._copy_again_ms, digests, COPY_AGAIN_MS)
 
     def _record_found(self, found: tuple[tuple[Record, Place], ...]) -> None:
         """Commit verified copies that the manifest did not list. Skip those whose path or record changed meanwhile."""

@@ -348,9 +348,16 @@ class Replicas(Assembler):
         """Whether the trash needs the replica of a name that is gone. It gets a deleted whole version in any case."""
         return not (note.is_whole and self._context.core.ctx.current(note.stream))
 
-    def _live_versions(self, name: str) -> list[Record]:
-        """Return a name's whole versions since its last deletion, newest first."""
-        return list(takewhile(lambda version: version.state is State.LIVE, self._context.core.ctx.versions(name)))
+    def _live_versions(self, name: str, with_replaced: bool = False) -> list[Record]:
+        """Return a name's whole versions since its last deletion, newest first.
+
+        With `with_replaced`, a tombstone that has a replacement is included, and does not count as a deletion.
+        """
+
+        def is_undeleted(version: Record) -> bool:
+            return version.state is State.LIVE or (with_replaced and version.has_replacement)
+
+        return list(takewhile(is_undeleted, self._context.core.ctx.versions(name)))
 
     def _sources(self, snapshots: list[Record], versions: list[Record]) -> list[Record]:
         """Return the records from which this node should build a name's plain file, newest first.
@@ -443,9 +450,8 @@ class Replicas(Assembler):
         replaced and retention has yet to drop: until it is taken over, a reader's change would make it a user's file.
         """
         core = self._context.core
-        versions = core.ctx.versions(name) if successor else self._live_versions(name)
-        undeleted = takewhile(lambda version: version.state is State.LIVE or version.has_replacement, versions)
-        for version in reversed(list(undeleted)):
+        versions = self._live_versions(name, with_replaced=successor is not None)
+        for version in reversed(versions):
             for place in core.ctx.places(version.digest):
                 if not _is_file_of(place, version):
                     continue
