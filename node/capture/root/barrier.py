@@ -9,7 +9,7 @@ import asyncio
 import os
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -30,14 +30,29 @@ NOT_COMPARED = Reason(Code.TIMEOUT, "there was no time to check it for writes th
 
 
 async def ingest_barrier(
-    ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False
+    ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False, has_deadline: bool = True
 ) -> dict[str, Reason]:
     """Ingest all files written so far below the root (or only `path`), giving up at loop time `until_seconds`.
 
     Return why each remaining file or database was not ingested. With `unfinished`, also wait for open files to close.
+    Only a caller that `has_deadline` waits for a member of its NFS group that is late with a database.
     """
     if path and await ingestor.live.sync(path, until_seconds):  # write-through: no scan and no polling
         return ingestor.databases.troubles(path)
+    with ingestor.databases.awaiting(path) if has_deadline else nullcontext():
+        behind = await _ingest_all_writes(ingestor, until_seconds, path, unfinished)
+    troubles = ingestor.databases.troubles(path)
+    if troubles and behind:  # a database is listed once, with the more specific reason
+        paths = ingestor.databases.paths()
+        for name in troubles.keys() & paths.keys():
+            behind.pop(paths[name], None)
+    return behind | troubles
+
+
+async def _ingest_all_writes(
+    ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool
+) -> dict[str, Reason]:
+    """Ingest the changed files, and then those whose writes have kept their modification time."""
     began = time.monotonic()
     behind = await _not_ingested(ingestor, until_seconds, path, unfinished)
     try:
@@ -49,7 +64,7 @@ async def ingest_barrier(
         if revealed or (ingestor.watcher is not None and ingestor.watcher.revealed_at >= began):  # also by others
             behind = await _not_ingested(ingestor, until_seconds, path, unfinished)
         behind |= {each: CHANGED for each, was_touched in revealed.items() if not was_touched}
-    return behind | ingestor.databases.troubles(path)
+    return behind
 
 
 async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:

@@ -301,9 +301,10 @@ class SafetyHandler:
             row["command"] = files.commands[obstacle.name]
         return {**row, "general": True} if obstacle.general else row
 
-    async def _ingest_pending(self, seconds: float, path: str = "") -> dict[str, Reason]:
+    async def _ingest_pending(self, seconds: float, path: str = "", has_deadline: bool = True) -> dict[str, Reason]:
         """Ingest pending files. Returns why each remaining path or database is not ingested."""
-        late = await ingest_barrier(self.agent.ingestor, self.agent.loop.time() + seconds * INGEST_SHARE, path)
+        until = self.agent.loop.time() + seconds * INGEST_SHARE
+        late = await ingest_barrier(self.agent.ingestor, until, path, has_deadline=has_deadline)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
             late[path or str(self.agent.ingestor.root)] = Reason(
                 Code.IO_ERROR, "the latest write is not committed to the disk yet"
@@ -317,7 +318,7 @@ class SafetyHandler:
         path = self._path_of(name).rstrip("/")
         is_watched = kind and watcher and any(watcher.watches(each, kind.name) for each in (path, f"{path}/"))
         if is_watched or (kind and watcher and self._may_be_users_folder(kind, name, path)):
-            late = await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
+            late = await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path, has_deadline=bool(seconds))
             is_being_deleted = path in self.agent.ingestor.folders.remainders
             return {} if is_being_deleted else late
         return await snapshot_if_watched(self.agent, name, (seconds or INGEST_SECONDS_MAX) * INGEST_SHARE)

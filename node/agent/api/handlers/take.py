@@ -50,7 +50,7 @@ class TakeHandler:
         taken = None
         if watched is not None and (kind, name) == (watched.name, below):
             with suppress(InvalidNameError):  # the client's put reports the error
-                taken = await self._in_place(watched, below, is_dir, timeout_seconds or INGEST_SECONDS_MAX)
+                taken = await self._in_place(watched, below, is_dir, timeout_seconds)
         kinds = [each.name for each in fleet.kinds]
         return {"kind": kind, "name": name, "kinds": kinds, "taken": taken}
 
@@ -90,7 +90,8 @@ class TakeHandler:
         agent = self.agent
         name = agent.ingestor.group.name_of(kind.name, below + "/" * is_dir)
         name = agent.ingestor.recorded_as(name)
-        late = await ingest_barrier(agent.ingestor, agent.loop.time() + seconds, below)
+        until = agent.loop.time() + (seconds or INGEST_SECONDS_MAX)
+        late = await ingest_barrier(agent.ingestor, until, below, has_deadline=bool(seconds))
         database = below in agent.ingestor.databases
         if late and database:  # a put would bypass the watcher, which alone detects a reset database
             raise ApiError(late_reason(late))

@@ -13,7 +13,7 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -81,6 +81,7 @@ class SnapshotScheduler:
         self._ingestor = ingestor
         self.writers = LocalWriters(ingestor)
         self._asked_at = 0.0  # the time of the last request for all databases, whose scan may find more
+        self._awaited: list[str] = []  # one path for each caller in `awaiting`
         self._databases: dict[str, Database] = {}  # by path
         self._database_added = asyncio.Event()  # lets `run` sleep while there is no database
         self._detectors: dict[str, ResetDetector] = {}  # by path; kept when a database is deleted
@@ -218,6 +219,19 @@ class SnapshotScheduler:
             self._asked_at = now
         self._ingestor.live.ask(path)
         return now
+
+    @contextlib.contextmanager
+    def awaiting(self, path: str) -> Iterator[None]:
+        """Keep requests open while another member is late with its copy. The caller must have its own deadline."""
+        self._awaited.append(path)
+        try:
+            yield
+        finally:
+            self._awaited.remove(path)
+
+    def is_awaited(self, path: str) -> bool:
+        """Whether a caller is in `awaiting` for a database. The final flush needs its time for the uploads."""
+        return not self.is_final_flush and ("" in self._awaited or path in self._awaited)
 
     def unanswered(self, asked_seconds: float, path: str = "") -> list[str]:
         """Return the databases with no snapshot attempt, successful or not, begun and ended since `asked_seconds`.

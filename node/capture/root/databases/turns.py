@@ -41,7 +41,7 @@ READER_SECONDS = 1.0  # between the reader's checks of a database that is in use
 MEMBER_SECONDS = 3.0  # between those of the other members
 IDLE_SECONDS = 60.0  # after this long without a change, only the watcher or a caller causes a check
 FLUSH_SECONDS = 2.5  # the agent beside a writer examines a changed WAL within this, which sends it to the server
-LATE_SECONDS = 10.0  # commits that no record has for so long are reported
+LATE_SECONDS = 10.0  # commits that no record has for so long are reported; a caller with a deadline waits on
 
 
 class Turns:
@@ -211,6 +211,7 @@ class Turns:
         """Compare the file with the reader's records, and answer a request. Return whether they have its commits.
 
         A busy database is always ahead of its records, so the comparison is with an earlier stamp, `pending`.
+        A caller with a deadline gets no answer until that stamp is covered, and later commits do not concern it.
         """
         sharing = database.sharing
         schedule = database.schedule
@@ -220,15 +221,17 @@ class Turns:
         pending = sharing.pending
         is_covered = self._is_covered(pending, seen, history) or self._is_covered(seen, seen, history)
         is_late = seen.began - pending.began > LATE_SECONDS
+        is_awaited = self._scheduler.is_awaited(database.path)
         if is_covered:
             database.failures.clear()
             database.changed_at = None
             sharing.pending = seen
-        elif is_late:
+        elif is_late and (_is_requested(database) or not is_awaited):
             reader = self._reader(seen, history) or "the host that writes it"
             why = f"has commits that {reader} has not copied; start or upgrade the agent there, or stop the program"
             database.failures.reason = Reason(Code.FILE_IN_USE, f"{database.path} {why}")
-        if (is_covered or is_late) and pending.began >= asked_at:
+        gives_up = is_late and not is_awaited
+        if (is_covered or gives_up) and pending.began >= asked_at:
             schedule.attempted_at = seen.began
         return self._is_covered(seen, seen, history)
 

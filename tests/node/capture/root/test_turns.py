@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,14 +11,18 @@ from pathlib import Path
 import pytest
 
 from node.capture.root import group, inotify
+from node.capture.root.barrier import ingest_barrier
 from node.capture.root.databases import scheduler, shared_root, turns
+from node.capture.root.ingestor import Ingestor
 from node.capture.root.inotify import Change, FileEvent
 from node.sqlite import offline_copy
 from protocol.effects import Inline
+from protocol.errors import Reason
 from protocol.fleet import Fleet, Host
 from protocol.replication import group as rules
 from storage.portable.sqlite_files import remove_database
 from tests.support.components.ingestors import FLEET, Node
+from tests.support.components.net import until
 from tests.support.programs.databases import games_in, writing
 
 STUDY, NAME = "runs/study", "run/runs/study"
@@ -135,6 +140,83 @@ def test_commits_that_a_live_reader_does_not_copy_are_reported(tmp_path: Path) -
     second.live(trouble=NAME)
     assert "has not copied" in second.troubles[NAME]
     assert not second.puts
+
+
+def with_late_reader(folder: Path) -> tuple[Node, Callable[[], None]]:
+    """Return a member whose live reader has copied a game, and a function that delivers the record of that copy."""
+    first, second = members(folder)
+    play_elsewhere(first)
+    first.live(NAME, until_then=has_settled(first))
+    records = second.memory.records.pop(NAME)
+    return second, lambda: second.memory.records.update({NAME: records})
+
+
+async def begin_barrier(ingestor: Ingestor, seconds: float, **options: bool) -> asyncio.Task[dict[str, Reason]]:
+    await until(lambda: STUDY in ingestor.databases, "the database to be found")
+    return asyncio.create_task(ingest_barrier(ingestor, asyncio.get_running_loop().time() + seconds, **options))
+
+
+async def outlast_lateness(ingestor: Ingestor) -> None:
+    """Wait until a comparison has found the reader late, measured from now."""
+    (database,) = ingestor.databases.select(STUDY)
+    for pause_seconds in (turns.FLUSH_SECONDS, turns.LATE_SECONDS):
+        due_at = asyncio.get_running_loop().time() + pause_seconds + 0.1
+        await until(lambda: database.sharing.last and database.sharing.last.began > due_at, "a check")  # noqa: B023
+
+
+@pytest.mark.costly
+def test_a_caller_with_a_deadline_waits_for_a_late_reader(tmp_path: Path) -> None:
+    member, deliver_record = with_late_reader(tmp_path)
+
+    async def story(ingestor: Ingestor) -> None:
+        barrier = await begin_barrier(ingestor, 600)
+        await outlast_lateness(ingestor)
+        assert "has not copied" in ingestor.databases.troubles()[NAME]
+        assert not barrier.done()
+        deliver_record()
+        assert await barrier == {}
+
+    member.play(story)
+    assert not member.puts
+
+
+@pytest.mark.costly
+def test_commits_after_a_request_do_not_fail_a_caller_that_waits_for_other_files(tmp_path: Path) -> None:
+    member, deliver_record = with_late_reader(tmp_path)
+    deliver_record()
+
+    async def story(ingestor: Ingestor) -> None:
+        ingestor.running.add("runs/slow")
+        barrier = await begin_barrier(ingestor, 600)
+        (database,) = ingestor.databases.select(STUDY)
+        await until(lambda: 0 < database.schedule.requested_at <= database.schedule.attempted_at, "the answer")
+        later_ns = database.sharing.last.stamp_ns + 10**9
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(turns, "last_commit_ns", lambda _path: later_ns)  # another host's commit causes no event
+            database.sharing.due_at = 0.0
+            await outlast_lateness(ingestor)
+            ingestor.running.remove("runs/slow")
+            assert await barrier == {}
+            await until(ingestor.databases.troubles, "the later commit to be reported")
+
+    member.play(story)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("limit", ["deadline", "no deadline", "final flush"])
+def test_the_wait_for_a_reader_that_never_copies_ends_with_one_reason(tmp_path: Path, limit: str) -> None:
+    member, _ = with_late_reader(tmp_path)
+
+    async def story(ingestor: Ingestor) -> None:
+        await until(ingestor.databases.troubles, "the reader to be late")
+        if limit == "final flush":
+            ingestor.databases.until_seconds = asyncio.get_running_loop().time() + 600
+        barrier = await begin_barrier(ingestor, 1 if limit == "deadline" else 600, has_deadline=limit != "no deadline")
+        late = await barrier
+        assert list(late) == [NAME]
+        assert "has not copied" in late[NAME]
+
+    member.play(story)
 
 
 @pytest.mark.costly
