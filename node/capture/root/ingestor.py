@@ -736,7 +736,7 @@ class Ingestor:
         """Whether a program has written a file's bytes again, and no agent has begun to ingest it. Runs in a thread."""
         fleet = self.fleet()
         kind = None if file.private or fleet.is_for_replicas(file.path) else fleet.kind_of_artifact(file.path)
-        if kind is None:
+        if kind is None or kind.delete != "propagate":  # spares the other kinds the queries below
             return False
         versions: list[Record] = []
         with contextlib.suppress(InvalidNameError):
