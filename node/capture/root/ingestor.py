@@ -584,12 +584,12 @@ class Ingestor:
         copy_max = self.fleet().copy_max_bytes(kind, self.node)
         versions = self.databases.versions_to_compare(found.kind, found.path) if found.snapshot else None
         unheard = self.unheard.get(found.path) == found.mtime_ns
-        orphaned = self._claim_is_orphaned(found)
+        take_over = self._may_take_over(found)
         return FileRequest(
             name,
             found.path,
             stamp,
-            orphaned,
+            take_over,
             unheard,
             copy_max,
             versions,
@@ -747,11 +747,9 @@ class Ingestor:
             return False
         return not Claims(self.blobstore.store, FileLayer()).exists(file.path, file.size, file.mtime_ns)
 
-    def _claim_is_orphaned(self, found: Found) -> bool:
-        """Return whether to take over a file that another node on the shared root claimed but did not record in
-        time.
-        """
-        if time.time() - found.mtime_ns / 1e9 < CLAIM_TIMEOUT_SECONDS:
+    def _may_take_over(self, found: Found) -> bool:
+        """Return whether to take over a file once the claim of another node on the shared root has timed out."""
+        if not self.blobstore.store.shared:
             return False
         kind = self.fleet().kind(found.kind)
         if kind is None or kind.namespace == "node":

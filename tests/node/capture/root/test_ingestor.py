@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
@@ -22,6 +23,7 @@ from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing
 from protocol.names import held_path
 from protocol.values import Place, Record
+from storage.blobstore import claims
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.manifest.manifest import Manifest
 from tests.support.components import ingestors
@@ -169,6 +171,21 @@ def test_a_file_that_a_peer_has_claimed_is_listed_as_waiting_even_in_a_burst(
 
     node.live(until_then=listed)
     assert (listed(), node.puts) == ([("runs/best", "waiting")], {})
+
+
+def test_a_file_from_the_future_is_taken_over_from_a_peer_that_died(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(claims, "CLAIM_TIMEOUT_SECONDS", 0.0)
+    group = replace(ingestors.FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+    survivor, dead = (ingestors.Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
+    dead.bench.write("runs/best", b"new")
+    tomorrow = time.time() + 86_400
+    os.utime(dead.root / "runs/best", (tomorrow, tomorrow))
+    dead.bench.blobstore.accept_file("runs/best")
+
+    survivor.live(until_then=lambda: survivor.puts)
+    assert list(survivor.puts) == ["run/runs/best"]
 
 
 def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Ingestor:
