@@ -143,22 +143,47 @@ def unseen_rewrite(ctx: Context, versions: Sequence[Record]) -> list[Record]:
     can be the later one if our clock is behind. A change that was recorded again causes no further record.
     """
     newest = versions[0]
-    own = next((each for each in versions if ctx.writer(each.origin) == ctx.writer(ctx.node)), newest)
+    own = next((each for each in versions if _is_own_writer(ctx, each.origin)), newest)
     if own is newest or own.state is not State.LIVE or own.conflict_of or not is_shared(ctx, own.name):
         return []
-    stamp, origin, names_version = causal_order(newest)
-    deletes_bytes = names_version and newest.deletes(own.digest) and SPACE_MARK not in newest.meta
-    if not (newest.digest == own.digest or deletes_bytes) or first_stamp(newest) or first_stamp(own):
+    if first_stamp(newest) or first_stamp(own):
         return []
-    may_be_later = SCANNED_MAX <= own.hlc <= stamp and stamp_ms(newest.hlc - own.hlc) < FUTURE_MS_MAX
-    above = versions[: versions.index(own)]
-    was_deleted = any(each.state is State.DELETED for each in above[1:])
-    was_seen = ctx.writer(origin) == ctx.writer(ctx.node) or any(has_seen(each, own) for each in above)
-    if not may_be_later or was_deleted or was_seen:
+    if not (_changes_same_bytes(newest, own) and _may_be_later(own, newest)):
         return []
-    is_at_path = any(is_copy_of(own, file) and not is_ours(file) for file in files_of(ctx, own.name))
+    if _was_seen_or_deleted(ctx, own, versions) or not _is_users_file_intact(ctx, own):
+        return []
+    stamp, _, _ = causal_order(newest)
     meta = tuple(dict.fromkeys((*own.meta, REWRITTEN_MARK)))
-    return [replace(own, hlc=stamp + 1, meta=meta)] if is_at_path and _has_room(meta, ADDED_BYTES_MAX) else []
+    return [replace(own, hlc=stamp + 1, meta=meta)] if _has_room(meta, ADDED_BYTES_MAX) else []
+
+
+def _is_own_writer(ctx: Context, origin: NodeId) -> bool:
+    return ctx.writer(origin) == ctx.writer(ctx.node)
+
+
+def _changes_same_bytes(change: Record, version: Record) -> bool:
+    """Whether a change writes a version's bytes, or is a user's deletion of a version with those bytes."""
+    _, _, names_version = causal_order(change)
+    deletes_bytes = names_version and change.deletes(version.digest) and SPACE_MARK not in change.meta
+    return change.digest == version.digest or deletes_bytes
+
+
+def _may_be_later(write: Record, change: Record) -> bool:
+    """Whether a write ranks below a change by so little that a slow clock can explain it."""
+    stamp, _, _ = causal_order(change)
+    return SCANNED_MAX <= write.hlc <= stamp and stamp_ms(change.hlc - write.hlc) < FUTURE_MS_MAX
+
+
+def _was_seen_or_deleted(ctx: Context, own: Record, versions: Sequence[Record]) -> bool:
+    """Whether the host of a later change had our write, or a tombstone below the newest record has deleted it."""
+    above = versions[: versions.index(own)]
+    _, origin, _ = causal_order(above[0])
+    was_seen = _is_own_writer(ctx, origin) or any(has_seen(each, own) for each in above)
+    return was_seen or any(each.state is State.DELETED for each in above[1:])
+
+
+def _is_users_file_intact(ctx: Context, version: Record) -> bool:
+    return any(is_copy_of(version, file) and not is_ours(file) for file in files_of(ctx, version.name))
 
 
 def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:

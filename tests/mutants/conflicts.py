@@ -28,7 +28,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "lets the deletion of concurrent equal bytes cover a write on a slow clock",
         CAUSALITY,
-        "    if not may_be_later or was_deleted or was_seen:",
+        "    if _was_seen_or_deleted(ctx, own, versions) or not _is_users_file_intact(ctx, own):",
         "    if True:",
         CAUSALITY_TESTS,
     ),
