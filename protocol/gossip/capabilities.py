@@ -34,7 +34,7 @@ REPLICAS = "replicas"  # it recognizes the replicas that another node of its roo
 SUBSCRIPTIONS = "subscriptions"  # it gossips to the nodes without an address that connect to it
 FORGETTING = "forgetting"  # it drops the rows of rentals that left long ago
 GROUPS = "groups"  # it accepts the records that one member of an NFS group writes under the name of another
-REWRITES = "rewrites"  # it drops a version whose writer has written the same bytes again
+REWRITES = "rewrites"  # it drops a version that was written or recorded again with the same bytes
 FEATURES = (BATCHES, FORGETTING, GROUPS, GUESTS, REPLICAS, REWRITES, STREAMS, SUBSCRIPTIONS)  # of this release
 PATIENCE_MS = 10_000  # the record of a member that has just started arrives within seconds
 

@@ -305,18 +305,18 @@ class Acceptance:
         """Whether a file's name was deleted after its last write."""
         return found_files.was_deleted(self.ctx, name, mtime_ns, self.lineages.earlier_run_ms)
 
-    def record_survivor(self, versions: list[Record], misplaced: list[Record]) -> bool:
+    def record_survivor(self, versions: list[Record], corrections: list[Record]) -> bool:
         """Record a name's misplaced changes again, or else an unsent found file that survives a tombstone.
 
         Returns whether there is such a record.
         """
         newest = versions[0]
-        misplaced = misplaced or causality.unseen_rewrite(self.ctx, versions)
+        repeated = corrections or causality.recorded_above(causality.unseen_rewrite(self.ctx, versions), newest)
         found = next(filter(self.backlog.is_unsent, found_files.survivors(self.ctx, versions)), None)
-        if (misplaced or found) and self.ctx.current(newest.name) != newest:
-            return True
-        if misplaced:
-            rows = Rows(causality.recorded_above(misplaced, newest))
+        if (repeated or found) and self.ctx.versions(newest.name) != versions:
+            return True  # a record of this name is being committed
+        if repeated:
+            rows = Rows(tuple(repeated))
         elif found is not None:
             hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=newest.hlc)
             rows = Rows((self.lineages.marked(replace(found, hlc=hlc), versions),))

@@ -2,8 +2,9 @@
 
 Timestamps order a name's records, but a host that deletes an outdated file gives its tombstone the present time. The
 *causal order* instead ranks a tombstone directly above the version that it names, so no clock decides whether a
-deletion covers a write. If the two orders disagree about a name's last change, any node records that change again above
-the newest record. Older releases know only timestamps, and so reach the same result.
+deletion covers a write. If the two orders disagree about a name's last deletion or a write after it, that change is
+*misplaced*, and any node records it again with a later timestamp. Older releases know only timestamps, and so reach the
+same result.
 
 A version also lists the other writers' versions that its own host had at the path, as a version vector does. Those need
 no conflict copy. That applies to a directory that only gained files, and to all writes under `delete: propagate`. In
@@ -16,6 +17,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
+from itertools import dropwhile
 
 from protocol.clock import (
     AGAIN,
@@ -58,7 +60,7 @@ SPARE_BYTES = 300  # for those, the lineage, and the original name in a conflict
 _ENTRY = re.compile(r"\b([0-9a-f]{16}):([0-9]{1,19})\b")
 SPREAD = 4_096  # timestamps from which a repeated record draws its own, so that two changes do not share a key
 
-# --- the last change of a name ---
+# --- the last changes of a name ---
 
 
 def causal_order(record: Record) -> tuple[Hlc, NodeId, bool]:
@@ -75,20 +77,43 @@ def covers(tombstone: Record, version: Record) -> bool:
     return tombstone.order > version.order and not is_unseen_write
 
 
-def misplaced(records: Sequence[Record]) -> list[Record]:
-    """Return the changes that rank above a name's newest record, oldest first. A found file is no change."""
-    if len(records) < 2:
-        return []
-    newest = max(records, key=lambda record: record.order)
-    is_plain_write = newest.state is State.LIVE and first_stamp(newest) is None
-    if is_plain_write or newest.hlc > FOLLOWED_MAX:
-        return []
+def last_changes(records: Sequence[Record]) -> list[Record]:
+    """Return the last deletion and the writes after it in causal order, each as its newest record.
+
+    A found file is no change.
+    """
     removed = removed_of(records)
     changes = [record for record in records if record.hlc >= SCANNED_MAX and record not in removed]
-    later = {causal_order(change): change for change in changes if causal_order(change) > causal_order(newest)}
-    ranked = [later[rank] for rank in sorted(later)]
+    by_rank = {causal_order(change): change for change in sorted(changes, key=lambda change: change.order)}
+    ranked = [by_rank[rank] for rank in sorted(by_rank)]
     deletions = [index for index, change in enumerate(ranked) if change.state is State.DELETED]
-    return [change for change in ranked[max(deletions, default=0) :] if _has_room(change.meta, ADDED_BYTES_MAX)]
+    return ranked[max(deletions, default=0) :]
+
+
+def corrections(records: Sequence[Record], unneeded: Sequence[Record] = ()) -> list[Record]:
+    """Return the new records that make timestamps order a name's last changes causally, oldest first.
+
+    They repeat the first misplaced change and those after it. A later write is repeated only if they reach its
+    timestamp, so nodes derive the same records whether or not they know that write.
+    """
+    backdated = [record for record in records if record.state is State.DELETED or first_stamp(record)]
+    top = max(backdated, key=lambda record: record.order, default=None)
+    if top is None or top.hlc > FOLLOWED_MAX:
+        return []
+    changes = [each for each in last_changes(records) if each not in unneeded and _has_room(each.meta, ADDED_BYTES_MAX)]
+    repeated = []
+    for change in dropwhile(lambda each: not _is_misplaced(each, backdated), changes):
+        if change.order > top.order:
+            break
+        (top,) = recorded_above([change], top)
+        repeated.append(top)
+    newest = max(records, key=lambda record: record.order)
+    return [] if _is_misplaced(newest, repeated[-1:]) else repeated  # the newest may be one that cannot be repeated
+
+
+def _is_misplaced(change: Record, others: Sequence[Record]) -> bool:
+    """Whether a record that ranks below a change has a later timestamp."""
+    return any(other.order > change.order and causal_order(other) < causal_order(change) for other in others)
 
 
 def recorded_above(changes: Sequence[Record], newest: Record) -> tuple[Record, ...]:
@@ -187,14 +212,19 @@ def _is_users_file_intact(ctx: Context, version: Record) -> bool:
 
 
 def rewritten(ctx: Context, versions: Sequence[Record]) -> list[Record]:
-    """Return the versions whose writer has written the same bytes again. They would only displace older content."""
-    rewrites = [version for version in versions if REWRITTEN_MARK in version.meta]
+    """Return the versions that were written or recorded again with the same bytes. They only displace older content."""
+    rewrites = [version for version in versions if REWRITTEN_MARK in version.meta or first_stamp(version)]
     repeated = []
     for version in versions:
         later = (each for each in rewrites if each.digest == version.digest and each.order > version.order)
-        if any(ctx.writer(each.origin) == ctx.writer(version.origin) for each in later):
+        if any(_repeats(ctx, each, version) for each in later):
             repeated.append(version)
     return repeated
+
+
+def _repeats(ctx: Context, later: Record, version: Record) -> bool:
+    is_rewrite_by_writer = REWRITTEN_MARK in later.meta and ctx.writer(later.origin) == ctx.writer(version.origin)
+    return is_rewrite_by_writer or causal_order(later) == causal_order(version)
 
 
 def is_shared(ctx: Context, name: str) -> bool:

@@ -12,6 +12,7 @@ from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, is_index, retirement
 from protocol.context import Context
 from protocol.replication.conflicts import conflict_of
 from protocol.replication.lineage import descends, states_of
+from protocol.replication.removals import standing
 from protocol.values import DELETED_BEFORE, STREAMED_MARK, Digest, Record, State, number_in
 
 
@@ -60,10 +61,11 @@ def survivors(ctx: Context, versions: Sequence[Record]) -> list[Record]:
 def recorded_above(ctx: Context, survivor: Record) -> Record | None:
     """Return the version that has a survivor's content above the tombstone."""
     newer = [each for each in ctx.versions(survivor.name) if each.order > survivor.order]
-    if not newer or newer[0].digest != survivor.digest or newer[0].origin != survivor.origin:
+    if not any(each.state is State.DELETED for each in newer):
         return None
-    is_repetition = survivor.hlc < SCANNED_MAX or first_stamp(newer[0]) is not None
-    return newer[0] if is_repetition and any(each.state is State.DELETED for each in newer) else None
+    repetitions = newer[:1] if survivor.hlc < SCANNED_MAX else filter(first_stamp, standing(newer))
+    same = (each for each in repetitions if each.digest == survivor.digest and each.origin == survivor.origin)
+    return next(same, None)
 
 
 def was_deleted(ctx: Context, name: str, mtime_ns: int, watched_until_ms: int) -> bool:

@@ -192,7 +192,7 @@ class Retention:
             elif newest.conflict_of:  # its content may have arrived under the original name
                 self._name_held(newest)
             return True
-        if self.record_survivor(versions, self._misplaced(versions)):
+        if self.record_survivor(versions, self._corrections(versions)):
             return False
         conflicting = outranked(self.ctx, versions)
         has_conflict_copies = self.conflict_copies.complete(conflicting, self._lost_among(conflicting))
@@ -206,16 +206,18 @@ class Retention:
             self._drop(drops, versions)
         return has_conflict_copies and not self._may_drop_later(name, len(versions) - len(drops))
 
-    def _misplaced(self, versions: list[Record]) -> list[Record]:
-        """Return the changes that this node must record again. A guest may do that only if all are its own."""
-        changes = [change for change in causality.misplaced(versions) if not self._is_obsolete(change)]
-        may_record = self.ctx.scope is None or all(change.origin == self.ctx.node for change in changes)
-        return changes if may_record else []
+    def _corrections(self, versions: list[Record]) -> list[Record]:
+        """Return new records for the misplaced changes that the rules keep. A guest may only repeat its own changes."""
+        if not causality.corrections(versions):
+            return []
+        writes = [change for change in reversed(causality.last_changes(versions)) if change.state is State.LIVE]
+        unneeded = [*filter(self._is_obsolete, writes), *self._superseded(writes)]
+        repeated = causality.corrections(versions, unneeded)
+        may_record = self.ctx.scope is None or all(change.origin == self.ctx.node for change in repeated)
+        return repeated if may_record else []
 
     def _is_obsolete(self, change: Record) -> bool:
         """Whether a version has expired, is lost, or would outrank a later snapshot if it were recorded again."""
-        if change.state is not State.LIVE:
-            return False
         snapshots = (state for state in states_of(self.ctx, change.name) if is_composite(state.name))
         has_later_snapshot = any(snapshot.hlc > (first_stamp(change) or change.hlc) for snapshot in snapshots)
         return has_later_snapshot or self._is_dropped_regardless(change) or bool(self._lost_among([change]))
@@ -273,7 +275,7 @@ class Retention:
 
     def _to_drop(self, versions: list[Record]) -> list[Record]:
         """Return the versions that any of the rules drops. None is dropped while a change is misplaced."""
-        if self._misplaced(versions):
+        if self._corrections(versions):
             return []
         removed = removed_of(versions)
         dropped = [version for version in versions if version in removed or self._is_dropped_regardless(version)]

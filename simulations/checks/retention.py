@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache
 
-from protocol.clock import SCANNED_MAX, age_ms, first_stamp, modified_ns, saved_stamp
+from protocol.clock import SCANNED_MAX, age_ms, modified_ns, saved_stamp
 from protocol.composites import position_of, retirement_name, retirement_of
 from protocol.fleet import Fleet, Kind
 from protocol.names import called, is_composite
@@ -88,8 +88,6 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     if any(r.order > record.order and r.deletes(record.digest) for r in known):
         return True
     newer = [r for r in known if r.order > record.order and (r.digest != but or r.state is State.DELETED)]
-    if _was_deleted_as_history(history, record, newer):
-        return True
     kind = history.kind(record.name)
     goes_on = kind is not None and len(newer) >= kind.versions and any(_succeeds(history, r, record) for r in newer)
     apart, is_on_old_node = history.conflict_copies.get(record.key), _is_on_old_node(history, record)
@@ -103,20 +101,6 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
         return False
     is_changed = kind.delete == "propagate" and _was_changed_elsewhere(history, record, newer)
     return goes_on or is_on_old_node or kind.handover or is_changed or apart is not None
-
-
-def _was_deleted_as_history(history: History, record: Record, newer: list[Record]) -> bool:
-    """Whether a version was recorded again above a later deletion, and its writer has replicated a new one since.
-
-    A node that hears of the new version first applies the deletion to the original record.
-    """
-    written_hlc = first_stamp(record)
-    if written_hlc is None:
-        return False
-    known = history.by_name[record.name].values()
-    was_deleted = any(each.state is State.DELETED and written_hlc < each.hlc < record.hlc for each in known)
-    writes = (each for each in newer if each.state is State.LIVE and first_stamp(each) is None)
-    return was_deleted and any(_succeeds(history, each, record) for each in writes)
 
 
 def _was_changed_elsewhere(history: History, record: Record, newer: list[Record]) -> bool:

@@ -12,7 +12,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "lets a tombstone cover a write that its host had not seen",
         CAUSALITY,
-        "    ranked = [later[rank] for rank in sorted(later)]",
+        "    ranked = [by_rank[rank] for rank in sorted(by_rank)]",
         "    ranked = []",
         CAUSALITY_TESTS,
     ),

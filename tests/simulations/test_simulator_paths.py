@@ -31,7 +31,7 @@ BUGS = {  # the replaced function, and the oracle's words
     "equal bytes get no path": (Publications, "name_held", lambda *_: None, "lacks the newest version"),
     "equal bytes keep a path": (ReplicaPaths, "remove", lambda *_: None, "has an extra file"),
     "no deletion spreads": (Propagation, "on_vacated", lambda *_: None, "its name still exists"),
-    "a deletion covers unseen writes": (causality, "misplaced", lambda *_: [], "no deleter had seen"),
+    "a deletion covers unseen writes": (causality, "corrections", lambda *_: [], "no deleter had seen"),
     "equal bytes are no write": (causality, "is_rewrite", lambda *_: False, "no deleter had seen"),
     "a holder's deletion spreads": (Propagation, "_wants", lambda *_: True, "which no user meant"),
 }

@@ -36,6 +36,7 @@ KINDS = (Kind("plain", versions=2), Kind("shared", roles=("training",), delete="
 NAME = "shared/x"
 OLD = record(NAME, 1, "beta", NOW - 9_000)
 NEW = record(NAME, 2, "gamma", NOW - 5_000)
+LATEST = record(NAME, 3, "gamma", NOW - 500)
 
 
 def ready(features: tuple[str, ...] = FEATURES, **host: Any) -> Bench:
@@ -49,6 +50,9 @@ def ready(features: tuple[str, ...] = FEATURES, **host: Any) -> Bench:
 def tombstone(version: Record, at_ms: int, origin: str = "beta") -> Record:
     meta = ((DELETED_BYTES, version.digest.hex()), (DELETED_ORIGIN, version.origin), (DELETED_STAMP, version.hlc))
     return replace(record(version.name, 0, origin, at_ms, state=State.DELETED, meta=meta), digest=NO_DIGEST)
+
+
+STALE = tombstone(OLD, NOW - 1_000)
 
 
 def hears(alpha: Bench, *records: Record) -> list[Record]:
@@ -90,12 +94,77 @@ def test_a_later_deletion_of_an_older_version_spares_the_newer_one(records: tupl
     assert conflict_copies(alpha) == []
 
 
-def test_a_stale_deletion_spares_an_unseen_version_that_has_a_successor() -> None:
-    alpha = ready().has(holding("gamma", 2), holding("gamma", 3))
-    hears(alpha, NEW, record(NAME, 3, "gamma", NOW - 500), tombstone(OLD, NOW - 1_000))
-    assert contents(alpha)[0] == digest(3)
-    with known_fault("Unseen version dropped"):
-        assert NEW.digest in [version.digest for version in alpha.catalog.versions(NAME)]
+def with_history(*numbers: int) -> Bench:
+    """Return a node that knows these contents to be durable."""
+    return ready().has(*(holding(peer, number) for peer in ("beta", "delta") for number in numbers))
+
+
+@pytest.mark.parametrize("records", list(permutations([NEW, LATEST, STALE])))
+def test_a_stale_deletion_spares_an_unseen_version_that_has_a_successor(records: tuple[Record, ...]) -> None:
+    alpha = with_history(1, 2, 3)
+    versions = hears(alpha, OLD, *records, OLD, NEW)
+    assert versions == [LATEST, *recorded_above([NEW], STALE), STALE]
+
+
+@pytest.mark.parametrize("latest_hlc", [STALE.hlc - 1, STALE.hlc + 1], ids=["before the deletion", "no gap after it"])
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_an_unseen_version_never_displaces_its_successor(order: tuple[int, ...], latest_hlc: int) -> None:
+    alpha = with_history(2, 3)
+    records = [NEW, STALE, replace(LATEST, hlc=latest_hlc)]
+    hears(alpha, *(records[index] for index in order[:2]))
+    alpha.told("beta", records[order[2]])
+    alpha.tick()
+    assert contents(alpha)[0] == LATEST.digest
+    hears(alpha, STALE)
+    assert contents(alpha) == [LATEST.digest, NEW.digest]
+
+
+def test_an_unseen_version_does_not_displace_a_successor_that_cannot_be_recorded_again() -> None:
+    latest = replace(LATEST, hlc=STALE.hlc + 1, meta=(("k", "x" * 2040),))
+    assert hears(with_history(2, 3), latest, NEW, STALE)[0] == latest
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_an_unseen_version_beyond_the_limit_stays_only_until_the_newest_is_durable(is_durable: bool) -> None:
+    alpha = with_history(2, 3, *[4] * is_durable).has(holding("gamma", 4))
+    hears(alpha, LATEST, record(NAME, 4, "gamma", NOW - 400), STALE)
+    assert alpha.core.retention.beyond(NEW) is is_durable
+    hears(alpha, NEW)
+    assert (NEW.digest in contents(alpha)) is not is_durable
+
+
+def test_an_unsent_unseen_version_is_still_replicated_below_its_successor() -> None:
+    alpha = ready()
+    first = saves(alpha, NAME, 1)
+    unsent = alpha.accepted(NAME, 2)
+    deletion = tombstone(first, alpha.now_ms + 100)
+    alpha.tick()
+    alpha.accepted(NAME, 3)
+    hears(alpha, deletion)
+    assert contents(alpha) == [digest(3), unsent.digest]
+    assert alpha.core.backlog.has_pending(unsent.digest)
+
+
+def test_an_unseen_version_is_not_recorded_again_if_a_rewrite_replaces_it() -> None:
+    alpha = with_history(2)
+    hears(alpha, record(NAME, 2, "gamma", NOW - 500, meta=(REWRITTEN_MARK,)), STALE)
+    assert alpha.core.retention.beyond(NEW)
+
+
+def test_a_change_that_two_nodes_have_recorded_again_displaces_no_history() -> None:
+    alpha = with_history(2, 3)
+    chain = recorded_above([NEW, replace(LATEST, hlc=STALE.hlc - 1)], STALE)
+    hears(alpha, STALE, *chain, *recorded_above(chain[-1:], chain[-1]))
+    assert contents(alpha) == [LATEST.digest, NEW.digest]
+
+
+@pytest.mark.parametrize("latest_ms", [NOW - 2_000, NOW - 500])
+@pytest.mark.parametrize("order", list(permutations(range(4))))
+def test_a_stale_deletion_does_not_return_a_deleted_version_to_the_history(order, latest_ms: int) -> None:
+    alpha = with_history(2, 3)
+    records = [NEW, tombstone(NEW, NOW - 3_000), STALE, record(NAME, 3, "gamma", latest_ms)]
+    hears(alpha, *(records[index] for index in order), NEW)
+    assert contents(alpha) == [LATEST.digest]
 
 
 def test_all_nodes_derive_the_same_record() -> None:
