@@ -98,7 +98,8 @@ def test_an_interrupted_program_gets_the_result_of_a_bare_run(fleet: LocalFleet,
                 print(f"{name}: step {due} was due, and machine {number} first saved step {first}")
                 assert first >= due, machine.said()
                 if due and name != "optuna":  # a study continues with a new trial
-                    machine.heard(" resumed from ")
+                    verdict = machine.heard(" resumed from |cannot observe whether|so it started over")
+                    assert verdict[0] == " resumed from ", machine.said()
                 due = interrupt(machine, case, ending, durable, first)
                 false_warnings += machine.false_warnings(*case.true_warnings)
             length = max([due, *program.steps(machine.outputs)]) + case.last_steps
