@@ -122,7 +122,8 @@ def recorded_above(changes: Sequence[Record], newest: Record) -> tuple[Record, .
     repeated = []
     for change in changes:
         rank = causal_order(change)
-        hlc = (hlc | AGAIN) + 1 + int.from_bytes(sha256(repr(rank).encode()).digest()[:4]) % SPREAD
+        seed = repr((hlc, rank)).encode()  # with the rank alone, the same steps in another order would reach one key
+        hlc = (hlc | AGAIN) + 1 + int.from_bytes(sha256(seed).digest()[:4]) % SPREAD
         fields = [item for item in change.meta if item[0] not in (FIRST_STAMP, MODIFIED, SAVED)]
         fields.append((FIRST_STAMP, f"{hlc}/{rank[0]}"))
         if change.state is State.LIVE:

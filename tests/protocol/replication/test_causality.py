@@ -25,6 +25,7 @@ from protocol.values import (
     SEEN,
     UNDELETED_MARK,
     Record,
+    RecordKey,
     State,
 )
 from protocol.wire.fields import as_meta
@@ -165,6 +166,15 @@ def test_a_stale_deletion_does_not_return_a_deleted_version_to_the_history(order
     records = [NEW, tombstone(NEW, NOW - 3_000), STALE, record(NAME, 3, "gamma", latest_ms)]
     hears(alpha, *(records[index] for index in order), NEW)
     assert contents(alpha) == [LATEST.digest]
+
+
+def test_nodes_that_hear_unseen_versions_in_different_orders_never_give_two_of_them_one_key() -> None:
+    unseen = [record(NAME, number, "gamma", NOW - 5_000 + number) for number in (2, 3, 4)]
+    by_key: dict[RecordKey, Record] = {}
+    for records in permutations(unseen):
+        alpha = ready().has(*(holding("gamma", number) for number in (2, 3, 4)))
+        for each in hears(alpha, STALE, *records):
+            assert by_key.setdefault(each.key, each) == each
 
 
 def test_all_nodes_derive_the_same_record() -> None:
