@@ -192,7 +192,8 @@ class Inventory:
 
     def _is_root_peers_replica(self, place: Place) -> bool:
         claims = Claims(self.trees.store, self.trees.files)
-        return claims.published_by_peer(place.path, place.size, place.mtime_ns)
+        state = (place.path, place.size, place.mtime_ns)
+        return claims.published_by_peer(*state) and claims.proves(*state, place.digest)
 
     def _proves_replica(self, link: Path, record: Record, place: Place) -> bool:
         """Whether a link shows that spore wrote this file. It may be left from a replica that a user overwrote."""

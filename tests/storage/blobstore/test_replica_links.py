@@ -323,6 +323,17 @@ def test_the_inventory_tells_a_root_peers_replicas_from_a_users_files(tmp_path: 
     assert list(scan(other, *map(tombstone_of, (directory, *files.values())))) == ["rewritten.pth"]
 
 
+def test_a_root_peers_claim_of_other_content_does_not_make_a_users_file_a_replica(tmp_path: Path) -> None:
+    one, other = (Bench(tmp_path, node=node, shared=True) for node in ("one", "other"))
+    one.publish(one.arrive(OLD, record_of(OLD, "model/a.pth")), "a.pth")
+    file, edited = one.root / "a.pth", OLD.swapcase()
+    mtime_ns = file.stat().st_mtime_ns
+    file.unlink()
+    file.write_bytes(edited)
+    os.utime(file, ns=(mtime_ns, mtime_ns))
+    assert not scan(other, record_of(edited, "model/a.pth"))["a.pth"].published
+
+
 def test_deleted_bytes_in_a_directory_for_replicas_are_not_listed_as_a_users_file(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     bench.write(BESIDE, OLD)
