@@ -42,6 +42,7 @@ from storage.manifest.rows import (
     same_digest,
 )
 
+EMPTY_SPAN = (0, 0)
 SEARCHED_AT_ONCE = 400  # prefixes per statement: a few milliseconds in the reader thread
 NEWEST_CONTROLS = 40  # read first; a peer usually lacks only a lease or a report that was just written
 PAGE_FINGERPRINTS = 2_000  # average fingerprints per page: 18 kB, and 10 ms of work for the peer
@@ -111,6 +112,8 @@ class SetDiff:
 
     async def _spanned(self, spans: list[tuple[int, int]]) -> RowsByFingerprint:
         """Return the records and holdings, by fingerprint, whose digest prefixes are in these ranges."""
+        padded_count = 1 << (len(spans) - 1).bit_length()  # each length would leave another prepared statement
+        spans = spans + [EMPTY_SPAN] * (padded_count - len(spans))
         bounds = [digest_bound(prefix) for span in spans for prefix in span]
         marks = ", ".join(["(?, ?)"] * len(spans))
         printed: RowsByFingerprint = {}

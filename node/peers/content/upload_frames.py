@@ -200,8 +200,9 @@ class FrameWriter:
         self._stream.send(b"0\r\n\r\n")
 
     def free(self) -> None:
-        """Release the buffer now, instead of at the next cyclic garbage collection."""
+        """Release the buffer and the caller's callback now, instead of at the next cyclic garbage collection."""
         self._buffer = memoryview(b"")
+        self._pace = None
 
     def _put(self, frame: bytes, following_bytes: int = 0) -> None:
         needed_bytes = self._end + len(frame) + following_bytes + 2

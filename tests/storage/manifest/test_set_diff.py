@@ -66,3 +66,21 @@ def test_a_search_for_a_new_or_a_dropped_control_record_reads_no_old_ones(tmp_pa
             await manifest.close()
 
     asyncio.run(search())
+
+
+def test_searches_of_many_lengths_share_a_few_prepared_statements() -> None:
+    statements = set()
+
+    async def read(statement: str, _parameters: Sequence[object]) -> list[Row]:
+        if "wanted" in statement:
+            statements.add(statement)
+        return []
+
+    async def body() -> None:
+        differences = SetDiff(read, cluster_key("test"), lambda: 0)
+        for count in range(1, 65):
+            fingerprints = [int.from_bytes(sha256(bytes([number])).digest()[:8]) for number in range(count)]
+            assert [rows async for rows in differences.rows_of(fingerprints)] == []
+
+    asyncio.run(body())
+    assert len(statements) == 2 * 7  # records and holdings, for each power of two
