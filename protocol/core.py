@@ -499,7 +499,9 @@ class NodeCore:
         self.rumors.tell(rows, knowing)
 
     def _is_obsolete(self, record: Record, versions: list[Record]) -> bool:
-        return self.forgetting.covers(record) or self.retention.beyond(record, versions)
+        if self.forgetting.covers(record):
+            return True
+        return self.retention.beyond(record, versions) and not self.policy.cleanups.extends_own(record)
 
     def _on_rows_committed(self, rows: Rows, backlog: bool) -> None:
         """Pass newly committed rows, ours or a peer's, to every component that they affect."""

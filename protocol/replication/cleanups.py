@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import replace
+from itertools import takewhile
 
 from protocol.clock import age_ms
 from protocol.composites import EPOCH_RECORDS_MAX, artifact_name
@@ -59,10 +60,30 @@ class Cleanups:
 
     def through(self, name: str) -> Hlc:
         """Return the timestamp of the last version or snapshot whose replica the user deleted."""
-        cleanup = self.record_of(name)
-        if cleanup is None:
-            return NOTHING
-        return number_in(cleanup.meta, THROUGH) or NOTHING
+        return max(map(_through, self._in_force(name)), default=NOTHING)
+
+    def must_repeat(self, name: str) -> bool:
+        """Whether the newest record covers less than an earlier one in force, and this node wrote one of them."""
+        records = self._in_force(name)
+        is_author = any(record.origin == self.ctx.node for record in records)
+        return is_author and _through(records[0]) < self.through(name)
+
+    def extends_own(self, record: Record) -> bool:
+        """Whether a root peer's record covers more than the one that this node wrote last. It is never obsolete."""
+        name = self.name_in(record)
+        newest = self.record_of(name) if name else None
+        if newest is None or newest.origin != self.ctx.node or record.origin == self.ctx.node:
+            return False
+        return NOTHING < self.through(name) < _through(record)
+
+    def _in_force(self, name: str) -> list[Record]:
+        """Return the newest record, and those of other root peers since the user last asked for the file.
+
+        A node that was down finds its older replica missing, and records that before it has its root peers' records.
+        """
+        versions = self.ctx.versions(self._record_name(name)) if self.exist else []
+        records = list(takewhile(_through, versions))
+        return records[:1] + [record for record in records[1:] if record.origin != records[0].origin]
 
     def covers(self, record: Record) -> bool:
         """Whether the user deleted the replica of this or a later state."""
@@ -114,3 +135,7 @@ class OutlivedCleanups:
             return False
         has_version = any(each.state is State.LIVE for each in self.ctx.versions(name))
         return not (has_version or self.ctx.catalog.below(f"{INDEX_KIND}/{name}", 1))
+
+
+def _through(cleanup: Record) -> Hlc:
+    return number_in(cleanup.meta, THROUGH) or NOTHING
