@@ -197,7 +197,7 @@ class Retirement:
         return tuple(sorted(fields.items()))
 
 
-@lru_cache(maxsize=1024)  # every check of a part reads its retirement
+@lru_cache(maxsize=64)  # every check of a part reads its retirement; a replaced one keeps hundreds of ranges alive
 def retirement_of(record: Record | None) -> Retirement | None:
     """Parse a retirement record. A missing or malformed one retires nothing."""
     if record is None or record.state is not State.LIVE:
