@@ -23,6 +23,7 @@ from protocol.names import OWN_FOLDER, REMOVED_FOLDER, is_folder_path, path_key,
 from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, Place, Record
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree, make_parents, read_tree, remove_tree, sync_tree
+from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import Pace, hash_from_disk
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.safe_paths import ensure_folder, entry_status, place_of, same_file, signature_of
@@ -158,6 +159,19 @@ class ReplicaLinks:
         """Whether an agent has removed a replica. It releases only its own link, so ours proves nothing."""
         return self.store.shared and trees.places.own_removals.by_any_agent(place.path)
 
+    def _has_root_peers_replica(self, path: str) -> bool:
+        """Whether another node of a shared root has published the file or directory that is now at a path."""
+        if not self.store.shared:
+            return False
+        claims = Claims(self.store, self.files)
+        with suppress(OSError, StoreError):
+            if is_folder_path(path):
+                tree = read_tree(self.store.root / path)
+                return claims.published_by_peer(path, Layout(tree.listing).size, tree.mtime_ns)
+            status = self.files.lstat(self.store.root / path)
+            return claims.published_by_peer(path, status.st_size, status.st_mtime_ns)
+        return False
+
     def adopt(self, link: Path, place: Place, trees: Trees) -> Place | None:
         """Move a link to `.spore/removed/` if it has the bytes of `place`. Raises OSError and StoreError.
 
@@ -172,11 +186,12 @@ class ReplicaLinks:
         if intact is None and not is_folder and status.st_ino != place.inode:
             return None
         if intact is not None:
-            key = link.name.partition(".")[0].partition("-")[0]
+            key, _, orphaned_at = link.name.partition(".")[0].partition("-")
             is_reserved = place.path.startswith(self.store.replica_folders)
             was_changed = os.path.lexists(self.store.root / place.path) and not self._is_partly_deleted(place, trees)
             will_be_rebuilt = is_reserved and was_changed
-            if will_be_rebuilt or self._was_removed_in_shared_root(place, trees):
+            has_successor = bool(orphaned_at) or self._has_root_peers_replica(place.path)
+            if will_be_rebuilt or has_successor or self._was_removed_in_shared_root(place, trees):
                 key = path_key("")  # it must not count as deleted from its path
             path = f"{REMOVED_FOLDER}/{place.digest.hex()}-{key}{self.suffix}"
             target = self.store.root / path

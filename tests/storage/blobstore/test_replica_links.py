@@ -12,7 +12,7 @@ import pytest
 from node.agent.api.put_source import put_meta
 from protocol.effects import Publication
 from protocol.names import folder_name, is_rescued
-from protocol.replication.user_files import PUT_FROM_ROOT_MARK
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.values import DELETED_BYTES, NO_DIGEST, Digest, Place, Record, State
 from storage.archive.tree import read_tree
 from storage.blobstore import replica_links
@@ -321,6 +321,48 @@ def test_the_inventory_tells_a_root_peers_replicas_from_a_users_files(tmp_path: 
     published = {path: place.published for path, place in found.items()}
     assert published == {folders.PATH: True, "replica.pth": True, "rewritten.pth": False}
     assert list(scan(other, *map(tombstone_of, (directory, *files.values())))) == ["rewritten.pth"]
+
+
+@pytest.mark.parametrize("noticed_by", ["a read", "the inventory"])
+@pytest.mark.parametrize("path", [PATH, folders.PATH])
+def test_a_replica_that_a_root_peer_replaced_does_not_count_as_deleted(
+    tmp_path: Path, path: str, noticed_by: str
+) -> None:
+    origin = Bench(tmp_path / "origin")
+    one, other = (Bench(tmp_path / "shared", node=node, shared=True) for node in ("one", "other"))
+    folders.write_folder(origin.root / folders.PATH)
+
+    def publish(content: bytes) -> Record:
+        if path == PATH:
+            record = one.arrive(content, record_of(content, f"model/{PATH}"))
+        else:
+            origin.write(f"{path}changed", content)
+            record = folders.bring(origin, one, origin.blobstore.accept_folder(path), folders.NAME)
+        assert [place.path for _, place in one.publish(record, path).done] == [path]
+        return record
+
+    older = publish(OLD)
+    listed = other.manifest.places[path] = one.manifest.places[path]
+    scan(other, older)  # links the replica
+    newer = publish(NEW)
+    if noticed_by == "a read":
+        assert other.blobstore.revalidator.proved(listed) is None
+    else:
+        other.manifest.places[path] = one.manifest.places[path]
+        scan(other, newer, older)  # sets the older link aside
+        scan(other, newer, older)
+    kept = list(other.blobstore.trees.places.of(older.digest))
+    assert any(is_rescued(place.path) for place in kept)
+    assert not was_rescued([path], kept)  # or the core would not deliver a later version with the older bytes
+
+
+def test_a_users_file_over_a_replica_in_a_shared_root_counts_as_its_deletion(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, shared=True)
+    record = bench.arrive(OLD, record_of(OLD, f"model/{PATH}"))
+    bench.publish(record, PATH)
+    bench.write("new", NEW).rename(bench.root / PATH)
+    assert bench.blobstore.revalidator.proved(bench.manifest.places[PATH]) is None
+    assert was_rescued([PATH], bench.blobstore.trees.places.of(record.digest))
 
 
 def test_a_root_peers_claim_of_other_content_does_not_make_a_users_file_a_replica(tmp_path: Path) -> None:
