@@ -36,6 +36,10 @@ from storage.errors import LookalikeFileError, StoreError, failure, storage_erro
 from storage.files import FileLayer
 
 
+class _ReplacedByPeerError(Exception):
+    """Another node of this root has published a replica at the path, and now manages that file."""
+
+
 @dataclass(eq=False)
 class Removal:
     """Deletes stored files. Thread-safe. A file that a put in progress needs is left to `unlink_again`."""
@@ -125,9 +129,14 @@ class Removal:
             return self._unlink_unless_pinned(now, wanted)
 
     def _unlink_unless_pinned(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
-        with self._private.removing(place.path) as free:
-            if free:
-                return self._unlink_one(place, wanted)
+        try:
+            with self._private.removing(place.path) as free:
+                if free:
+                    return self._unlink_one(place, wanted)
+        except _ReplacedByPeerError:
+            if not place.published:  # the location of a user's file would hide that replica from `ReplicaPaths`
+                self.revalidator.withdraw_if_present(place, f"{place.path} was replaced by another node of this root")
+            return False
         self._unlink_later[place.path] = (place, wanted)
         raise StoreError(
             f"{place.path} was not deleted: it is pinned by a put in progress; if that put fails, it is deleted later"
@@ -181,7 +190,7 @@ class Removal:
             # A held hard link may be deleted even if it was modified, because the user's path has the same bytes.
             if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):
                 if Claims(self.store, self._files).published_by_peer(place.path, stamp.size, stamp.mtime_ns):
-                    return False  # another node of this root has replaced the replica, and now manages the file
+                    raise _ReplacedByPeerError
                 refusal = LookalikeFileError if looks_like(place, stamp) else StoreError
                 raise refusal(f"{place.path} was modified by a user, so it is not removed")
             self._places.note_removal(place.path)

@@ -6,6 +6,7 @@ import signal
 import sqlite3
 import time
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,10 @@ from node.base.host import inotify
 decode, NEW = inotify._decode, inotify.IN_CREATE | inotify.IN_ISDIR
 inotify._decode = lambda data: [event for event in decode(data) if event[1] & NEW != NEW]
 """
+NO_EVENTS = """
+from node.base.host import inotify
+inotify._decode = lambda data: []
+"""
 
 
 def expect(fleet, node, *paths):
@@ -43,6 +48,12 @@ def expect(fleet, node, *paths):
         fleet.until(lambda: files() == set(paths), f"{node} has the expected files", GENEROUS_SECONDS)
     finally:
         assert files() == set(paths)
+
+
+def is_listed(fleet, node, path):
+    manifest = fleet.nodes[node].log.with_name("manifest.db")
+    with closing(sqlite3.connect(f"file:{manifest}?mode=ro", uri=True)) as connection:
+        return bool(connection.execute("SELECT 1 FROM places WHERE path = ?", (path,)).fetchall())
 
 
 def database(path):
@@ -133,6 +144,42 @@ def test_a_new_member_replaces_the_deleted_replica_that_a_killed_member_has_left
         original.write_bytes(b"second")
         started(fleet, "c")
         fleet.until(lambda: replica.exists() and replica.read_bytes() == b"second", "it is replaced", GENEROUS_SECONDS)
+
+
+@pytest.mark.slow
+def test_a_member_deletes_the_undeleted_replica_that_an_absent_member_put_in_place_of_a_found_copy(tmp_path):
+    """On NFS, c gets no event when b replaces the copy, so its manifest still lists a user's file there."""
+    (tmp_path / "sitecustomize.py").write_text(NO_EVENTS)
+    shared = tmp_path / "shared"
+    member = {"role": "training", "provider": "pair", "root": str(shared)}
+    hosts = {"a": {"role": "training"}, "b": member, "c": member}
+    routing = {"nfs_sharing_groups": [["b", "c"]], "auto_sync_interval_seconds": 2, "min_copies": 1}
+    name = "chunk/chunks/x.dat"
+    replica = shared / "chunks/x.dat"
+    with running(hosts, KINDS, only=("a",), env={"PYTHONPATH": str(tmp_path)}, **routing) as fleet:
+        (shared / "chunks").mkdir(parents=True)
+        for path in ("chunks/equal.dat", "chunks/x.dat"):
+            written(fleet, "a", path, b"equal")
+            fleet.until(partial(is_listed, fleet, "a", path), "a ingests its file", GENEROUS_SECONDS)
+            (shared / path).write_bytes(b"equal")
+        started(fleet, "b")
+        fleet.until(lambda: len(fleet.where("a", name)["holders"]) > 1, "b finds its copy", GENEROUS_SECONDS)
+        started(fleet, "c")
+        fleet.until(partial(is_listed, fleet, "c", "chunks/x.dat"), "c lists the copy", GENEROUS_SECONDS)
+        agent = fleet.nodes["c"].process.pid
+        os.kill(agent, signal.SIGSTOP)
+        try:
+            fleet.spore("a", "rm", name, "--yes")
+            fleet.until(lambda: not replica.exists(), "b removes the copy", GENEROUS_SECONDS)
+            fleet.spore("a", "undelete", name)
+            fleet.until(replica.exists, "b publishes a replica", GENEROUS_SECONDS)
+        finally:
+            os.kill(agent, signal.SIGCONT)
+        durable(fleet, "c", name)
+        fleet.terminate("b")
+        fleet.spore("a", "rm", name, "--yes")
+        fleet.until(lambda: not replica.exists(), "c removes the replica", GENEROUS_SECONDS)
+        assert (shared / "chunks/equal.dat").read_bytes() == b"equal"
 
 
 @pytest.mark.slow

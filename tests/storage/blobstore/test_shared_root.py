@@ -1,5 +1,6 @@
 """A node lists, reads and deletes the private copies that another node left in their shared root."""
 
+import os
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -52,3 +53,16 @@ def test_a_replica_that_a_peer_has_replaced_is_not_reported_as_modified_by_a_use
     first.publish(first.arrive(NEW))
     assert second.blobstore.unlink([listed]) == ()
     assert (first.root / published.path).read_bytes() == NEW
+
+
+def test_a_users_file_that_a_peers_replica_has_replaced_is_withdrawn_instead_of_removed(tmp_path: Path) -> None:
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    original = first.write("models/best.pth", OLD)
+    os.utime(original, (1e9, 1e9))
+    listed = second.blobstore.root_peers.index(record_of(OLD), "models/best.pth")
+    second.manifest.places[listed.path] = listed
+    original.unlink()
+    first.publish(first.arrive(OLD))
+    assert second.blobstore.unlink([listed]) == ()
+    assert [place for place, _ in second.withdrawn] == [listed]
+    assert original.read_bytes() == OLD
