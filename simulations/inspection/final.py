@@ -54,11 +54,13 @@ class Verdict:
         if absent:
             return absent
         living = self.living()
+        if not living:  # a SIGTERM can end the last agent after the faults have healed
+            return [f"{node.name} has not restarted yet" for node in self.nodes.values() if not node.gone]
         folds = {node.disk.catalog.sketch().fold(): node.name for node in living}
         if len(folds) > 1 and not (self.may_differ() and self._agree(living)):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
         problems = [problem for node in living for problem in self._open_in(node)] + unserved_copies(living)
-        if problems or not living:
+        if problems:
             return problems
         distinct = living if len(folds) > 1 else living[:1]
         return self._few_copies() + [problem for node in distinct for problem in self._undeleted(node)]

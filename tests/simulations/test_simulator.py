@@ -8,6 +8,7 @@ import pytest
 
 from node.config import load_fleet
 from simulations import SCENARIOS, Report, run
+from simulations.scenarios import build
 from simulations.workloads.script import InvalidCaseError
 from tests.support.lengths import sampled
 from tests.support.paths import ROOT
@@ -186,3 +187,8 @@ def test_an_unknown_scenario_is_refused_with_the_known_ones() -> None:
 def test_a_count_of_nodes_that_cannot_be_simulated_is_refused(nodes: int) -> None:
     with pytest.raises(ValueError, match="use 3 to 10,000"):
         run("convergence", nodes)
+
+
+def test_a_cluster_whose_agents_are_all_about_to_restart_has_not_converged() -> None:
+    world = build("safety", nodes=2, seed=1)  # no agent has started
+    assert world.verdict.unconverged() == ["node-00 has not restarted yet", "node-01 has not restarted yet"]
