@@ -148,7 +148,7 @@ class DeletedReplicas:
             if not self.cleanups.through(name):
                 self._deliver(name)
             elif self.cleanups.must_repeat(name):  # retention keeps only the newest record
-                self._declare(name, self.cleanups.through(name))
+                self.acceptance.declare(self.cleanups.repetition(name))
         elif is_index(record.name) and self.cleanups.through(artifact_name(record.name)):
             self.cleanups.forget_snapshots()
             self._fetch_snapshot(record)

@@ -68,6 +68,11 @@ class Cleanups:
         is_author = any(record.origin == self.ctx.node for record in records)
         return is_author and _through(records[0]) < self.through(name)
 
+    def repetition(self, name: str) -> Declare:
+        """Repeat the clean-up in force directly above the newest record, so that a later request still ends it."""
+        newest = self._in_force(name)[0]
+        return replace(self.declaration(name, self.through(name)), hlc=newest.hlc + 1)
+
     def extends_own(self, record: Record) -> bool:
         """Whether a root peer's record covers more than the one that this node wrote last. It is never obsolete."""
         name = self.name_in(record)

@@ -88,3 +88,13 @@ def test_a_nodes_own_outdated_record_does_not_revive_a_clean_up() -> None:
     beta.told("alpha", cleanup(beta, NEW.name, OLD.hlc, "beta", NOW - 1_000))
     beta.told("gamma", cleanup(beta, NEW.name, NEW.hlc, "beta", NOW - 3_000))
     assert not beta.core.policy.cleanups.covers(NEW)
+
+
+def test_a_repeated_clean_up_does_not_outrank_a_later_request_for_the_file() -> None:
+    """The author was down, and receives the lower record from a peer that lacks the request."""
+    beta = root_member("beta", "alpha").has(NEW)
+    beta.told("alpha", cleanup(beta, NEW.name, NEW.hlc, "beta", NOW - 3_000))
+    beta.told("gamma", cleanup(beta, NEW.name, OLD.hlc, "alpha", NOW - 2_000))
+    beta.told("alpha", cleanup(beta, NEW.name, NOTHING, "alpha", NOW - 1_000))
+    beta.tick()
+    assert not beta.core.policy.cleanups.covers(NEW)
