@@ -190,5 +190,5 @@ def test_a_count_of_nodes_that_cannot_be_simulated_is_refused(nodes: int) -> Non
 
 
 def test_a_cluster_whose_agents_are_all_about_to_restart_has_not_converged() -> None:
-    world = build("safety", nodes=2, seed=1)  # no agent has started
-    assert world.verdict.unconverged() == ["node-00 has not restarted yet", "node-01 has not restarted yet"]
+    world = build("crash", nodes=3, seed=1)  # no agent has started
+    assert world.verdict.unconverged() == [f"node-0{number} has not restarted yet" for number in range(3)]
