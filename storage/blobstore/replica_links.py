@@ -161,7 +161,7 @@ class ReplicaLinks:
 
     def _has_root_peers_replica(self, path: str) -> bool:
         """Whether another node of a shared root has published the file or directory that is now at a path."""
-        if not self.store.shared:
+        if not self.store.shared or not path.strip("/"):  # the inventory does not know a link's path
             return False
         claims = Claims(self.store, self.files)
         with suppress(OSError, StoreError):
