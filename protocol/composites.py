@@ -102,11 +102,12 @@ class Numbers:
     @staticmethod
     def merged(ranges: Iterable[tuple[int, int]]) -> Numbers:
         joined: list[tuple[int, int]] = []
-        for first, last in sorted(ranges):
+        for each in sorted(ranges):
+            first, last = each
             if joined and first <= joined[-1][1] + 1:
                 joined[-1] = (joined[-1][0], max(last, joined[-1][1]))
             else:
-                joined.append((first, last))
+                joined.append(each)
         return Numbers(tuple(joined))
 
     @staticmethod
@@ -153,11 +154,21 @@ def parse_numbers(text: str) -> Numbers | None:
     """Parse the text of `Numbers`. Returns None if it is malformed."""
     ranges = []
     for word in text.split():
-        found = _RANGE.fullmatch(word)
-        if found is None or int(found[1], 16) > int(found[2] or found[1], 16):
+        parsed = _parse_range(word)
+        if parsed is None:
             return None
-        ranges.append((int(found[1], 16), int(found[2] or found[1], 16)))
+        ranges.append(parsed)
     return Numbers.merged(ranges)
+
+
+@lru_cache(maxsize=2048)  # a stream's snapshots repeat hundreds of ranges, and share them this way
+def _parse_range(word: str) -> tuple[int, int] | None:
+    found = _RANGE.fullmatch(word)
+    if found is None:
+        return None
+    first = int(found[1], 16)
+    last = int(found[2] or found[1], 16)
+    return (first, last) if first <= last else None
 
 
 def needs_of(index: Record) -> Numbers | None:

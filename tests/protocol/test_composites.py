@@ -73,3 +73,10 @@ def test_a_retirement_survives_its_record_and_a_malformed_one_retires_nothing():
     stated = Retirement(9, Numbers.of([1, 2, 5]), -1, True, AT, "beta")
     assert retirement_of(record("spore/retired/watch/a/ab", 0, meta=stated.meta())) == stated
     assert retirement_of(record("spore/retired/watch/a/ab", 0, meta=(("below", 9), ("kept", "?")))) is None
+
+
+def test_successive_snapshots_share_their_parsed_ranges() -> None:
+    earlier = parse_numbers("0-1f 400-4ff")
+    later = parse_numbers("0-1f 400-4ff 600")
+    assert later.ranges == ((0, 0x1F), (0x400, 0x4FF), (0x600, 0x600))
+    assert later.ranges[1] is earlier.ranges[1]
