@@ -239,6 +239,11 @@ class History:
             lambda artifact: (artifact.name in self.names(), artifact.replica.exists()),
             lambda form: (self.stays(form), self.stays(form)),
         )
+        if self.way.deleter == "consumer":  # the player learns of it later, and `safe` skips what it is removing
+            originals = [
+                self.artifacts[form].original for form in ("small file", "large file", "directory", "many files")
+            ]
+            self.until(lambda: not any(path.exists() for path in originals), "the player has removed its originals")
 
     def ask_safe(self, step: str) -> None:
         """`safe` must name each original that has no copy, unless it has expired unchanged."""
