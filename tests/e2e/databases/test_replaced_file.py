@@ -64,12 +64,14 @@ def test_the_rows_before_an_unnoticed_replacement_can_be_fetched(tmp_path, form)
         def publish(sql: str) -> set[bytes]:
             with closing(sqlite3.connect(tmp_path / "work.db")) as database:
                 database.executescript(f"BEGIN; {sql}; COMMIT")
-            if form == "whole versions":
+            # A running agent may see the file open, and then begins a stream.
+            is_whole = form == "whole versions" or (form == "whole version and stream" and not path.exists())
+            if is_whole:
                 fleet.terminate("gpu")
             path.touch()
             with path.open("r+b") as file:  # the agent must not see an empty file, which is a reset
                 file.write((tmp_path / "work.db").read_bytes())
-            if form == "whole versions":
+            if is_whole:
                 started(fleet, "gpu")
             games = marks_in(tmp_path / "work.db")
             fleet.until(lambda: games in map(marks_in, delivered.glob("play.db")), "it arrives", GENEROUS_SECONDS)
