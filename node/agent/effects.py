@@ -251,14 +251,14 @@ class EffectExecutor:
                 for sharer in (record, *self.context.manifest.sharers(record.digest)):  # such as its kept copy
                     self.replicas.refresh_soon(sharer.name)
 
-    async def _uncount(self, effect: f.Unlink) -> None:
+    def _uncount(self, effect: f.Unlink) -> None:
         """Subtract deleted replicas from this node's replica byte count; the next recount may be minutes away."""
         sizes = {place.digest: place.size for place in effect.places if place.digest in effect.replicas}
-        recent = (await self.context.in_thread(self.context.space.uncounted)).intersection(sizes)
+        recent = self.context.space.uncounted().intersection(sizes)
         counted_bytes = sum(size for digest, size in sizes.items() if digest not in recent)
         self.context.held_bytes = max(0, self.context.held_bytes - counted_bytes)
         self.context.unlinked_bytes += sum(sizes.values())
-        await self.context.in_thread(self.context.space.counted, recent)
+        self.context.space.counted(recent)
 
     async def record_retired(self, batches: list[Batch]) -> None:
         """Record snapshots in the trash before these batches drop their rows. A hung root delays one commit briefly."""
@@ -321,7 +321,7 @@ class EffectExecutor:
             await asyncio.wait(self._recording)
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
-            await self._uncount(effect)
+            self._uncount(effect)
         places = list(effect.places)
         if self.replicas is not None:
             places = await self.replicas.files_to_unlink(effect.trash, places)

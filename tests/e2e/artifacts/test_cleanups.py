@@ -66,8 +66,8 @@ def test_a_deleted_replica_makes_room_and_returns_only_on_request() -> None:
         assert "new" not in deleted
         for name in deleted:
             (folder / name).unlink()
-        holds(fleet, "a", "peers/c/shards/new", contents["new"])
         fleet.until(lambda: all("a" not in holders(fleet, "a", f"shard/c/shards/{n}") for n in deleted), "evictions")
+        holds(fleet, "a", "peers/c/shards/new", contents["new"])
 
         fleet.kill("a")
         started(fleet, "a")

@@ -12,7 +12,8 @@ from node.agent.agent import Agent
 from node.agent.effects import EffectExecutor
 from protocol.effects import ComparePrints, Reserve, Unlink
 from protocol.messages import BUSY, Message, Prints, with_room
-from protocol.values import NodeId, OfferItem, Rows
+from protocol.values import NodeId, OfferItem, Place, Rows
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from tests.support.core.cores import record
 
 PAGES = 50
@@ -135,5 +136,29 @@ def test_an_offer_is_not_refused_for_space_that_is_being_freed() -> None:
         unlinked.set_result(None)
         await settled()
         assert [call.args[0].refused for call in agent.post.call_args_list] == [("",)]
+
+    asyncio.run(body())
+
+
+def test_an_evicted_replica_stops_counting_although_a_recount_ends_meanwhile() -> None:
+    replica = Place("peers/beta/model", b"1" * 32, 0, 0, 3_000, 0, published=True)
+
+    async def body() -> None:
+        agent = MagicMock(unlinking=set(), spawn=asyncio.ensure_future, held_bytes=0, unlinked_bytes=0)
+        agent.space = DiskSpace(DiskLimits(), lambda: DiskUsage(0, 10**12), lambda: agent.held_bytes)
+        agent.space.published({replica.digest: replica.size})
+
+        async def in_thread(work, *arguments):
+            result = work(*arguments)
+            if not agent.unlinked_bytes:  # otherwise the recount notices the eviction, and is repeated
+                agent.held_bytes = replica.size
+                agent.space.counted([replica.digest])
+            return result
+
+        agent.in_thread = in_thread
+        executor = EffectExecutor(agent)
+        executor.perform(Unlink((replica,), replicas=(replica.digest,)))
+        await asyncio.gather(*agent.unlinking)
+        assert agent.space.state().held_bytes == 0
 
     asyncio.run(body())
