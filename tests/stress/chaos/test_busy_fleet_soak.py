@@ -18,6 +18,7 @@ import psutil
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
+from protocol.chunks import CHUNK_BYTES
 from tests.support.clusters import busy_fleet as busy
 from tests.support.clusters.agents import GENEROUS_SECONDS, process_id
 from tests.support.lengths import scaled
@@ -35,9 +36,9 @@ SETTLED_MINUTES = 15  # by then the caches are full, and retracted holdings expi
 EARLY_SERIES = ("records", "places", "present holdings", "stored files")  # level once the writers prune
 # Steady growth adds a third in the last quarter. History adds a few percent: one snapshot a minute for an hour.
 GROWTH_MAX = 1.15
-SLACK = 32  # for small counts, such as the chunk lists of the growing databases
+SLACK = 32  # for small counts
 TRASH_SLACK = 1_000  # at each full hour, the trash keeps one more snapshot of each database, with its parts
-MEMORY_GROWTH_KB_MAX = 4_000  # the trash's index and the list of recently removed paths are still filling
+MEMORY_GROWTH_KB_MAX = 4_000  # the trash's index is still filling, and the cached snapshots name more parts
 
 
 def count_files(folder: Path) -> int:
@@ -64,6 +65,8 @@ def sample(fleet: LocalFleet, host: str) -> dict[str, int]:
         }
         for (table,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
             queries[table] = f"SELECT count(*) FROM {table}"
+        # Each merged segment of the growing databases needs a chunk list, for as long as it is stored.
+        queries["chunks"] += f" WHERE digest NOT IN (SELECT digest FROM places WHERE size > {CHUNK_BYTES})"
         return values | {name: database.execute(query).fetchone()[0] for name, query in queries.items()}
 
 
