@@ -7,6 +7,7 @@ each location here first. A reader waits for `renames`, or it would find the fil
 from __future__ import annotations
 
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
 from storage.blobstore.under_way import UnderWay
 
 RECENT_MAX = 16_384  # commits follow within a second; this covers ten seconds of publishing small files
+REMOVED_SECONDS = 300.0  # a removed file's row and events are gone long before; a busy stream removes files all day
 
 
 def _nothing(_asked: object) -> None:
@@ -62,7 +64,7 @@ class Places:
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()
         self._by_digest: Multimap[Digest, Place] = Multimap()
-        self._removed: OrderedDict[str, None] = OrderedDict()  # paths that spore recently removed
+        self._removed: OrderedDict[str, float] = OrderedDict()  # when spore removed each path, the oldest first
         self._linked: OrderedDict[str, None] = OrderedDict()  # paths that spore recently created
         self.own_removals = OwnRemovals()
         self.renames = UnderWay()  # paths whose new location is recorded, but whose file may not be in place yet
@@ -150,8 +152,12 @@ class Places:
 
     def note_removal(self, path: str) -> None:
         """Note that spore is about to delete or move the file at a path."""
+        now_seconds = time.monotonic()
         with self._lock:
-            _note(self._removed, path)
+            self._removed.pop(path, None)
+            self._removed[path] = now_seconds
+            while len(self._removed) > RECENT_MAX or now_seconds - next(iter(self._removed.values())) > REMOVED_SECONDS:
+                self._removed.popitem(last=False)
         self.own_removals.add(path)
         self.release(path)
 
@@ -163,7 +169,9 @@ class Places:
     def linked(self, path: str) -> None:
         """Note that spore is about to publish a file at an unused path."""
         with self._lock:
-            _note(self._linked, path)
+            self._linked[path] = None
+            while len(self._linked) > RECENT_MAX:
+                self._linked.popitem(last=False)
 
     def is_own_link(self, path: str) -> bool:
         """Return whether spore created this path since the last call, so that the watcher can ignore the event."""
@@ -178,9 +186,3 @@ class Places:
         place = self._recent.pop(path, None)
         if place:
             self._by_digest.discard(place.digest, place)
-
-
-def _note(latest: OrderedDict[str, None], path: str) -> None:
-    latest[path] = None
-    while len(latest) > RECENT_MAX:
-        latest.popitem(last=False)
