@@ -55,7 +55,7 @@ print("stopped")
 """
 READER = """
 import sqlite3, sys, time
-database = sqlite3.connect(sys.argv[1], timeout=60)
+database = sqlite3.connect(sys.argv[1], timeout=60, uri=True)
 while True:
     try:
         print(database.execute("SELECT count(*) FROM games").fetchone())
@@ -198,7 +198,9 @@ def test_the_last_games_of_a_dead_member_arrive_exactly_once() -> None:
 def test_every_game_of_two_members_arrives_exactly_once(options: str, dying: str) -> None:
     with running(options, auto_sync_interval_seconds=5) as cluster:
         start_players(cluster)
-        reader = cluster.e.start_python(READER, "games/d.db", log="reader.log")
+        # Without locks, SQLite takes a running writer's journal for a crashed one's, and rolls it back if it may write.
+        mode = "ro" if "nolock" in options else "rw"
+        reader = cluster.e.start_python(READER, f"file:games/d.db?mode={mode}", log="reader.log")
         for model in ("second", "third", "fourth", "fifth"):  # more than the kind keeps
             cluster.promote(model)
             until(lambda: cluster.in_databases("model")[model], f"a game of the {model} model")  # noqa: B023
