@@ -3,6 +3,8 @@
 inotify reports creations, writes and deletions in order, so each write to the database belongs to one log or to none.
 One thread opens each new log at once, and reads it after its deletion. It takes only page numbers from a log, and never
 content. If it comes too late, the evidence says so, and the reader scans the file.
+
+On a network file system, the thread opens no journal. `journal` explains why that could undo a commit.
 """
 
 from __future__ import annotations
@@ -15,11 +17,13 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from pathlib import Path
 
 from node.base.host import inotify
 from node.sqlite.journal import read_journal
 from node.sqlite.pages import PageSet
 from node.sqlite.wal import is_at, open_file, read_deleted_wal
+from storage.mounts import network_file_system
 
 EVENTS_MAX = 1 << 16  # per read; the kernel queues at most a quarter of this by default
 HOLD_SECONDS = 10.0  # an older log is closed, because one that a crash has left would prevent an unmount
@@ -70,6 +74,7 @@ class Activity:
     def __init__(self, database: str) -> None:
         self._folder, self._name = os.path.split(os.path.abspath(database))
         self._log_names = (f"{self._name}-journal", f"{self._name}-wal")
+        self._may_open_journals = network_file_system(Path(self._folder)) is None
         self._log: Log | None = None
         self._deleted: list[Log] = []  # still to be read
         self._evidence = Evidence()
@@ -188,9 +193,10 @@ class Activity:
         now = time.monotonic()
         if log is not None and not log.opened_at:
             log.opened_at = now
-            with suppress(OSError):
-                log.fd = open_file(log.path)
-                self._identify(log)
+            if log.is_wal or self._may_open_journals:
+                with suppress(OSError):
+                    log.fd = open_file(log.path)
+                    self._identify(log)
         elif log is not None and now - log.opened_at > HOLD_SECONDS:
             log.close()
         for deleted in self._deleted:

@@ -6,6 +6,10 @@ end of the file, and leaves of the free list. The trunk page that listed such a 
 It consists of segments. Each has a header that is padded to a sector, followed by records:
 
     page number, counted from 1 | original content | checksum
+
+A writer commits by deleting its journal, so the agent must not have a journal open on NFS at that moment. The server
+would keep the file, and other hosts may have cached its name (nfs(5), "Directory entry caching"). SQLite on such a host
+would take it for the journal of a crashed writer, and would undo the commit.
 """
 
 from __future__ import annotations

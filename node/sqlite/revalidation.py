@@ -12,7 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.sqlite.snapshot import close_between_copies
-from storage.portable.sqlite_files import SQLITE_LOGS
 from storage.portable.walk import ignore_error, walk
 
 
@@ -29,10 +28,13 @@ def revalidate(path: str | Path) -> None:
 
 
 def revalidate_database(path: Path) -> None:
-    """Renew the attributes of a database and its logs, including those that another host has just created."""
+    """Renew the attributes of a database and its WAL, even if another host has just created them.
+
+    A rollback journal has no commits, and must stay closed (`node.sqlite.journal`).
+    """
     revalidate(path.parent)
-    for suffix in ("", *SQLITE_LOGS):
-        revalidate(f"{path}{suffix}")
+    revalidate(path)
+    revalidate(f"{path}-wal")
 
 
 def revalidate_tree(top: str) -> None:

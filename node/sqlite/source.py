@@ -271,14 +271,20 @@ class DatabaseSource:
         writer has crashed (sqlite.org/lockingv3.html, section 4.0). The reader takes no lock, so it could otherwise
         copy half a transaction.
         """
-        has_active_journal = False
-        with suppress(FileNotFoundError), open(self._opener(f"{self.path}-journal"), "rb", buffering=0) as file:
-            has_active_journal = journal.is_active(file.fileno())
-        if has_active_journal and not locks.is_exclusive(self._fd, locks.RESERVED):
+        if self._has_hot_journal():
             return False  # a crash has left half a transaction in the file
         if locks.is_exclusive(self._fd, locks.SHARED):
             return False
         return self._read_header() == header
+
+    def _has_hot_journal(self) -> bool:
+        """Whether an active journal has no writer. A running writer's journal must stay closed; `journal` says why."""
+        if locks.is_exclusive(self._fd, locks.RESERVED):
+            return False
+        is_active = False
+        with suppress(FileNotFoundError), open(self._opener(f"{self.path}-journal"), "rb", buffering=0) as file:
+            is_active = journal.is_active(file.fileno())
+        return is_active and not locks.is_exclusive(self._fd, locks.RESERVED)
 
     # --- size ---
 

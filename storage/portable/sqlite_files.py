@@ -32,11 +32,16 @@ class DatabaseFiles(NamedTuple):
     opener: Callable[[str], int] | None = None  # opens a path in place of `os.open`
 
     def stat(self) -> dict[str, os.stat_result]:
-        """Return the status of each existing file, by suffix. Opening a file makes NFS revalidate its attributes."""
+        """Return the status of each existing file, by suffix. Opening a file makes NFS revalidate its attributes.
+
+        The journal stays closed. NFS would keep it beyond its commit, and another host could then undo that commit.
+        """
         found = {}
-        for suffix in ("", *SQLITE_LOGS):
+        for suffix in ("", "-wal"):
             with suppress(FileNotFoundError), open(self.open(suffix), "rb") as file:
                 found[suffix] = os.fstat(file.fileno())
+        with suppress(FileNotFoundError):
+            found["-journal"] = os.lstat(f"{self.path}-journal", dir_fd=self.dir_fd)
         return found
 
     def copy(

@@ -1,0 +1,87 @@
+"""Checks on real NFS that the agent does not keep a deleted SQLite log alive for a program on another host."""
+
+import pytest
+
+from tests.support.kernels.agent_process import agent_pid
+from tests.support.kernels.clusters import start_cluster
+from tests.support.kernels.machines import Machine, VirtualMachine, until
+from tests.support.kernels.network import private_network
+
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.release("kernels")]
+
+KINDS = {"game": {"paths": ["*.db"], "snapshot": "sqlite", "roles": ["storage"]}}
+GAMES = 15
+# The agent is stopped during the last commit, as on a busy machine, so it keeps the files that it has open.
+WRITER = """
+import os, signal, sqlite3, sys, time
+path, journal_mode, games, agent = sys.argv[1:]
+database = sqlite3.connect(path, isolation_level=None)
+database.executescript(f"PRAGMA journal_mode={journal_mode}; CREATE TABLE games (moves)")
+for _ in range(int(games) - 1):
+    database.execute("INSERT INTO games VALUES (1)")
+    time.sleep(0.3)
+database.executescript("BEGIN; INSERT INTO games VALUES (1)")
+print("begun")
+while not os.path.exists(os.path.expanduser(f"~/{path}.commit")):
+    time.sleep(0.05)
+os.kill(int(agent), signal.SIGSTOP)
+database.execute("COMMIT")
+database.close()
+print("closed")
+"""
+# Its host has cached the name of the writer's log. It adds one game before the agent continues, and one after.
+SUCCESSOR = """
+import os, sqlite3, sys, time
+path, log = sys.argv[1:]
+def wait_for(step):
+    while not os.path.exists(os.path.expanduser(f"~/{path}.{step}")):
+        time.sleep(0.05)
+try:
+    os.close(os.open(path, os.O_RDWR))
+    os.close(os.open(".", os.O_RDONLY))
+    os.stat(log)
+    print("cached")
+    wait_for("first")
+    database = sqlite3.connect(path, isolation_level=None)
+    database.execute("INSERT INTO games VALUES (2)")
+    print("written")
+    wait_for("second")
+    database.execute("INSERT INTO games VALUES (2)")
+    print("games:", *database.execute("SELECT count(*) FROM games").fetchone())
+    database.close()
+finally:
+    print("written, ended")
+"""
+
+
+def await_line(machine, log, line):
+    until(lambda: line in machine.sh(f"cat {log}"), f"{line} in {log} on {machine.name}")
+
+
+@pytest.mark.parametrize("options", ["vers=4.2", "vers=3"])
+def test_a_program_on_another_host_finds_the_last_commit(options):
+    with private_network() as network:
+        server, first, second = (VirtualMachine(network, name) for name in ("server", "first", "second"))
+        server.serve_nfs()
+        first.mount_nfs(server, options)
+        second.mount_nfs(server, options)
+        start_cluster({Machine(network, "holder"): "storage", first: "training"}, KINDS)
+        agent = agent_pid(first)
+        results = {}
+        for journal_mode, suffix in (("delete", "-journal"), ("wal", "-wal")):
+            path = f"{journal_mode}.db"
+            log = f"{journal_mode}.log"
+            first.start_python(WRITER, path, journal_mode, GAMES, agent, log=log)
+            await_line(first, log, "begun")
+            second.start_python(SUCCESSOR, path, path + suffix, log=log)
+            await_line(second, log, "cached")
+            first.sh(f"touch {path}.commit")
+            await_line(first, log, "closed")
+            second.sh(f"touch {path}.first")
+            await_line(second, log, "written")
+            first.sh(f"kill -CONT {agent}; sleep 3")
+            second.sh(f"touch {path}.second")
+            await_line(second, log, "ended")
+            results[journal_mode] = second.sh(f"cat {log}")
+        print(results)
+        assert all(f"games: {GAMES + 2}\n" in output for output in results.values()), results
