@@ -18,7 +18,6 @@ POLL_SECONDS = 2.0
 PLACES_PAGE = 500
 REST_FACTOR = 20  # a search costs one stat per file, and is followed by a rest of this many times its duration
 REST_SECONDS_MAX = 600.0
-FILE_SECONDS_MAX = 0.002  # for a stat on NFS; a slower search has waited for something else, such as a sync
 
 
 async def withdraw_deleted(context: AgentContext, places: Iterable[Place]) -> None:
@@ -29,16 +28,17 @@ async def withdraw_deleted(context: AgentContext, places: Iterable[Place]) -> No
 
 async def find_deleted(context: AgentContext, directories: DirectoryReplicas) -> None:
     """Report deleted replicas to the core while space is short, until cancelled."""
+    previous_seconds = 0.0
     while True:
         await next_poll(POLL_SECONDS)
         if context.core.eviction.is_short():
             began = time.monotonic()
             after = ""
-            count = len(directories.trees.notes)
             while page := await context.manifest.queries.places(after, PLACES_PAGE):
                 await withdraw_deleted(context, page)
                 after = page[-1].path
-                count += len(page)
             await directories.report_deleted(list(directories.trees.notes))
-            search_seconds = min(time.monotonic() - began, count * FILE_SECONDS_MAX)
-            await asyncio.sleep(min(REST_FACTOR * search_seconds, REST_SECONDS_MAX))
+            search_seconds = time.monotonic() - began
+            usual_seconds = min(search_seconds, previous_seconds)  # a single slow search may have waited for a sync
+            previous_seconds = search_seconds
+            await asyncio.sleep(min(REST_FACTOR * usual_seconds, REST_SECONDS_MAX))

@@ -1,4 +1,4 @@
-"""The search for deleted replicas rests in proportion to its work."""
+"""The search for deleted replicas rests in proportion to its usual duration."""
 
 import asyncio
 from unittest.mock import AsyncMock, Mock
@@ -12,22 +12,14 @@ class Ended(Exception):
     """Raised to end the task."""
 
 
-@pytest.mark.parametrize(
-    ("files", "search_seconds", "rest_seconds"),
-    [
-        pytest.param(5, 10.0, 0.2, id="a stalled disk"),
-        pytest.param(10_000, 0.5, 10.0, id="many files"),
-        pytest.param(100_000, 100.0, 600.0, id="many files on NFS"),
-    ],
-)
-def test_the_rest_follows_the_work_of_a_search(monkeypatch, files, search_seconds, rest_seconds):
-    context = Mock(ingestor=AsyncMock(), manifest=AsyncMock())
-    context.manifest.queries.places.side_effect = [[Mock()] * files, []]
-    directories = AsyncMock(trees=Mock(notes={}))
-    sleep = AsyncMock(side_effect=Ended)
-    monkeypatch.setattr(deleted_replicas, "next_poll", AsyncMock())
-    monkeypatch.setattr(deleted_replicas, "time", Mock(monotonic=Mock(side_effect=[0.0, search_seconds])))
-    monkeypatch.setattr(asyncio, "sleep", sleep)
+def test_one_stalled_search_causes_no_long_rest(monkeypatch):
+    durations = [10.0, 0.5, 100.0, 0.5, 100.0, 100.0]
+    context = Mock(manifest=AsyncMock())
+    context.manifest.queries.places.return_value = []
+    clock = Mock(side_effect=[time for seconds in durations for time in (0.0, seconds)])
+    monkeypatch.setattr(deleted_replicas, "time", Mock(monotonic=clock))
+    monkeypatch.setattr(deleted_replicas, "next_poll", AsyncMock(side_effect=[None] * len(durations) + [Ended]))
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
     with pytest.raises(Ended):
-        asyncio.run(deleted_replicas.find_deleted(context, directories))
-    assert sleep.call_args.args == (pytest.approx(rest_seconds),)
+        asyncio.run(deleted_replicas.find_deleted(context, AsyncMock(trees=Mock(notes={}))))
+    assert [call.args[0] for call in sleep.call_args_list] == [0, 10, 10, 10, 10, 600]
