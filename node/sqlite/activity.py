@@ -4,7 +4,7 @@ inotify reports creations, writes and deletions in order, so each write to the d
 One thread opens each new log at once, and reads it after its deletion. It takes only page numbers from a log, and never
 content. If it comes too late, the evidence says so, and the reader scans the file.
 
-On a network file system, the thread opens no journal. `journal` explains why that could undo a commit.
+On NFS, the thread opens no journal. `journal` explains why that could undo a commit.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from node.base.host import inotify
 from node.sqlite.journal import read_journal
 from node.sqlite.pages import PageSet
 from node.sqlite.wal import is_at, open_file, read_deleted_wal
-from storage.mounts import network_file_system
+from storage.mounts import mount_at
 
 EVENTS_MAX = 1 << 16  # per read; the kernel queues at most a quarter of this by default
 HOLD_SECONDS = 10.0  # an older log is closed, because one that a crash has left would prevent an unmount
@@ -74,7 +74,7 @@ class Activity:
     def __init__(self, database: str) -> None:
         self._folder, self._name = os.path.split(os.path.abspath(database))
         self._log_names = (f"{self._name}-journal", f"{self._name}-wal")
-        self._may_open_journals = network_file_system(Path(self._folder)) is None
+        self._may_open_journals = not mount_at(Path(self._folder)).type.startswith("nfs")
         self._log: Log | None = None
         self._deleted: list[Log] = []  # still to be read
         self._evidence = Evidence()

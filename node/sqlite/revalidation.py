@@ -39,5 +39,5 @@ def revalidate_database(path: Path) -> None:
 
 def revalidate_tree(top: str) -> None:
     for path, found in walk(top, ignore_error):
-        if found.is_file(follow_symlinks=False):
+        if found.is_file(follow_symlinks=False) and not path.endswith("-journal"):
             revalidate(os.path.join(top, path))

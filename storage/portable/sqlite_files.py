@@ -20,6 +20,7 @@ SQLITE_MAGIC = b"SQLite format 3\0"  # the first bytes of every database (sqlite
 SQLITE_LOGS = ("-wal", "-journal")  # `-shm` is only an index of the WAL
 SIDECARS = (*SQLITE_LOGS, "-shm")
 WAL_HEADER_BYTES = 32  # includes the salts, which change when the WAL is reset (sqlite.org/fileformat2.html, 4.4)
+JOURNAL_HEADER_BYTES = 16  # the magic, a count, and a nonce that each transaction draws anew (section 4.1)
 COPY_BYTES = 1 << 20
 
 
@@ -59,7 +60,18 @@ class DatabaseFiles(NamedTuple):
         for suffix in SQLITE_LOGS:
             with suppress(FileNotFoundError):
                 self._copy_file(suffix, copy, until)
-        return self._state(self.stat(), wal_may_grow) == expected
+        return self._has_same_journal(copy) and self._state(self.stat(), wal_may_grow) == expected
+
+    def _has_same_journal(self, copy: str | Path) -> bool:
+        """Whether a copied journal still belongs to its transaction. A part of it would undo only some pages."""
+        copied = b""
+        with suppress(FileNotFoundError), open(f"{copy}-journal", "rb") as journal:
+            copied = journal.read(JOURNAL_HEADER_BYTES)
+        if not any(copied[:1]):  # without the magic, SQLite ignores it
+            return True
+        with suppress(FileNotFoundError), open(self.open("-journal"), "rb") as journal:
+            return journal.read(JOURNAL_HEADER_BYTES) == copied
+        return False
 
     def _state(self, found: dict[str, os.stat_result], wal_may_grow: bool) -> object:
         files = {suffix: (s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for suffix, s in found.items()}

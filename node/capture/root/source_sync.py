@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from node.sqlite.snapshot import close_between_copies
+from storage.blobstore.detaching import is_on_nfs
 from storage.blobstore.mappings import tick_of
 from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS, open_folder
@@ -112,9 +113,10 @@ class SourceSync:
         with suppress(OSError):
             folder_fd = _open_below(top_fd, folder)
             try:
+                logs = ("-wal",) if is_on_nfs(folder_fd) else SQLITE_LOGS  # `node.sqlite.journal` says why
                 for name in names:
                     # The database comes last, because a checkpoint may move the log's commits there meanwhile.
-                    for suffix in (*SQLITE_LOGS, ""):
+                    for suffix in (*logs, ""):
                         self._sync_file(folder_fd, name + suffix)
             finally:
                 os.close(folder_fd)
