@@ -368,6 +368,7 @@ class Ingestor:
             return False
         loop = asyncio.get_running_loop()
         missing = await loop.run_in_executor(self.threads, self.blobstore.missing, places)
+        by_root_peers = await self._removed_by_root_peers(missing)
         for place in missing:
             ours, why = self.blobstore.removed_by_spore(place.path), f"{place.path} was deleted or moved by a user"
             if ours and is_held(place.path):
@@ -378,8 +379,15 @@ class Ingestor:
                     self.unlink_held.add(place.path)
                     continue
             self.unlink_held.discard(place.path)
-            self.post(Withdrawn(place, why, vacated=not ours))
+            self.post(Withdrawn(place, why, vacated=not ours and place not in by_root_peers))
         return bool(missing)
+
+    async def _removed_by_root_peers(self, missing: list[Place]) -> set[Place]:
+        """Return the files that an agent of a shared root has removed. Their names may have been restored since."""
+        if not (missing and self.blobstore.store.shared):
+            return set()
+        removals = self.blobstore.revalidator.places.own_removals
+        return await asyncio.to_thread(lambda: {place for place in missing if removals.by_any_agent(place.path)})
 
     def is_known(self, path: str, status: os.stat_result) -> bool:
         """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from storage.blobstore.own_removals import OwnRemovals
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, logged, running, started, written
 from tests.support.clusters.guest_tokens import guest_token, join
 
@@ -127,6 +128,28 @@ def test_deletions_spread_from_a_guest_and_from_a_shared_root(tmp_path):
         (tmp_path / "chunks/a.dat").unlink()
         (tmp_path / "chunks/b.dat").rename(tmp_path / "chunks/c.dat")
         expect(fleet, "a", "chunks/moved.dat", "chunks/c.dat")
+
+
+@pytest.mark.slow
+def test_a_replica_returns_if_a_root_peer_removed_it_for_a_deletion_that_was_undone(tmp_path):
+    """The test acts as the member c, which has heard of the deletion, but not yet of `spore undelete`."""
+    shared = {"role": "training", "root": str(tmp_path)}
+    hosts = {"a": {"role": "training"}, "b": shared, "c": shared}
+    replica = tmp_path / "chunks/a.dat"
+    with running(hosts, KINDS, only=("a", "b"), min_copies=1, nfs_sharing_groups=[["b", "c"]]) as fleet:
+        written(fleet, "a", "chunks/a.dat", b"restored")
+        durable(fleet, "a", "chunk/chunks/a.dat")
+        fleet.until(replica.exists, "the replica arrives", GENEROUS_SECONDS)
+        (fleet.nodes["a"].root / "chunks/a.dat").unlink()
+        fleet.until(lambda: not replica.exists(), "the deletion spreads", GENEROUS_SECONDS)
+        fleet.spore("a", "undelete", "chunk/chunks/a.dat")
+        fleet.until(replica.exists, "the replica arrives", GENEROUS_SECONDS)
+        durable(fleet, "b", "chunk/chunks/a.dat")
+        removals = OwnRemovals()
+        removals.shared_folder = tmp_path / ".spore/vacated"
+        removals.add("chunks/a.dat")
+        replica.unlink()
+        fleet.until(replica.exists, "the replica arrives", GENEROUS_SECONDS)
 
 
 @pytest.mark.ci
