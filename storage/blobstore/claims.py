@@ -62,12 +62,15 @@ class Claims:
             take_over = False
         raise ClaimedElsewhereError(*self._read(path))
 
-    def release(self, relpath: str, size: int, mtime_ns: int) -> None:
-        """Delete a claim whose put was committed but whose record never arrived, so the file can be ingested."""
+    def release(self, relpath: str, size: int, mtime_ns: int, at_once: bool = False) -> None:
+        """Delete a claim whose put was committed but whose record never arrived, so the file can be ingested.
+
+        With `at_once`, delete any claim of a user's file.
+        """
         path = self._path(relpath, size, mtime_ns)
         content = self._content(path)
-        recorded = content.endswith(RECORDED) and not content.endswith(PUBLISHED)
-        if recorded and self._read(path)[1] > RECORD_WAIT_SECONDS:
+        is_overdue = content.endswith(RECORDED) and self._read(path)[1] > RECORD_WAIT_SECONDS
+        if (at_once or is_overdue) and not content.endswith(PUBLISHED):
             self._set_aside(path)
 
     def note(self, relpath: str, size: int, mtime_ns: int, digest: Digest) -> None:

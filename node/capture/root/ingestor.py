@@ -58,7 +58,7 @@ from protocol.replication.group import name_under
 from protocol.replication.links import target_field
 from protocol.replication.user_files import is_written_again
 from protocol.replication.withholding import CUT_MARK
-from protocol.values import APPENDED_MARK, LINK_MARK, Batch, Digest, NodeId, Place, Record
+from protocol.values import APPENDED_MARK, LINK_MARK, OPEN_MARK, Batch, Digest, NodeId, Place, Record
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import CLAIM_TIMEOUT_SECONDS, RECORD_WAIT_SECONDS, Claims
@@ -99,6 +99,7 @@ class FileRequest:
     is_open: bool = False
     final: bool = False
     has_grown: bool = False
+    follows_open_copy: bool = False  # the newest version is a copy that this node made while the file was open
 
 
 @dataclass(slots=True)
@@ -604,7 +605,13 @@ class Ingestor:
             found.is_open,
             found.final,
             self._has_grown(name, found),
+            self._follows_open_copy(name),
         )
+
+    def _follows_open_copy(self, name: str) -> bool:
+        """Whether this node must record a closed file itself: its slow copy can outrank a root peer's final version."""
+        versions = self.manifest.versions(name) if self.blobstore.store.shared else ()
+        return bool(versions) and versions[0].origin == self.node and OPEN_MARK in versions[0].meta
 
     def _has_grown(self, name: str, found: Found) -> bool:
         """Whether a closed file is the last one at its path, and no shorter. An empty one counts only as a log.
@@ -656,9 +663,10 @@ class Ingestor:
         return replace(taken, accepted=replace(taken.accepted, place=place), meta=meta, target=target)
 
     def _ingest_file(self, asked: FileRequest) -> Ingested:
-        if asked.unheard:
+        if asked.unheard or asked.follows_open_copy:
+            claims = Claims(self.blobstore.store, FileLayer())
             with storage_errors(f"take over {asked.path}"):
-                Claims(self.blobstore.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
+                claims.release(asked.path, asked.stamp.size, asked.stamp.mtime_ns, at_once=asked.follows_open_copy)
         id_before = file_id(self.root / asked.path) if asked.versions else ""
         accepted = self.blobstore.accept_file(
             asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes
