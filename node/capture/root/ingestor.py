@@ -48,6 +48,7 @@ from node.capture.root.watcher_setup import KnownFiles, WatcherCallbacks, Watche
 from node.saves.names import is_log
 from node.sqlite.header import HEADER_BYTES
 from node.sqlite.succession import file_id
+from protocol.clock import modified_ns
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 from protocol.events import Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
@@ -99,7 +100,7 @@ class FileRequest:
     is_open: bool = False
     final: bool = False
     has_grown: bool = False
-    follows_open_copy: bool = False  # the newest version is a copy that this node made while the file was open
+    is_outranked: bool = False  # it needs a new version, although a root peer has recorded it
 
 
 @dataclass(slots=True)
@@ -388,7 +389,12 @@ class Ingestor:
         if not (missing and self.blobstore.store.shared):
             return set()
         removals = self.blobstore.revalidator.places.own_removals
-        return await asyncio.to_thread(lambda: {place for place in missing if removals.by_any_agent(place.path)})
+
+        def was_removed(place: Place) -> bool:
+            # An agent that publishes the file again deletes the marker.
+            return removals.by_any_agent(place.path) or os.path.lexists(self.root / place.path)
+
+        return await asyncio.to_thread(set, filter(was_removed, missing))
 
     def is_known(self, path: str, status: os.stat_result) -> bool:
         """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""
@@ -553,13 +559,13 @@ class Ingestor:
             digests = tuple(taken.accepted.digest for _, taken in answers if isinstance(taken, Ingested))
             self.post(PutsAhead(names, digests, paths))
         ingested = []
-        for (found, _), (name, taken) in zip(asked, answers, strict=True):
+        for (found, request), (name, taken) in zip(asked, answers, strict=True):
             if isinstance(taken, Ingested):
                 self.overwrites.note_read(found.path, began)
                 self.troubles.pop(found.path, None)
                 self.failures.file_read(found.path, NO_REASON)
                 unheard = self.unheard.pop(found.path, None) == found.mtime_ns  # it may have been replaced since
-                known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
+                known = not unheard and (found.live or request.is_outranked or self.is_new(name, found, taken.accepted))
                 cut = () if CUT_MARK in taken.meta else await cut_file_meta(self, name, found.path, taken.accepted)
                 self.put(name, replace(taken, meta=taken.meta + cut), known)
                 ingested.append(found)
@@ -605,13 +611,16 @@ class Ingestor:
             found.is_open,
             found.final,
             self._has_grown(name, found),
-            self._follows_open_copy(name),
+            self._is_outranked(name, found),
         )
 
-    def _follows_open_copy(self, name: str) -> bool:
-        """Whether this node must record a closed file itself: its slow copy can outrank a root peer's final version."""
+    def _is_outranked(self, name: str, found: Found) -> bool:
+        """Whether a root peer's version of a closed file ranks below our slower copy from when the file was open."""
         versions = self.manifest.versions(name) if self.blobstore.store.shared else ()
-        return bool(versions) and versions[0].origin == self.node and OPEN_MARK in versions[0].meta
+        if not versions or versions[0].origin != self.node or OPEN_MARK not in versions[0].meta:
+            return False
+        closed = (version for version in versions if OPEN_MARK not in version.meta)
+        return any(version.size == found.size_bytes and modified_ns(version) == found.mtime_ns for version in closed)
 
     def _has_grown(self, name: str, found: Found) -> bool:
         """Whether a closed file is the last one at its path, and no shorter. An empty one counts only as a log.
@@ -663,10 +672,10 @@ class Ingestor:
         return replace(taken, accepted=replace(taken.accepted, place=place), meta=meta, target=target)
 
     def _ingest_file(self, asked: FileRequest) -> Ingested:
-        if asked.unheard or asked.follows_open_copy:
+        if asked.unheard or asked.is_outranked:
             claims = Claims(self.blobstore.store, FileLayer())
             with storage_errors(f"take over {asked.path}"):
-                claims.release(asked.path, asked.stamp.size, asked.stamp.mtime_ns, at_once=asked.follows_open_copy)
+                claims.release(asked.path, asked.stamp.size, asked.stamp.mtime_ns, at_once=asked.is_outranked)
         id_before = file_id(self.root / asked.path) if asked.versions else ""
         accepted = self.blobstore.accept_file(
             asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
-from storage.blobstore.claims import Claims
-from storage.files import FileLayer
-from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, plain, process_id, running, started, written
+from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, plain, running, started, written
 
 pytestmark = pytest.mark.processes
 PAIR = ("b", "c")  # while it is up, the first in name order receives for both
@@ -80,23 +76,3 @@ def test_a_users_file_in_a_shared_root_is_kept_whichever_member_receives_the_nex
     shows(fleet, shared / "peers/checkpoint/checkpoints/own", second)
     durable(fleet, "a", "checkpoint/checkpoints/own", plain(second))
     assert (shared / "checkpoints/own").read_bytes() == first
-
-
-@pytest.mark.slow
-def test_a_member_ends_its_copy_of_an_open_log_although_another_has_claimed_the_closed_file(shared: Path) -> None:
-    """The test acts as the member b. Its final version can rank below a slow copy that c has made before."""
-    hosts = {"a": {"role": "training"}, **{name: {"root": str(shared)} for name in PAIR}}
-    kinds = {"kinds": {"log": {"paths": ["*.jsonl"], "roles": ["training"]}}}
-    with running(hosts, kinds, only=("a", "c"), min_copies=1, nfs_sharing_groups=[list(PAIR)]) as fleet:
-        replica = fleet.nodes["a"].root / "play.jsonl"
-        with (shared / "play.jsonl").open("wb", buffering=0) as log:
-            log.write(b"1\n")
-            shows(fleet, replica, b"1\n")
-            os.kill(process_id(fleet, "c"), signal.SIGSTOP)
-            log.write(b"2\n")
-            status = os.fstat(log.fileno())
-        claims = Claims(Mock(shared=True, node="b", claims=shared / ".spore/claims"), FileLayer())
-        claims.claim("play.jsonl", status.st_size, status.st_mtime_ns)
-        claims.record("play.jsonl", status.st_size, status.st_mtime_ns, bytes(32))
-        os.kill(process_id(fleet, "c"), signal.SIGCONT)
-        shows(fleet, replica, b"1\n2\n")

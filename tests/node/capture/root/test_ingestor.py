@@ -22,7 +22,7 @@ from protocol.effects import Answer, Inline, PrivateCopy, Publication, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing
 from protocol.names import held_path
-from protocol.values import Place, Record
+from protocol.values import OPEN_MARK, Place, Record
 from storage.blobstore import claims
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.manifest.manifest import Manifest
@@ -154,6 +154,26 @@ def test_a_file_that_only_a_dead_peer_recorded_is_ingested_as_preexisting(
         os.utime(claim, (ingestors.LONG_AGO, ingestors.LONG_AGO))
     survivor.live("run/runs/best")
     assert not survivor.puts["run/runs/best"].known
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_closed_log_is_recorded_again_only_if_our_open_copy_outranks_a_peers_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_record: bool
+) -> None:
+    """Without the peer's record, this node may lack newer versions too, and must not supersede them."""
+    name = "run/runs/play.jsonl"
+    group = replace(ingestors.FLEET, hosts={each: Host(each, nfs_group="b") for each in ("b", "c")})
+    slow, peer = (ingestors.Node(tmp_path, each, group, shared=True) for each in ("b", "c"))
+    peer.old("runs/play.jsonl", b"1\n2\n")
+    peer.live(name)
+    peer.bench.blobstore.recorded(peer.puts[name].place)
+    (closed,) = peer.memory.records[name]
+    open_copy = replace(closed, hlc=closed.hlc + 1, origin="b", digest=bytes(range(32)), size=2, meta=(OPEN_MARK,))
+    slow.memory.records[name] = [open_copy, closed] if has_record else [open_copy]
+    postponed: list[Found] = []
+    monkeypatch.setattr(Ingestor, "_again", lambda self, found, seconds: postponed.append(found))
+    slow.live(known=False, until_then=lambda: slow.puts or postponed)
+    assert [put.known for put in slow.puts.values()] == ([True] if has_record else [])
 
 
 def test_a_file_that_a_peer_has_claimed_is_listed_as_waiting_even_in_a_burst(
