@@ -376,6 +376,16 @@ def test_a_root_peers_claim_of_other_content_does_not_make_a_users_file_a_replic
     assert not scan(other, record_of(edited, "model/a.pth"))["a.pth"].published
 
 
+@pytest.mark.parametrize("is_written_again", [True, False])
+def test_a_directory_that_was_written_again_is_left_to_the_watcher(tmp_path: Path, is_written_again: bool) -> None:
+    """As a copy of the old version, it would be removed by a deletion that its program has not seen."""
+    record = Holder(tmp_path / "other").folder_replica(Bench(tmp_path / "origin"))
+    bench = Holder(tmp_path)
+    folders.write_folder(bench.root / folders.PATH)
+    bench.blobstore.trees.places.awaits_version = lambda place: is_written_again
+    assert list(scan(bench, record)) == ([] if is_written_again else [folders.PATH])
+
+
 def test_deleted_bytes_in_a_directory_for_replicas_are_not_listed_as_a_users_file(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     bench.write(BESIDE, OLD)
