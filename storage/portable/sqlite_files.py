@@ -20,7 +20,7 @@ SQLITE_MAGIC = b"SQLite format 3\0"  # the first bytes of every database (sqlite
 SQLITE_LOGS = ("-wal", "-journal")  # `-shm` is only an index of the WAL
 SIDECARS = (*SQLITE_LOGS, "-shm")
 WAL_HEADER_BYTES = 32  # includes the salts, which change when the WAL is reset (sqlite.org/fileformat2.html, 4.4)
-JOURNAL_HEADER_BYTES = 16  # the magic, a count, and a nonce that each transaction draws anew (section 4.1)
+JOURNAL_HEADER_BYTES = 16  # the magic, a count, and a random nonce for each transaction (section 4.1)
 COPY_BYTES = 1 << 20
 
 

@@ -11,7 +11,7 @@ POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
         HEADING,
         "tests/node/capture/root/test_source_sync.py",
         "node/capture/root",
-        ("does not sync a database's WAL", "source_sync", '(*SQLITE_LOGS, "")', '("",)'),
+        ("does not sync a database's WAL", "source_sync", '(*logs, "")', '("",)'),
         ("does not sync a renamed file's directory", "source_sync", ", check=self._sync_folder", ""),
     ),
     *caught_by(
