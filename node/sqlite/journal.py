@@ -7,9 +7,7 @@ It consists of segments. Each has a header that is padded to a sector, followed 
 
     page number, counted from 1 | original content | checksum
 
-A writer commits by deleting its journal, so the agent must not have a journal open on NFS at that moment. The server
-would keep the file, and other hosts may have cached its name (nfs(5), "Directory entry caching"). SQLite on such a host
-would take it for the journal of a crashed writer, and would undo the commit.
+On NFS, an open journal can undo a commit, so call `sqlite_files.check_journal` before opening a user's journal.
 """
 
 from __future__ import annotations

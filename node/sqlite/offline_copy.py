@@ -36,7 +36,7 @@ from node.sqlite.snapshot import (
 from protocol.errors import Code
 from storage.blobstore.leases import OpenState, writer_of
 from storage.mounts import is_on_fuse
-from storage.portable.sqlite_files import DatabaseFiles, remove_database
+from storage.portable.sqlite_files import DatabaseFiles, JournalInUseError, remove_database
 
 QUIET_SECONDS = 120.0  # for a client that caches attributes even when a file is opened, as sshfs does for 20 s
 REVALIDATED_QUIET_SECONDS = 2.0  # twice the resolution of the coarsest file servers
@@ -166,13 +166,17 @@ def _has_own_log(files: DatabaseFiles, found: dict[str, os.stat_result]) -> bool
     with open(files.open(""), "rb") as database:
         if is_wal_mode(database.read(HEADER_BYTES)):  # only a checkpoint writes the file, and its WAL is deleted last
             return True
-    with suppress(FileNotFoundError), open(files.open("-journal"), "rb") as file:
-        journal_fd = file.fileno()
+    try:
+        journal_fd = files.open("-journal")
+    except FileNotFoundError:
+        return False
+    except JournalInUseError:
+        return True
+    with open(journal_fd, "rb"):
         was_written_last = os.fstat(journal_fd).st_mtime_ns >= found[""].st_mtime_ns
         if journal.is_active(journal_fd):
             return True
         return was_written_last and writer_of(journal_fd) is not OpenState.NONE
-    return False
 
 
 def _would_lose_unsalted_commit(files: DatabaseFiles) -> bool:

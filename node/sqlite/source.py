@@ -34,6 +34,7 @@ from node.sqlite.snapshot import NotADatabaseError, close_between_copies
 from node.sqlite.succession import file_id
 from node.sqlite.wal import Continuity, Opener, WalFollower, is_at, open_file
 from node.sqlite.write_monitor import WriteMonitor
+from storage.portable.sqlite_files import JournalInUseError, check_journal
 from storage.segments.format import PAGE_SIZES, SQLITE
 
 
@@ -278,12 +279,18 @@ class DatabaseSource:
         return self._read_header() == header
 
     def _has_hot_journal(self) -> bool:
-        """Whether an active journal has no writer. A running writer's journal must stay closed; `journal` says why."""
+        """Whether the database may have an active journal without a writer."""
         if locks.is_exclusive(self._fd, locks.RESERVED):
             return False
-        is_active = False
-        with suppress(FileNotFoundError), open(self._opener(f"{self.path}-journal"), "rb", buffering=0) as file:
-            is_active = journal.is_active(file.fileno())
+        journal_path = f"{self.path}-journal"
+        try:
+            check_journal(self._fd, journal_path)
+            with open(self._opener(journal_path), "rb", buffering=0) as file:
+                is_active = journal.is_active(file.fileno())
+        except FileNotFoundError:
+            return False
+        except JournalInUseError:
+            return True
         return is_active and not locks.is_exclusive(self._fd, locks.RESERVED)
 
     # --- size ---

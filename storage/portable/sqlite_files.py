@@ -10,7 +10,10 @@ A database is recognized by its first bytes, because users choose kinds and exte
 
 from __future__ import annotations
 
+import fcntl
 import os
+import struct
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +25,16 @@ SIDECARS = (*SQLITE_LOGS, "-shm")
 WAL_HEADER_BYTES = 32  # includes the salts, which change when the WAL is reset (sqlite.org/fileformat2.html, 4.4)
 JOURNAL_HEADER_BYTES = 16  # the magic, a count, and a random nonce for each transaction (section 4.1)
 COPY_BYTES = 1 << 20
+RESERVED_BYTE = (1 << 30) + 1  # a writer locks it for its whole transaction (os_unix.c)
+SHARED_BYTE = (1 << 30) + 2  # a writer locks it before it changes the database
+COMMIT_SECONDS = 1.0  # a writer that has paused for this long is probably not in a commit
+NFS = 0x6969  # from linux/magic.h
+F_OFD_GETLK = 36  # from asm-generic/fcntl.h
+_FLOCK = struct.Struct("hhqqi4x")
+
+
+class JournalInUseError(OSError):
+    """A writer on NFS may be about to delete its rollback journal, which must not be open then."""
 
 
 class DatabaseFiles(NamedTuple):
@@ -35,7 +48,7 @@ class DatabaseFiles(NamedTuple):
     def stat(self) -> dict[str, os.stat_result]:
         """Return the status of each existing file, by suffix. Opening a file makes NFS revalidate its attributes.
 
-        The journal stays closed. NFS would keep it beyond its commit, and another host could then undo that commit.
+        The journal stays closed; `check_journal` explains why.
         """
         found = {}
         for suffix in ("", "-wal"):
@@ -57,17 +70,21 @@ class DatabaseFiles(NamedTuple):
         expected = self._state(before, wal_may_grow)
         remove_database(copy)
         self._copy_file("", copy, until)
-        for suffix in SQLITE_LOGS:
-            with suppress(FileNotFoundError):
-                self._copy_file(suffix, copy, until)
-        return self._has_same_journal(copy) and self._state(self.stat(), wal_may_grow) == expected
+        try:
+            for suffix in SQLITE_LOGS:
+                with suppress(FileNotFoundError):
+                    self._copy_file(suffix, copy, until)
+            return self._has_same_journal(copy) and self._state(self.stat(), wal_may_grow) == expected
+        except JournalInUseError:
+            return False
 
     def _has_same_journal(self, copy: str | Path) -> bool:
         """Whether a copied journal still belongs to its transaction. A part of it would undo only some pages."""
         copied = b""
         with suppress(FileNotFoundError), open(f"{copy}-journal", "rb") as journal:
             copied = journal.read(JOURNAL_HEADER_BYTES)
-        if not any(copied[:1]):  # without the magic, SQLite ignores it
+        is_ignored_by_sqlite = copied[:1] in (b"", b"\0")
+        if is_ignored_by_sqlite:
             return True
         with suppress(FileNotFoundError), open(self.open("-journal"), "rb") as journal:
             return journal.read(JOURNAL_HEADER_BYTES) == copied
@@ -89,9 +106,63 @@ class DatabaseFiles(NamedTuple):
                 target.write(source.read(COPY_BYTES))
 
     def open(self, suffix: str) -> int:
+        """Open the database or a sidecar file. For the journal, this also raises the errors of `check_journal`."""
+        if suffix == "-journal":
+            with open(self.open(""), "rb") as database:
+                check_journal(database.fileno(), self.path + suffix, self.dir_fd)
         if self.opener is not None:
             return self.opener(self.path + suffix)
         return os.open(self.path + suffix, self.flags, dir_fd=self.dir_fd)
+
+
+def check_journal(database_fd: int, journal_path: str, dir_fd: int | None = None) -> None:
+    """Raise an error if a database's rollback journal must stay closed. This takes no lock.
+
+    A writer commits by deleting its journal. An NFS server keeps a deleted file while it is open, and other hosts may
+    have cached its name (nfs(5), "Directory entry caching"). SQLite on such a host would take it for the journal of a
+    crashed writer, and would undo the commit.
+
+    On NFS, raises FileNotFoundError if there is no journal, or if its writer has not changed the database yet.
+    Raises JournalInUseError if the caller should try again later.
+    """
+    if not _is_on_nfs(database_fd):
+        return
+    found = os.lstat(journal_path, dir_fd=dir_fd)
+    # In the other order, a writer that dies between the two tests would seem not to have changed the database.
+    if _is_write_locked(database_fd, SHARED_BYTE):
+        last_write = max(found.st_mtime, os.fstat(database_fd).st_mtime)
+        is_in_use = abs(time.time() - last_write) < COMMIT_SECONDS
+    elif _is_write_locked(database_fd, RESERVED_BYTE):
+        raise FileNotFoundError(f"the writer of {journal_path} has not changed its database")
+    else:
+        is_in_use = not _is_still_there(found, journal_path, dir_fd)
+    if is_in_use:
+        raise JournalInUseError(f"{journal_path} belongs to a transaction that is being committed")
+
+
+def _is_on_nfs(fd: int) -> bool:
+    if sys.platform != "linux":
+        return False
+    import ctypes
+
+    status = (ctypes.c_long * 32)()  # struct statfs begins with f_type
+    return ctypes.CDLL(None).fstatfs(fd, status) == 0 and status[0] == NFS
+
+
+def _is_write_locked(fd: int, offset: int) -> bool:
+    """Whether somebody has locked a byte for writing. False if the file server cannot tell."""
+    with suppress(OSError):
+        answer = fcntl.fcntl(fd, F_OFD_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, offset, 1, 0))
+        return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
+    return False
+
+
+def _is_still_there(found: os.stat_result, path: str, dir_fd: int | None) -> bool:
+    """Whether a path still has the same, unchanged file. Opening its directory makes NFS revalidate the name."""
+    with suppress(OSError):
+        os.close(os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=dir_fd))
+    current = os.lstat(path, dir_fd=dir_fd)
+    return (current.st_ino, current.st_ctime_ns) == (found.st_ino, found.st_ctime_ns)
 
 
 def database_of(path: str) -> str:

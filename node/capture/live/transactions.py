@@ -27,6 +27,7 @@ from node.sqlite.snapshot import try_exclusive_use
 from storage.blobstore.leases import hold_back_openers
 from storage.errors import StoreError
 from storage.files import FileLayer, opened
+from storage.portable.sqlite_files import DatabaseFiles, JournalInUseError
 from storage.segments.format import PAGE_SIZES
 
 READ_WRITE = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -228,10 +229,12 @@ def _recover(path: Path) -> bool:
 
 def _has_active_journal(path: Path) -> bool:
     try:
-        with open(f"{path}-journal", "rb") as file:
+        with open(DatabaseFiles(str(path)).open("-journal"), "rb") as file:
             return journal.is_active(file.fileno())
     except FileNotFoundError:
         return False
+    except JournalInUseError:
+        return True
 
 
 def _connect(path: Path) -> sqlite3.Connection:

@@ -2,34 +2,62 @@
 
 import os
 import sqlite3
-from contextlib import closing
+import subprocess
+import sys
+import time
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
 from node.base.host import inotify
+from node.capture.live import transactions
+from node.capture.live.replica_notes import InUseError
 from node.capture.root import source_sync
-from node.sqlite import activity
-from node.sqlite.offline_copy import copy_quiet
+from node.external.mirror.endpoint.folder import Folder
+from node.sqlite import activity, locks
+from node.sqlite.offline_copy import InUseElsewhereError, copy_quiet
 from node.sqlite.revalidation import revalidate_database, revalidate_tree
 from node.sqlite.source import DatabaseSource
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 from storage.mounts import Mount
+from storage.portable import sqlite_files
 from storage.portable.sqlite_files import DatabaseFiles
 from tests.support.known_faults import known_fault
 
 IN_OPEN = 0x20  # inotify(7)
+WRITER = """
+import sqlite3, sys
+database = sqlite3.connect(sys.argv[1], isolation_level=None)
+database.executescript("PRAGMA synchronous=OFF; PRAGMA cache_size=5; CREATE TABLE games (moves)")
+database.executemany("INSERT INTO games VALUES (zeroblob(3000))", [()] * 50)
+database.executescript(sys.argv[2])
+print("done", flush=True)
+input()
+"""
+BEGUN = "BEGIN; INSERT INTO games VALUES (1)"  # the database file is still unchanged
+SPILLED = "BEGIN; UPDATE games SET moves = randomblob(3000)"  # the database file has half of the transaction
+EXCLUSIVE = "PRAGMA locking_mode=EXCLUSIVE; INSERT INTO games VALUES (1)"
 
 
 @pytest.fixture
 def path(tmp_path, monkeypatch):
-    """Return a database with an open transaction, whose journal is active."""
+    """Return the path for a database, on a disk that counts as NFS."""
     monkeypatch.setattr(activity, "mount_at", lambda path: Mount(type="nfs4"))
     monkeypatch.setattr(source_sync, "is_on_nfs", lambda fd: True)
+    monkeypatch.setattr(sqlite_files, "_is_on_nfs", lambda fd: True)
     path = tmp_path / "games/play.db"
     path.parent.mkdir()
-    with closing(sqlite3.connect(path, isolation_level=None)) as writer:
-        writer.executescript("PRAGMA synchronous=OFF; CREATE TABLE games (moves); BEGIN; INSERT INTO games VALUES (1)")
-        yield path
+    return path
+
+
+@contextmanager
+def writing(path, script):
+    """Run a script in another process, which then waits. A test's own descriptors would release its locks."""
+    command = [sys.executable, "-c", WRITER, path, script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+        assert writer.stdout.readline()
+        yield writer
+        writer.kill()
 
 
 def opens_journal(path, action):
@@ -41,7 +69,7 @@ def opens_journal(path, action):
 
 def poll(path):
     with closing(DatabaseSource(str(path))) as source:
-        assert source.poll()
+        source.poll()
 
 
 def sync(path):
@@ -57,21 +85,83 @@ def revalidate_its_directory(path):
     revalidate_tree(str(path.parent))
 
 
-@pytest.mark.parametrize("action", [poll, sync, stat, revalidate_database, revalidate_its_directory])
-def test_the_routine_work_leaves_the_journal_closed(path, action):
-    assert not opens_journal(path, action)
+def copied_games(path):
+    """Return the games in a direct copy, and how many of them an update has changed."""
+    copy = path.parent / "copy"
+    copy_quiet(path, path.parent / "raw", copy, quiet_seconds=0)
+    with closing(sqlite3.connect(copy)) as database:
+        return database.execute("SELECT count(*), sum(moves NOT IN (1, zeroblob(3000))) FROM games").fetchone()
 
 
-def test_a_direct_copy_leaves_the_journal_closed(path, tmp_path):
-    was_opened = opens_journal(
-        path, lambda path: copy_quiet(path, tmp_path / "raw", tmp_path / "copy", quiet_seconds=0)
-    )
+def copy_directly(path):
+    with suppress(InUseElsewhereError):
+        copied_games(path)
+
+
+def update_as_replica(path):
+    with pytest.raises(InUseError), transactions.begin(path, is_shared=True) as transaction:
+        transaction.lock()
+
+
+def check_as_mirror_destination(path):
+    with opened(FileLayer(), path.parent, os.O_RDONLY) as fd:
+        assert Folder(fd).is_database_in_use(path.name)
+
+
+ROUTINE_WORK = [poll, sync, stat, revalidate_database, revalidate_its_directory]
+
+
+@pytest.mark.parametrize("action", [*ROUTINE_WORK, copy_directly, update_as_replica, check_as_mirror_destination])
+@pytest.mark.parametrize("script", [BEGUN, SPILLED], ids=["begun", "spilled"])
+def test_a_running_writers_journal_stays_closed(path, monkeypatch, script, action):
+    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 3600)
+    with writing(path, script):
+        assert not opens_journal(path, action)
+
+
+@pytest.mark.parametrize("action", [poll, copy_directly, update_as_replica])
+def test_the_journal_of_a_transaction_that_begins_after_the_lock_test_stays_closed(path, monkeypatch, action):
+    def replace_journal(fd, offset):
+        os.utime(f"{path}-journal", ns=(0, time.time_ns()))
+        time.sleep(0.02)  # so that the next call gives it another ctime
+        return False
+
+    with writing(path, BEGUN):
+        time.sleep(0.02)
+        monkeypatch.setattr(locks, "is_exclusive", lambda fd, lock: False)
+        monkeypatch.setattr(sqlite_files, "_is_write_locked", replace_journal)
+        assert not opens_journal(path, action)
+
+
+@pytest.mark.parametrize(("script", "games"), [(BEGUN, 50), (SPILLED, 50), (EXCLUSIVE, 51)])
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_direct_copy_of_an_idle_database_has_its_last_commit(path, monkeypatch, script, games, has_crashed):
+    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
+    with writing(path, script) as writer:
+        if has_crashed:
+            writer.kill()
+            writer.wait()
+        assert copied_games(path) == (games, 0)
+
+
+def test_a_direct_copy_is_refused_while_a_writer_may_be_committing(path, monkeypatch):
+    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 3600)
+    with writing(path, SPILLED), pytest.raises(InUseElsewhereError):
+        copied_games(path)
+
+
+def test_a_direct_copy_leaves_the_journal_of_a_paused_transaction_closed(path, monkeypatch):
+    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
+    with writing(path, SPILLED):
+        was_opened = opens_journal(path, copied_games)
     with known_fault("Undone commit on NFS"):
         assert not was_opened
 
 
 @pytest.mark.parametrize("wal_may_grow", [False, True])
 def test_a_copy_is_refused_if_its_journal_ends_unnoticed_by_a_cached_stat(path, tmp_path, monkeypatch, wal_may_grow):
+    with writing(path, SPILLED):
+        pass
     files = DatabaseFiles(str(path))
     before = files.stat()
     assert files.copy(tmp_path / "copy", before, wal_may_grow=wal_may_grow)

@@ -52,6 +52,32 @@ try:
 finally:
     print("written, ended")
 """
+# After each script, it waits for a file. The last transaction has written a part of its pages to the database.
+PAUSING_WRITER = """
+import os, sqlite3, time
+database = sqlite3.connect("paused.db", isolation_level=None)
+database.executescript("PRAGMA cache_size=5; CREATE TABLE games (moves)")
+database.executemany("INSERT INTO games VALUES (zeroblob(3000))", [()] * 50)
+for step, script in (("begun", "BEGIN; INSERT INTO games VALUES (1)"), ("spilled", "UPDATE games SET moves = 1")):
+    for statement in script.split(";"):
+        database.execute(statement)
+    print(step)
+    while not os.path.exists(os.path.expanduser(f"~/{step}")):
+        time.sleep(0.05)
+"""
+DIRECT_COPY = """
+import sqlite3, tempfile
+from pathlib import Path
+from node.base.host.inotify import Inotify
+from node.sqlite.offline_copy import copy_quiet
+IN_OPEN = 0x20
+events = Inotify()
+events.add_watch(".", IN_OPEN)
+with tempfile.TemporaryDirectory() as scratch:
+    copy_quiet(Path("paused.db"), Path(scratch, "raw"), Path(scratch, "copy"), quiet_seconds=0)
+    games = sqlite3.connect(f"{scratch}/copy").execute("SELECT count(*), sum(moves = 1) FROM games").fetchone()
+print(*games, any(name == "paused.db-journal" for _, _, name in events.read(1000)))
+"""
 
 
 def await_line(machine, log, line):
@@ -85,3 +111,25 @@ def test_a_program_on_another_host_finds_the_last_commit(options):
             results[journal_mode] = second.sh(f"cat {log}")
         print(results)
         assert all(f"games: {GAMES + 2}\n" in output for output in results.values()), results
+
+
+@pytest.mark.parametrize("options", ["vers=4.2", "vers=3"])
+def test_a_direct_copy_has_the_last_commit_and_opens_only_a_journal_that_it_needs(options):
+    with private_network() as network:
+        server, first, second = (VirtualMachine(network, name) for name in ("server", "first", "second"))
+        server.serve_nfs()
+        first.mount_nfs(server, options)
+        second.mount_nfs(server, options)
+        writer = first.start_python(PAUSING_WRITER, log="writer.log")
+
+        def copy_on_both_hosts():
+            first.sh("sync; sleep 2")
+            return {machine.python(DIRECT_COPY).strip() for machine in (first, second)}
+
+        await_line(first, "writer.log", "begun")
+        assert copy_on_both_hosts() == {"50 0 False"}
+        first.sh("touch begun")
+        await_line(first, "writer.log", "spilled")
+        assert copy_on_both_hosts() == {"50 0 True"}
+        first.sh(f"kill -KILL {writer}")
+        assert copy_on_both_hosts() == {"50 0 True"}

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Callable, Iterator
 
 from node.external.mirror.endpoint.disk import LINUX, has_writer
-from node.external.mirror.endpoint.sqlite_files import SIDECARS, SQLITE_LOGS, SQLITE_MAGIC
+from node.external.mirror.endpoint.sqlite_files import SIDECARS, SQLITE_LOGS, SQLITE_MAGIC, DatabaseFiles
 
 LISTING = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 READING = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a FIFO must not block
@@ -163,9 +163,10 @@ class Folder:
         if not self.has_log(path):
             return False
         above, name = self.at(path)
+        files = DatabaseFiles(name, above, READING)
         for suffix in ("", *SIDECARS):
             try:
-                with open(os.open(name + suffix, READING, dir_fd=above), "rb", buffering=0) as file:
+                with open(files.open(suffix), "rb", buffering=0) as file:
                     has_content = suffix in SQLITE_LOGS and os.fstat(file.fileno()).st_size
                     if has_content or has_writer(file.fileno()) or _is_locked(file.fileno()):
                         return True
