@@ -14,7 +14,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -170,8 +170,8 @@ def _has_own_log(files: DatabaseFiles, found: dict[str, os.stat_result]) -> bool
         journal_fd = files.open("-journal")
     except FileNotFoundError:
         return False
-    except JournalInUseError:
-        return True
+    except JournalInUseError as error:
+        raise InUseElsewhereError(f"{files.path} is being written; it can be copied once it is idle") from error
     with open(journal_fd, "rb"):
         was_written_last = os.fstat(journal_fd).st_mtime_ns >= found[""].st_mtime_ns
         if journal.is_active(journal_fd):

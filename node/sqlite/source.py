@@ -15,7 +15,6 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
-from contextlib import suppress
 from dataclasses import dataclass
 
 from node.sqlite import journal, locks
@@ -282,10 +281,9 @@ class DatabaseSource:
         """Whether the database may have an active journal without a writer."""
         if locks.is_exclusive(self._fd, locks.RESERVED):
             return False
-        journal_path = f"{self.path}-journal"
         try:
-            check_journal(self._fd, journal_path)
-            with open(self._opener(journal_path), "rb", buffering=0) as file:
+            check_journal(self._fd, self.path)
+            with open(self._opener(f"{self.path}-journal"), "rb", buffering=0) as file:
                 is_active = journal.is_active(file.fileno())
         except FileNotFoundError:
             return False

@@ -109,14 +109,14 @@ class DatabaseFiles(NamedTuple):
         """Open the database or a sidecar file. For the journal, this also raises the errors of `check_journal`."""
         if suffix == "-journal":
             with open(self.open(""), "rb") as database:
-                check_journal(database.fileno(), self.path + suffix, self.dir_fd)
+                check_journal(database.fileno(), self.path, self.dir_fd)
         if self.opener is not None:
             return self.opener(self.path + suffix)
         return os.open(self.path + suffix, self.flags, dir_fd=self.dir_fd)
 
 
-def check_journal(database_fd: int, journal_path: str, dir_fd: int | None = None) -> None:
-    """Raise an error if a database's rollback journal must stay closed. This takes no lock.
+def check_journal(database_fd: int, path: str, dir_fd: int | None = None) -> None:
+    """Raise an error if the rollback journal of the database at a path must stay closed. This takes no lock.
 
     A writer commits by deleting its journal. An NFS server keeps a deleted file while it is open, and other hosts may
     have cached its name (nfs(5), "Directory entry caching"). SQLite on such a host would take it for the journal of a
@@ -127,17 +127,32 @@ def check_journal(database_fd: int, journal_path: str, dir_fd: int | None = None
     """
     if not _is_on_nfs(database_fd):
         return
+    try:
+        is_in_use = _may_be_committing(database_fd, f"{path}-journal", dir_fd)
+    except FileNotFoundError:
+        if _is_at(database_fd, path, dir_fd):
+            raise
+        is_in_use = True  # its directory may have been renamed, with the journal
+    if is_in_use:
+        raise JournalInUseError(f"{path} is being changed")
+
+
+def _may_be_committing(database_fd: int, journal_path: str, dir_fd: int | None) -> bool:
+    """Whether a journal's writer may be in a commit. Raises FileNotFoundError if no journal is needed."""
     found = os.lstat(journal_path, dir_fd=dir_fd)
     # In the other order, a writer that dies between the two tests would seem not to have changed the database.
     if _is_write_locked(database_fd, SHARED_BYTE):
         last_write = max(found.st_mtime, os.fstat(database_fd).st_mtime)
-        is_in_use = abs(time.time() - last_write) < COMMIT_SECONDS
-    elif _is_write_locked(database_fd, RESERVED_BYTE):
+        return abs(time.time() - last_write) < COMMIT_SECONDS
+    if _is_write_locked(database_fd, RESERVED_BYTE):
         raise FileNotFoundError(f"the writer of {journal_path} has not changed its database")
-    else:
-        is_in_use = not _is_still_there(found, journal_path, dir_fd)
-    if is_in_use:
-        raise JournalInUseError(f"{journal_path} belongs to a transaction that is being committed")
+    return not _is_still_there(found, journal_path, dir_fd)
+
+
+def _is_at(fd: int, path: str, dir_fd: int | None) -> bool:
+    with suppress(FileNotFoundError):
+        return os.path.samestat(os.fstat(fd), os.stat(path, dir_fd=dir_fd))
+    return False
 
 
 def _is_on_nfs(fd: int) -> bool:

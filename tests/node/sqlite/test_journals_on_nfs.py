@@ -150,6 +150,31 @@ def test_a_direct_copy_is_refused_while_a_writer_may_be_committing(path, monkeyp
         copied_games(path)
 
 
+def test_a_leftover_journal_that_was_not_read_does_not_count_as_the_writers(path, monkeypatch):
+    seconds = iter([3600])  # the writer's pause is long enough only after the first check
+    check_journal = sqlite_files.check_journal
+
+    def check_later(*arguments):
+        monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", next(seconds, 0))
+        check_journal(*arguments)
+
+    monkeypatch.setattr(sqlite_files, "check_journal", check_later)
+    with writing(path, f"PRAGMA journal_mode=MEMORY; {SPILLED}"):
+        path.with_name("play.db-journal").write_bytes(bytes(512))
+        with pytest.raises(InUseElsewhereError):
+            copied_games(path)
+
+
+def test_a_copy_is_refused_if_the_directory_of_a_hot_journal_is_renamed(path, tmp_path):
+    with writing(path, SPILLED):
+        pass
+    with opened(FileLayer(), path.parent, os.O_RDONLY) as fd:
+        files = DatabaseFiles(str(path), opener=lambda file: os.open(os.path.basename(file), os.O_RDONLY, dir_fd=fd))
+        before = files.stat()
+        path.parent.rename(tmp_path / "renamed")
+        assert not files.copy(tmp_path / "copy", before, wal_may_grow=True)
+
+
 def test_a_direct_copy_leaves_the_journal_of_a_paused_transaction_closed(path, monkeypatch):
     monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
     with writing(path, SPILLED):
