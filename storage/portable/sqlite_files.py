@@ -25,8 +25,7 @@ SIDECARS = (*SQLITE_LOGS, "-shm")
 WAL_HEADER_BYTES = 32  # includes the salts, which change when the WAL is reset (sqlite.org/fileformat2.html, 4.4)
 JOURNAL_HEADER_BYTES = 16  # the magic, a count, and a random nonce for each transaction (section 4.1)
 COPY_BYTES = 1 << 20
-RESERVED_BYTE = (1 << 30) + 1  # a writer locks it for its whole transaction (os_unix.c)
-SHARED_BYTE = (1 << 30) + 2  # a writer locks it before it changes the database
+WRITERS_LOCKS = (1 << 30, 512)  # the start and length of SQLite's locks (os_unix.c); only writers lock them for writing
 COMMIT_SECONDS = 1.0  # a writer that has paused for this long is probably not in a commit
 NFS = 0x6969  # from linux/magic.h
 F_OFD_GETLK = 36  # from asm-generic/fcntl.h
@@ -122,8 +121,7 @@ def check_journal(database_fd: int, path: str, dir_fd: int | None = None) -> Non
     have cached its name (nfs(5), "Directory entry caching"). SQLite on such a host would take it for the journal of a
     crashed writer, and would undo the commit.
 
-    On NFS, raises FileNotFoundError if there is no journal, or if its writer has not changed the database yet.
-    Raises JournalInUseError if the caller should try again later.
+    On NFS, raises FileNotFoundError if there is no journal, and JournalInUseError if the caller should try again later.
     """
     if not _is_on_nfs(database_fd):
         return
@@ -138,15 +136,16 @@ def check_journal(database_fd: int, path: str, dir_fd: int | None = None) -> Non
 
 
 def _may_be_committing(database_fd: int, journal_path: str, dir_fd: int | None) -> bool:
-    """Whether a journal's writer may be in a commit. Raises FileNotFoundError if no journal is needed."""
+    """Whether a journal's writer may be in a commit. Raises FileNotFoundError if there is no journal.
+
+    The locks cannot show that a copy needs no journal. An NFS 4 client with a delegation keeps even an exclusive lock
+    to itself (`_nfs4_proc_setlk` in Linux's fs/nfs/nfs4proc.c).
+    """
     found = os.lstat(journal_path, dir_fd=dir_fd)
-    # In the other order, a writer that dies between the two tests would seem not to have changed the database.
-    if _is_write_locked(database_fd, SHARED_BYTE):
-        last_write = max(found.st_mtime, os.fstat(database_fd).st_mtime)
-        return abs(time.time() - last_write) < COMMIT_SECONDS
-    if _is_write_locked(database_fd, RESERVED_BYTE):
-        raise FileNotFoundError(f"the writer of {journal_path} has not changed its database")
-    return not _is_still_there(found, journal_path, dir_fd)
+    if not _has_writer(database_fd):
+        return not _is_still_there(found, journal_path, dir_fd)
+    last_write = max(found.st_mtime, os.fstat(database_fd).st_mtime)
+    return abs(time.time() - last_write) < COMMIT_SECONDS
 
 
 def _is_at(fd: int, path: str, dir_fd: int | None) -> bool:
@@ -164,10 +163,11 @@ def _is_on_nfs(fd: int) -> bool:
     return ctypes.CDLL(None).fstatfs(fd, status) == 0 and status[0] == NFS
 
 
-def _is_write_locked(fd: int, offset: int) -> bool:
-    """Whether somebody has locked a byte for writing. False if the file server cannot tell."""
+def _has_writer(database_fd: int) -> bool:
+    """Whether a writer has locked a database. False if the file server cannot tell."""
+    request = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, *WRITERS_LOCKS, 0)
     with suppress(OSError):
-        answer = fcntl.fcntl(fd, F_OFD_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, offset, 1, 0))
+        answer = fcntl.fcntl(database_fd, F_OFD_GETLK, request)
         return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
     return False
 

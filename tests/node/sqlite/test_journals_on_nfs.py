@@ -121,7 +121,7 @@ def test_a_running_writers_journal_stays_closed(path, monkeypatch, script, actio
 
 @pytest.mark.parametrize("action", [poll, copy_directly, update_as_replica])
 def test_the_journal_of_a_transaction_that_begins_after_the_lock_test_stays_closed(path, monkeypatch, action):
-    def replace_journal(fd, offset):
+    def replace_journal(fd):
         os.utime(f"{path}-journal", ns=(0, time.time_ns()))
         time.sleep(0.02)  # so that the next call gives it another ctime
         return False
@@ -129,7 +129,7 @@ def test_the_journal_of_a_transaction_that_begins_after_the_lock_test_stays_clos
     with writing(path, BEGUN):
         time.sleep(0.02)
         monkeypatch.setattr(locks, "is_exclusive", lambda fd, lock: False)
-        monkeypatch.setattr(sqlite_files, "_is_write_locked", replace_journal)
+        monkeypatch.setattr(sqlite_files, "_has_writer", replace_journal)
         assert not opens_journal(path, action)
 
 
@@ -179,7 +179,7 @@ def test_a_direct_copy_leaves_the_journal_of_a_paused_transaction_closed(path, m
     monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
     with writing(path, SPILLED):
         was_opened = opens_journal(path, copied_games)
-    with known_fault("Undone commit on NFS"):
+    with known_fault("Readers on another NFS host"):
         assert not was_opened
 
 

@@ -1,4 +1,6 @@
-"""Checks on real NFS that the agent does not keep a deleted SQLite log alive for a program on another host."""
+"""Checks on real NFS that spore does not disturb an SQLite program on another host, and copies only commits."""
+
+from contextlib import nullcontext
 
 import pytest
 
@@ -6,6 +8,7 @@ from tests.support.kernels.agent_process import agent_pid
 from tests.support.kernels.clusters import start_cluster
 from tests.support.kernels.machines import Machine, VirtualMachine, until
 from tests.support.kernels.network import private_network
+from tests.support.known_faults import known_fault
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.release("kernels")]
 
@@ -68,15 +71,18 @@ for step, script in (("begun", "BEGIN; INSERT INTO games VALUES (1)"), ("spilled
 DIRECT_COPY = """
 import sqlite3, tempfile
 from pathlib import Path
-from node.base.host.inotify import Inotify
 from node.sqlite.offline_copy import copy_quiet
-IN_OPEN = 0x20
-events = Inotify()
-events.add_watch(".", IN_OPEN)
 with tempfile.TemporaryDirectory() as scratch:
     copy_quiet(Path("paused.db"), Path(scratch, "raw"), Path(scratch, "copy"), quiet_seconds=0)
     games = sqlite3.connect(f"{scratch}/copy").execute("SELECT count(*), sum(moves = 1) FROM games").fetchone()
-print(*games, any(name == "paused.db-journal" for _, _, name in events.read(1000)))
+print(*games)
+"""
+READER = """
+import sqlite3
+try:
+    print(*sqlite3.connect("file:paused.db?mode=ro", uri=True, timeout=0).execute("SELECT count(*) FROM games"))
+except sqlite3.Error as error:
+    print(error.sqlite_errorname)
 """
 
 
@@ -114,7 +120,7 @@ def test_a_program_on_another_host_finds_the_last_commit(options):
 
 
 @pytest.mark.parametrize("options", ["vers=4.2", "vers=3"])
-def test_a_direct_copy_has_the_last_commit_and_opens_only_a_journal_that_it_needs(options):
+def test_a_direct_copy_during_a_transaction_has_the_last_commit(options):
     with private_network() as network:
         server, first, second = (VirtualMachine(network, name) for name in ("server", "first", "second"))
         server.serve_nfs()
@@ -127,9 +133,29 @@ def test_a_direct_copy_has_the_last_commit_and_opens_only_a_journal_that_it_need
             return {machine.python(DIRECT_COPY).strip() for machine in (first, second)}
 
         await_line(first, "writer.log", "begun")
-        assert copy_on_both_hosts() == {"50 0 False"}
+        assert copy_on_both_hosts() == {"50 0"}
         first.sh("touch begun")
         await_line(first, "writer.log", "spilled")
-        assert copy_on_both_hosts() == {"50 0 True"}
+        assert copy_on_both_hosts() == {"50 0"}
         first.sh(f"kill -KILL {writer}")
-        assert copy_on_both_hosts() == {"50 0 True"}
+        assert copy_on_both_hosts() == {"50 0"}
+
+
+@pytest.mark.parametrize("has_delegations", [False, True])
+def test_a_reader_on_another_host_sees_the_lock_of_a_writer_whose_database_was_copied(has_delegations):
+    with private_network() as network:
+        server, first, second = (VirtualMachine(network, name) for name in ("server", "first", "second"))
+        server.sudo(f"echo {int(has_delegations)} >/proc/sys/fs/leases-enable")
+        server.serve_nfs()
+        first.mount_nfs(server, "vers=4.2")
+        second.mount_nfs(server, "vers=4.2")
+        first.start_python(PAUSING_WRITER, log="writer.log")
+        await_line(first, "writer.log", "begun")
+        first.sh("sync; sleep 2")
+        first.python(DIRECT_COPY)
+        first.sh("touch begun")
+        await_line(first, "writer.log", "spilled")
+        first.sh("sync")
+        answer = second.python(READER).strip()
+    with known_fault("Readers on another NFS host") if has_delegations else nullcontext():
+        assert answer == "SQLITE_BUSY"
