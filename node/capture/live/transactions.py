@@ -228,6 +228,8 @@ def _recover(path: Path) -> bool:
 
 
 def _has_active_journal(path: Path) -> bool:
+    if not os.path.lexists(f"{path}-journal"):
+        return False
     try:
         with open(DatabaseFiles(str(path)).open("-journal"), "rb") as file:
             return journal.is_active(file.fileno())
