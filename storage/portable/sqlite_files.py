@@ -25,8 +25,8 @@ SIDECARS = (*SQLITE_LOGS, "-shm")
 WAL_HEADER_BYTES = 32  # includes the salts, which change when the WAL is reset (sqlite.org/fileformat2.html, 4.4)
 JOURNAL_HEADER_BYTES = 16  # the magic, a count, and a random nonce for each transaction (section 4.1)
 COPY_BYTES = 1 << 20
-WRITERS_LOCKS = (1 << 30, 512)  # the start and length of SQLite's locks (os_unix.c); only writers lock them for writing
-COMMIT_SECONDS = 1.0  # a writer that has paused for this long is probably not in a commit
+SHARED_BYTE = (1 << 30) + 2  # a writer locks it exclusively while it changes the database (os_unix.c)
+COMMIT_SECONDS = 0.2  # most commits end within this time; a longer wait would starve the copies in exclusive mode
 NFS = 0x6969  # from linux/magic.h
 F_OFD_GETLK = 36  # from asm-generic/fcntl.h
 _FLOCK = struct.Struct("hhqqi4x")
@@ -115,7 +115,7 @@ class DatabaseFiles(NamedTuple):
 
 
 def check_journal(database_fd: int, path: str, dir_fd: int | None = None) -> None:
-    """Raise an error if the rollback journal of the database at a path must stay closed. This takes no lock.
+    """Raise an error if the rollback journal of the database at a path must stay closed. Blocks, but takes no lock.
 
     A writer commits by deleting its journal. An NFS server keeps a deleted file while it is open, and other hosts may
     have cached its name (nfs(5), "Directory entry caching"). SQLite on such a host would take it for the journal of a
@@ -142,10 +142,9 @@ def _may_be_committing(database_fd: int, journal_path: str, dir_fd: int | None) 
     to itself (`_nfs4_proc_setlk` in Linux's fs/nfs/nfs4proc.c).
     """
     found = os.lstat(journal_path, dir_fd=dir_fd)
-    if not _has_writer(database_fd):
-        return not _is_still_there(found, journal_path, dir_fd)
-    last_write = max(found.st_mtime, os.fstat(database_fd).st_mtime)
-    return abs(time.time() - last_write) < COMMIT_SECONDS
+    if _is_locked_exclusively(database_fd):
+        time.sleep(COMMIT_SECONDS)
+    return not _is_still_there(found, journal_path, dir_fd)
 
 
 def _is_at(fd: int, path: str, dir_fd: int | None) -> bool:
@@ -157,15 +156,17 @@ def _is_at(fd: int, path: str, dir_fd: int | None) -> bool:
 def _is_on_nfs(fd: int) -> bool:
     if sys.platform != "linux":
         return False
-    import ctypes
+    with suppress(ImportError):  # the client also runs on a Python that was built without ctypes
+        import ctypes
 
-    status = (ctypes.c_long * 32)()  # struct statfs begins with f_type
-    return ctypes.CDLL(None).fstatfs(fd, status) == 0 and status[0] == NFS
+        status = (ctypes.c_long * 32)()  # struct statfs begins with f_type
+        return ctypes.CDLL(None).fstatfs(fd, status) == 0 and status[0] == NFS
+    return False
 
 
-def _has_writer(database_fd: int) -> bool:
-    """Whether a writer has locked a database. False if the file server cannot tell."""
-    request = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, *WRITERS_LOCKS, 0)
+def _is_locked_exclusively(database_fd: int) -> bool:
+    """Whether a writer keeps the readers out of a database. False if the file server cannot tell."""
+    request = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, SHARED_BYTE, 1, 0)
     with suppress(OSError):
         answer = fcntl.fcntl(database_fd, F_OFD_GETLK, request)
         return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -108,19 +109,32 @@ def check_as_mirror_destination(path):
         assert Folder(fd).is_database_in_use(path.name)
 
 
-ROUTINE_WORK = [poll, sync, stat, revalidate_database, revalidate_its_directory]
+def write_during_each_wait(path, monkeypatch):
+    """Imitate a commit that continues while `check_journal` waits."""
+
+    def write(seconds):
+        time.sleep(0.02)  # so that the journal gets another ctime
+        os.utime(f"{path}-journal")
+
+    monkeypatch.setattr(sqlite_files, "time", SimpleNamespace(sleep=write))
 
 
-@pytest.mark.parametrize("action", [*ROUTINE_WORK, copy_directly, update_as_replica, check_as_mirror_destination])
+@pytest.mark.parametrize("action", [poll, sync, stat, revalidate_database, revalidate_its_directory])
 @pytest.mark.parametrize("script", [BEGUN, SPILLED], ids=["begun", "spilled"])
-def test_a_running_writers_journal_stays_closed(path, monkeypatch, script, action):
-    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 3600)
+def test_the_routine_work_leaves_a_running_writers_journal_closed(path, script, action):
     with writing(path, script):
         assert not opens_journal(path, action)
 
 
+@pytest.mark.parametrize("action", [copy_directly, update_as_replica, check_as_mirror_destination])
+def test_the_journal_stays_closed_during_a_commit(path, monkeypatch, action):
+    write_during_each_wait(path, monkeypatch)
+    with writing(path, SPILLED):
+        assert not opens_journal(path, action)
+
+
 @pytest.mark.parametrize("action", [poll, copy_directly, update_as_replica])
-def test_the_journal_of_a_transaction_that_begins_after_the_lock_test_stays_closed(path, monkeypatch, action):
+def test_a_journal_that_is_replaced_during_the_lock_test_stays_closed(path, monkeypatch, action):
     def replace_journal(fd):
         os.utime(f"{path}-journal", ns=(0, time.time_ns()))
         time.sleep(0.02)  # so that the next call gives it another ctime
@@ -129,7 +143,7 @@ def test_the_journal_of_a_transaction_that_begins_after_the_lock_test_stays_clos
     with writing(path, BEGUN):
         time.sleep(0.02)
         monkeypatch.setattr(locks, "is_exclusive", lambda fd, lock: False)
-        monkeypatch.setattr(sqlite_files, "_has_writer", replace_journal)
+        monkeypatch.setattr(sqlite_files, "_is_locked_exclusively", replace_journal)
         assert not opens_journal(path, action)
 
 
@@ -144,21 +158,15 @@ def test_a_direct_copy_of_an_idle_database_has_its_last_commit(path, monkeypatch
         assert copied_games(path) == (games, 0)
 
 
-def test_a_direct_copy_is_refused_while_a_writer_may_be_committing(path, monkeypatch):
-    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 3600)
-    with writing(path, SPILLED), pytest.raises(InUseElsewhereError):
-        copied_games(path)
+def test_a_direct_copy_does_not_wait_for_a_writer_that_has_only_begun_a_transaction(path, monkeypatch):
+    write_during_each_wait(path, monkeypatch)
+    with writing(path, BEGUN):
+        assert copied_games(path) == (50, 0)
 
 
 def test_a_leftover_journal_that_was_not_read_does_not_count_as_the_writers(path, monkeypatch):
-    seconds = iter([3600])  # the writer's pause is long enough only after the first check
-    check_journal = sqlite_files.check_journal
-
-    def check_later(*arguments):
-        monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", next(seconds, 0))
-        check_journal(*arguments)
-
-    monkeypatch.setattr(sqlite_files, "check_journal", check_later)
+    answers = iter([True])  # only the first check finds the journal in use
+    monkeypatch.setattr(sqlite_files, "_may_be_committing", lambda *_: next(answers, False))
     with writing(path, f"PRAGMA journal_mode=MEMORY; {SPILLED}"):
         path.with_name("play.db-journal").write_bytes(bytes(512))
         with pytest.raises(InUseElsewhereError):
