@@ -205,7 +205,10 @@ class Custody:
         return self._apply_rules(postponed.access, postponed.record, is_settled=not self._awaits_batch(postponed))
 
     def _awaits_batch(self, postponed: Postponed) -> bool:
-        """Whether a database's holders may have accepted its pruning, and their rows may still be in a batch."""
+        """Whether a database's holders may have accepted its pruning, and their rows may not have arrived yet.
+
+        A busy fleet gossips the routine rows of live databases in delayed batches.
+        """
         if not (self.rumors.batches.is_active and self.rumors.routine.covers(postponed.record)):
             return False
         accepted = self.ctx.current(postponed.record.name)

@@ -103,7 +103,7 @@ class BlobStore:
             lambda: self.speculative_uploads.size_bytes, self.speculative_uploads, self.delta_bases.saves
         )
         self.is_receiving, self.some_chunks = self._staging.is_busy, self._reuse.chunks
-        self.is_own_link = self._places.is_own_link
+        self.take_own_link = self._places.take_own_link
         self._private = PrivateFiles(store, self._files, self._staging, self._places)
         shared = (store, self._files, self._staging, self._private, self._places, space)
         self.root_peers = SharedRoot(store, self._files, self._places, self.trees)

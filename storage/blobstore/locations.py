@@ -173,7 +173,7 @@ class Places:
             while len(self._linked) > RECENT_MAX:
                 self._linked.popitem(last=False)
 
-    def is_own_link(self, path: str) -> bool:
+    def take_own_link(self, path: str) -> bool:
         """Return whether spore created this path since the last call, so that the watcher can ignore the event."""
         with self._lock:
             return self._linked.pop(path, True) is None

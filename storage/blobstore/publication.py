@@ -359,7 +359,7 @@ class Publisher:
 
     def _restore_location(self, relpath: str, before: Place | None) -> None:
         """Restore the previous location of a path after a failed publication."""
-        self._places.is_own_link(relpath)  # the next event is a user's
+        self._places.take_own_link(relpath)  # the next event is a user's
         if before is not None:
             self._places.remember(before)
         else:

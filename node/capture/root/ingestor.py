@@ -203,7 +203,7 @@ class Ingestor:
     def _known_files(self) -> KnownFiles:
         return KnownFiles(
             is_known=self.is_known,
-            is_own_link=self.blobstore.is_own_link,
+            take_own_link=self.blobstore.take_own_link,
             stats_at=self.manifest.thread_catalog.stats_at,
             is_assembled=self.live.has_assembled,
             is_replica=self._is_replica,

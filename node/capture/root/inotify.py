@@ -62,10 +62,10 @@ class FileEvent:
 class Watches:
     """All inotify watches below one root. `available` is False if inotify cannot be used."""
 
-    def __init__(self, root: str, is_own_link: Callable[[str], bool] = lambda path: False) -> None:
-        """`is_own_link` returns whether the agent itself just created a path; such events are dropped."""
+    def __init__(self, root: str, take_own_link: Callable[[str], bool] = lambda path: False) -> None:
+        """`take_own_link` returns whether the agent itself just created a path; such events are dropped."""
         self._root = root
-        self._is_own_link = is_own_link
+        self._take_own_link = take_own_link
         self._woken: deque[float] = deque([float("-inf")] * PROMPT_BATCHES, PROMPT_BATCHES)
         self._inotify: inotify.Inotify | None = None
         self._folders: dict[int, str] = {}  # watch descriptor -> relative folder; the kernel's limit bounds it
@@ -198,7 +198,7 @@ class Watches:
         if change is None or not name:
             return None
         path = f"{folder}/{name}" if folder else name
-        own = self._is_own_link(path)  # call it for every event, because any event ends the link's exemption
+        own = self._take_own_link(path)  # call it for every event, because any event ends the link's exemption
         if own and mask & ARRIVED and not mask & inotify.IN_ISDIR:
             return None
         return FileEvent(change, path, mask >> inotify.COOKIE_SHIFT)

@@ -2,7 +2,8 @@
 
 inotify gives low latency, but it has limits and misses mmap writes and other hosts' writes to NFS, so the root is also
 scanned periodically. Both feed one queue. A file is reported when the kernel proves that it has no writer or, failing
-that, when its stat is unchanged for `settle_seconds`. SQLite databases are reported on every change instead.
+that, when its stat is unchanged for `settle_seconds`. An SQLite database is reported whenever it has changed,
+but at most once in that time.
 
 The watcher keeps little state. It asks `is_known` before each report, and the caller must tolerate repeated reports.
 """
@@ -125,7 +126,7 @@ class Watcher:
         self._handling = asyncio.Lock()  # held while a batch of events is handled
         kinds = KindFiles(self._root, self._patterns, self.matcher)
         self.unprotected = Unprotected(kinds, known.is_known, known.stats_at, self.logs, settings.ignore_files)
-        self._watches = Watches(self._root, known.is_own_link)
+        self._watches = Watches(self._root, known.take_own_link)
         self._overwrites = overwrites
         if overwrites is not None:
             overwrites.is_watched = self.is_watched
@@ -409,7 +410,7 @@ class Watcher:
                 files = (entry for entry in batch if isinstance(entry, FileSeen) and entry.path not in unchanged)
                 with self._looked_up({file.path: file.status for file in files}):
                     for entry in batch:
-                        self._known.is_own_link(entry.path)  # it may predate the watch, so its next event is a user's
+                        self._known.take_own_link(entry.path)  # it may predate the watch, so its next event is a user's
                         if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
                             self._call_safely(self._enter, entry, waiting, live)
                 await self._candidates.space()

@@ -31,7 +31,7 @@ class KnownFiles:
 
     # These must answer quickly, on the event loop and in threads.
     is_known: Callable[[str, os.stat_result], bool]  # the file is ingested, being ingested, or a replica
-    is_own_link: Callable[[str], bool] = lambda path: False  # the agent has created the path since the last call
+    take_own_link: Callable[[str], bool] = lambda path: False  # the agent has created the path since the last call
 
     # These run in threads, and may block.
     stats_at: StatsAt = lambda paths: ()  # the recorded stats of many files

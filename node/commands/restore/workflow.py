@@ -1,7 +1,7 @@
 """Chooses the snapshot to restore, and restores it or as much of it as survives.
 
-A snapshot whose upload never finished is skipped for an older one. One that was stored and has since been damaged is
-restored in part, with an error.
+A snapshot whose upload never finished is skipped for an older one. So is one that was stored and has since been
+damaged, unless the caller chooses `salvage`. That snapshot is then restored in part, with an error.
 """
 
 from __future__ import annotations
@@ -291,6 +291,7 @@ class _Job:
                 if not troubles:
                     raise
                 if self.choice.salvage:
+                    # No older snapshot has the selected path, so restore what survives of the newest one.
                     return self.first_of([rows[0] | {"was_stored": True}])
                 break  # the newer snapshot may have that path, so its trouble is the cause
             except READ_ERRORS as error:

@@ -28,7 +28,7 @@ def test_the_agents_own_links_are_ignored_and_user_events_are_not(tmp_path):
     theirs, ours = bench.write("theirs", b"a user's"), bench.root / "best.pth"
 
     async def story():
-        watches = Watches(str(bench.root), bench.blobstore.is_own_link)
+        watches = Watches(str(bench.root), bench.blobstore.take_own_link)
         watches.open()
         watches.watch("", modifications=False)
         bench.publish(bench.arrive(b"weights"), "best.pth")
