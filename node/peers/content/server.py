@@ -219,14 +219,12 @@ class BulkServer:
 
 
 class _Connection:
-    """Serves the requests of one authenticated connection in order."""
+    """Serves the requests of one authenticated connection in order. An idle connection keeps no chunk buffer."""
 
     def __init__(self, server: BulkServer, stream: Stream) -> None:
         self._server = server
         self._stream = stream
-        self._buffer = memoryview(b"")
         self._is_guest = True  # until the certificate is checked
-        self._xor_delta: XorDeltaWriter | None = None
 
     def run(self) -> None:
         while self._stream.await_byte(self._stream.timeouts.idle_seconds):
@@ -320,14 +318,14 @@ class _Connection:
         if part:
             headers["Content-Range"] = f"bytes {first}-{end - 1}/{blob.size}"
         if HASH_ONLY_HEADER in head.headers and end - first <= CHUNK_BYTES:
-            read_checked(blob, view := self._chunk_buffer()[: end - first], first)
+            read_checked(blob, view := chunk_buffer()[: end - first], first)
             hashed = chunk_digest(view)
             self._head(200, len(hashed), "application/octet-stream", keep, {**headers, HASH_ONLY_HEADER: 1})
             self._stream.send(hashed)
             return keep
         allow = self._pace(head, digest, blob.size)
         body = self._begin_body(206 if part else 200, end - first, head, allow, keep, headers)
-        buffer = self._chunk_buffer()
+        buffer = chunk_buffer() if end - first >= CHUNK_BYTES else memoryview(bytearray(end - first))
         while first < end:
             view = buffer[: min(CHUNK_BYTES, end - first)]
             read_checked(blob, view, first)
@@ -369,28 +367,23 @@ class _Connection:
         if older is None:  # keep the connection regardless of load: a request for whole chunks follows at once
             return self._refuse(404, f"{node} does not hold {asked['older']}", keep=not head.closes)
         with closing(older):
-            self._xor_delta = self._xor_delta or XorDeltaWriter(self._stream)
+            xor_delta = XorDeltaWriter(self._stream)
             self._head(200, None, "application/octet-stream", keep)
             allow = self._pace(head, bytes.fromhex(asked["digest"]), blob.size)
-            self._xor_delta.send(blob, older, run, int(asked["percent"]), allow, self._compressor(head))
+            xor_delta.send(blob, older, run, int(asked["percent"]), allow, self._compressor(head))
         return keep
 
     def _send_hints(self, blob: Blob, first: int, count: int, keep: bool) -> bool:
         self._head(200, hints_length(blob.size, first, count), "application/octet-stream", keep)
-        send_hints(self._stream, blob, first, count, self._chunk_buffer())
+        send_hints(self._stream, blob, first, count, chunk_buffer())
         return keep
 
     def _send_blocks(self, digest: Digest, blob: Blob, head: Head, keep: bool) -> bool:
         runs = read_runs(self._stream, head.length, blob.size)
         allow = self._pace(head, digest, blob.size)
         body = self._begin_body(200, runs_length(blob.size, runs), head, allow, keep, {})
-        send_runs(body, blob, runs, self._chunk_buffer())
+        send_runs(body, blob, runs, chunk_buffer())
         return keep
-
-    def _chunk_buffer(self) -> memoryview:
-        if not self._buffer:
-            self._buffer = chunk_buffer()
-        return self._buffer
 
     def _pace(self, head: Head, digest: Digest, size_bytes: int) -> Callable[[int], int]:
         priority = head.headers.get(PRIORITY_HEADER, "")

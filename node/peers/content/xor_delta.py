@@ -37,7 +37,7 @@ _FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
 
 
 class XorDeltaWriter:
-    """Sends chunks as compressed XOR deltas on one connection, using 3 MiB of buffers."""
+    """Sends chunks as compressed XOR deltas for one request, using 3 MiB of buffers."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

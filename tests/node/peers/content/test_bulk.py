@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import time
+import weakref
 from collections.abc import Callable
 
 import pytest
@@ -260,6 +261,22 @@ def test_a_fetch_downloads_large_and_small_artifacts(world: World, a: Node, b: N
         assert (arrived.peer, arrived.transfer, arrived.complete) == ("b", transfer, (record,)), arrived
         assert b.blobs.arrived_bytes(record) == content_of(size)
     assert a.port.accepted == 1
+
+
+def test_an_idle_connection_keeps_no_chunk_buffer(a: Node, b: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    buffers = []
+
+    def chunk_buffer() -> memoryview:
+        buffer = memoryview(bytearray(CHUNK_BYTES))
+        buffers.append(weakref.ref(buffer))
+        return buffer
+
+    monkeypatch.setattr("node.peers.content.server.chunk_buffer", chunk_buffer)
+    for transfer, size in enumerate((CHUNK_BYTES, 500), start=1):  # the second answer shows that the first has ended
+        b.transfers.fetch(Fetch(transfer, a.blobs.hold(content_of(size)), ("a",)))
+        assert b.heard.arrival(transfer).complete
+    assert a.port.accepted == 1
+    assert [buffer() for buffer in buffers] == [None]
 
 
 @pytest.mark.costly
