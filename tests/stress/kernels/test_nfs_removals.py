@@ -36,7 +36,7 @@ def await_reading(path, meanwhile=lambda: None):
         meanwhile()
         time.sleep(0.05)
     directory = os.path.dirname(os.path.abspath(path))
-    for _ in range(5):  # the agent still opens a file by its own name for some milliseconds, as for a sync
+    for _ in range(20):  # a busy agent may need several turns to end a brief use of the name, such as a sync
         os.kill(agent, signal.SIGCONT)
         time.sleep(0.03)
         os.kill(agent, signal.SIGSTOP)
