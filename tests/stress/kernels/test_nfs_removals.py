@@ -70,9 +70,12 @@ remove("games/first")
 """
 LOG = """
 os.makedirs("logs/first")
+time.sleep(1)  # until the agent watches it
+os.kill(agent, signal.SIGSTOP)  # or it could finish its copy during the fsync
 with open("logs/first/a.jsonl", "w") as log:
     print(("{}" + " " * 1000 + "\\n") * 60_000, file=log, flush=True)  # it is open only while it is copied
     os.fsync(log.fileno())
+    os.kill(agent, signal.SIGCONT)
     await_reading(log.name, lambda: print("{}", file=log, flush=True))  # a quiet file would count as closed
 remove("logs/first")
 """
