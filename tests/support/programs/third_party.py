@@ -60,6 +60,7 @@ AFTER_INTERRUPTION = (
     rf"moved to \S+: {SAVE}",
     rf"\S+ was preempted, and is safe up to its unfinished save {SAVE}; .*",
     r"the last writes of .* are on no reachable node",
+    r"the snapshot of .* cannot be assembled: no reachable node has some of its parts; restored the one from .*",
 )
 
 
