@@ -9,9 +9,11 @@ import json
 import shlex
 import shutil
 import subprocess
+import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
+from protocol.gossip.members import AUDITED_MS
 from tests.stress.fleet.hosts import LOGIN
 from tests.support.programs import self_play_programs as programs
 from tests.support.programs.self_play_programs import BEST, GAMES, MODEL, NEW_SCHEMA
@@ -37,6 +39,7 @@ class Loop:
         self.promised: dict[str, set[str]] = {}  # the games that must arrive, by host
         self.exports: dict[str, list[str]] = {}  # the games in each training set
         self.promotions = 0
+        self._drained_until = 0.0  # monotonic; no deletion relies on the copies of a drained host before then
 
     def set_up(self, host: str, root: str = "/var/lib/spore/files") -> None:
         """Install the programs, and link `~/project` to the node's root."""
@@ -46,6 +49,9 @@ class Loop:
     def call(self, host: str, program: str, *arguments: object, path: str = "") -> Any:
         words = shlex.join([program, f"project/{path}", *map(str, arguments)])
         return json.loads(self.fleet.as_user(host, f"{PROGRAMS} {words}") or "null")
+
+    def note_drain(self) -> None:
+        self._drained_until = time.monotonic() + AUDITED_MS / 1000
 
     # --- players ---
 
@@ -112,11 +118,18 @@ class Loop:
         assert not self.missing_games(games)
         self.exports[f"{trainer}.npz"] = games
 
-        def faults() -> list[str]:
+        def hosts_with_missing_sets() -> list[str]:
+            found = {host: self.call(host, "training_sets") for host in TRAINERS}
+            incomplete = [host for host, sets in found.items() if sets | self.exports != sets]
+            return [f"{host} finds only the sets {sorted(found[host])}" for host in incomplete]
+
+        def hosts_with_other_sets() -> list[str]:
             found = {host: self.call(host, "training_sets") for host in TRAINERS}
             return [f"{host} finds the sets {sorted(sets)}" for host, sets in found.items() if sets != self.exports]
 
-        self.fleet.until_none(faults, DELIVERY_SECONDS)
+        deadline = max(time.monotonic(), self._drained_until) + DELIVERY_SECONDS  # for the temporary name's deletion
+        self.fleet.until_none(hosts_with_missing_sets, DELIVERY_SECONDS)
+        self.fleet.until_none(hosts_with_other_sets, deadline - time.monotonic())
 
     def promote(self, trainer: str, loaded_as: str = BEST) -> None:
         """Promote a model, and wait until every host loads it, by default through its own link."""

@@ -109,6 +109,7 @@ def a_later_run_upgrades_the_host_that_was_absent(fleet: Fleet) -> None:
     fleet.until("delta is back with the old release", lambda: fleet.release("delta").startswith(VERSION))
     before = {host.name: fleet.started(host.name) for host in fleet.hosts}
     _while_training(fleet, lambda: fleet.play("upgrade.yml"))
+    fleet.loop.note_drain()
     assert fleet.release("delta") == fleet.control.bundled
     assert [name for name in before if fleet.started(name) != before[name]] == ["delta"]
     assert "canary" not in fleet.as_user("alpha", "spore ls '*~*'")
