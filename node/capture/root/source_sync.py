@@ -14,7 +14,7 @@ import stat
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -39,6 +39,7 @@ class SourceSync:
         self._is_final_flush = is_final_flush
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="source-sync")
         self._synced_ctimes_ns: dict[tuple[int, int], int] = {}  # of directories, by device and inode
+        self._running: dict[Future[None], Path] = {}  # the top directory of each sync that has not ended
 
     def close(self) -> None:
         self._threads.shutdown(wait=False)
@@ -55,9 +56,15 @@ class SourceSync:
             syncing = self._threads.submit(self._sync, Path(top), list(paths))
         except RuntimeError:
             return  # the agent has stopped
+        self._running[syncing] = Path(top)
+        syncing.add_done_callback(self._running.pop)
         while not (self._is_final_flush() or is_last_flush()):
             with suppress(TimeoutError):
                 return syncing.result(FLUSH_CHECK_SECONDS)
+
+    def is_syncing(self, top: Path | str) -> bool:
+        """Whether a sync below `top` has not ended, and so may still open or close files there."""
+        return Path(top) in list(self._running.values())
 
     def sync_resolved(self, root: Path, paths: Collection[str], regular: Container[str] = ()) -> None:
         """Like `sync`, for paths that may be symlinks. A target outside the root is synced with its own directory.

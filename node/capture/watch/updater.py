@@ -43,6 +43,11 @@ class Updater:
     pruner: Pruner
     sources: SourceSync
 
+    @property
+    def is_syncing(self) -> bool:
+        """Whether the sync of an update that did not wait for it is still running."""
+        return self.sources.is_syncing(self.access.root)
+
     def scan(self, is_full: bool, settings: Settings, only_for_checkpoints: bool) -> Update:
         """Update the listing from all directories, or from those with events or pending files. Runs in a thread.
 

@@ -80,6 +80,20 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
         assert "as in --resume-args" in machine.said()
 
 
+@pytest.mark.ci
+@set_ups(ci="home", without="to")
+def test_the_agents_sync_of_a_restored_checkpoint_is_not_the_commands_read(set_up: SetUp, tmp_path: Path) -> None:
+    with set_up.rent(tmp_path / "disk", "slow-disk") as machine:
+        assert machine.run("synced", shell(machine, f"{SAVE.format(5)}; exit 3")) == 3, machine.said()
+        shutil.rmtree(machine.outputs)
+        machine.agent.terminate()
+        machine.agent.wait()
+        machine.start_agent([sys.executable, "-m", "tests.support.clusters.slow_syncs"])
+        assert machine.run("synced", shell(machine, f"sleep 1; {SAVE.format(1)}")) == 0, machine.said()
+        assert "saved ckpt-1.pt without reading the restored ckpt-5.pt" in machine.said()
+        assert "resumed from" not in machine.said()
+
+
 @pytest.mark.slow
 @set_ups(ci="home")
 def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: Machine) -> None:
