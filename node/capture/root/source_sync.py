@@ -14,8 +14,9 @@ import stat
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 
 from node.sqlite.snapshot import close_between_copies
@@ -30,6 +31,8 @@ THREADS = 8  # so that a slow sync of a large file does not delay those of the d
 FLUSH_CHECK_SECONDS = 0.02
 FOLDERS_MAX = 10_000  # of those that are known to be synced; forgetting one costs only a sync
 
+Hide = Callable[[str], AbstractContextManager[object]]  # encloses each open and close of the file at a path
+
 
 class SourceSync:
     """Syncs the files that a node has read. Thread-safe."""
@@ -39,12 +42,17 @@ class SourceSync:
         self._is_final_flush = is_final_flush
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="source-sync")
         self._synced_ctimes_ns: dict[tuple[int, int], int] = {}  # of directories, by device and inode
-        self._running: dict[Future[None], Path] = {}  # the top directory of each sync that has not ended
 
     def close(self) -> None:
         self._threads.shutdown(wait=False)
 
-    def sync(self, top: Path | str, paths: Collection[str], is_last_flush: Callable[[], bool] = bool) -> None:
+    def sync(
+        self,
+        top: Path | str,
+        paths: Collection[str],
+        is_last_flush: Callable[[], bool] = bool,
+        hide: Hide = nullcontext,
+    ) -> None:
         """Make the state of these paths below `top` durable, with their SQLite logs. A path may have been deleted.
 
         This blocks until the sync ends or a final flush begins: the agent's, or the caller's `is_last_flush`. The sync
@@ -53,18 +61,12 @@ class SourceSync:
         if not paths:
             return
         try:
-            syncing = self._threads.submit(self._sync, Path(top), list(paths))
+            syncing = self._threads.submit(self._sync, Path(top), list(paths), hide)
         except RuntimeError:
             return  # the agent has stopped
-        self._running[syncing] = Path(top)
-        syncing.add_done_callback(self._running.pop)
         while not (self._is_final_flush() or is_last_flush()):
             with suppress(TimeoutError):
                 return syncing.result(FLUSH_CHECK_SECONDS)
-
-    def is_syncing(self, top: Path | str) -> bool:
-        """Whether a sync below `top` has not ended, and so may still open or close files there."""
-        return Path(top) in list(self._running.values())
 
     def sync_resolved(self, root: Path, paths: Collection[str], regular: Container[str] = ()) -> None:
         """Like `sync`, for paths that may be symlinks. A target outside the root is synced with its own directory.
@@ -81,7 +83,7 @@ class SourceSync:
                 self.sync(target.parent, [target.name])
         self.sync(real_root, inside)
 
-    def _sync(self, top: Path, paths: Collection[str]) -> None:
+    def _sync(self, top: Path, paths: Collection[str], hide: Hide) -> None:
         names_by_folder = defaultdict(list)
         for path in paths:
             folder, _, name = path.rpartition("/")
@@ -91,7 +93,7 @@ class SourceSync:
                 return
             # The content comes first. A durable name without it would replace a confirmed file with an empty one.
             for folder, names in names_by_folder.items():
-                self._sync_files(top_fd, folder, names)
+                self._sync_files(top_fd, folder, names, hide)
             self._sync_folder(top_fd)
             for folder in filter(None, names_by_folder):
                 with suppress(OSError):
@@ -116,7 +118,7 @@ class SourceSync:
                 os.close(fd)
         return True
 
-    def _sync_files(self, top_fd: int, folder: str, names: list[str]) -> None:
+    def _sync_files(self, top_fd: int, folder: str, names: list[str], hide: Hide) -> None:
         with suppress(OSError):
             folder_fd = _open_below(top_fd, folder)
             try:
@@ -124,19 +126,21 @@ class SourceSync:
                 for name in names:
                     # The database comes last, because a checkpoint may move the log's commits there meanwhile.
                     for suffix in (*logs, ""):
-                        self._sync_file(folder_fd, name + suffix)
+                        path = os.path.join(folder, name + suffix)
+                        self._sync_file(folder_fd, name + suffix, partial(hide, path))
             finally:
                 os.close(folder_fd)
 
-    def _sync_file(self, folder_fd: int, name: str) -> None:
+    def _sync_file(self, folder_fd: int, name: str, hidden: Callable[[], AbstractContextManager[object]]) -> None:
         with suppress(OSError):
-            fd = os.open(name, FILE_FLAGS, dir_fd=folder_fd)
+            with hidden():
+                fd = os.open(name, FILE_FLAGS, dir_fd=folder_fd)
             status = os.fstat(fd)
             try:
                 if stat.S_ISREG(status.st_mode):
                     self._files.fsync(fd)
             finally:
-                close_between_copies(fd, status)
+                close_between_copies(fd, status, hidden)
 
     def _sync_folder(self, fd: int) -> None:
         """Sync a directory, unless it is unchanged since the last time. On ext4, each sync would commit the journal."""

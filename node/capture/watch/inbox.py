@@ -31,11 +31,6 @@ class Inbox:
         self.is_stopping = False  # the thread of an update reads this too
         self._wake = asyncio.Event()
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether no request waits and the watch does not stop."""
-        return not self.requests and not self.is_stopping
-
     def submit(self, request: Request) -> None:
         self.requests.append(request)
         self.wake()
@@ -56,7 +51,7 @@ class Inbox:
     async def sleep_until(self, when: float) -> None:
         """Sleep until a monotonic time or the next `wake`. Return at once if a request waits or the watch stops."""
         self._wake.clear()
-        if not self.is_idle or when <= time.monotonic():
+        if self.requests or self.is_stopping or when <= time.monotonic():
             return
         with suppress(TimeoutError):
             await asyncio.wait_for(self._wake.wait(), when - time.monotonic())

@@ -48,6 +48,7 @@ class ReadProbe:
         self._root = root
         self._reads: Reads | None = None
         self._lock = threading.Lock()
+        self._events_lock = threading.Lock()  # held briefly, also during an update; take it after `_lock`
         self._first_save: str | None = None
         self._loaded: list[str] = []  # the checkpoints that were read before that save
         self._started_over_with: str | None = None
@@ -60,10 +61,10 @@ class ReadProbe:
         """Begin to observe a command. Nothing is observed if a file is behind a symlink, which may lead anywhere."""
         folders = {os.path.join(self._root, os.path.dirname(path)).rstrip("/") for path in expected.files}
         is_inside = all(os.path.realpath(folder) == folder for folder in folders)
-        with self._lock:
+        with self._lock, self._events_lock:
             if self._reads is not None:
                 self._reads.close()
-            self._reads = Reads(self._root, expected.files) if is_inside else None
+            self._reads = Reads(self._root, expected.files, self._events_lock) if is_inside else None
             self._first_save = None
             self._started_over_with = None
             self.expected = expected
@@ -89,6 +90,20 @@ class ReadProbe:
             finally:
                 reads.poll({path})
                 reads.is_doubtful |= time.monotonic() - began > HIDING_SECONDS
+
+    @contextmanager
+    def hiding(self, path: str) -> Iterator[None]:
+        """Discard the event of one open or close by the agent. Unlike `reading`, this does not wait for an update."""
+        with self._events_lock:
+            reads = self._reads
+            if reads is None or not reads.observes(path):
+                yield
+                return
+            reads.collect_events()
+            try:
+                yield
+            finally:
+                reads.collect_events(opened=path)
 
     def judge(self, saves: Sequence[str] = ()) -> Verdict:
         """Return the verdict, given the command's new saves. The agent or `spore run` may notice a save first.
@@ -148,7 +163,7 @@ class ReadProbe:
         """End the observation without blocking. One that a thread still uses is closed by the garbage collector."""
         reads = self._reads
         self._reads = None
-        if reads is not None and not self._lock.locked():
+        if reads is not None and not self._lock.locked() and not self._events_lock.locked():
             reads.close()
 
 

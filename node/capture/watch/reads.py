@@ -8,8 +8,10 @@ events of the agent's own reads. A watch is on the directory, so that a read thr
 from __future__ import annotations
 
 import os
+import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import chain
 
 from node.base.files.paths import with_parents
 from node.base.host import inotify
@@ -21,10 +23,12 @@ from storage.snapshots.listing import Listing
 SERIES_MAX = 10_000  # of written files that are remembered; a cache may have millions of names
 FOLDERS_MAX = 256  # watched for one attempt; a trainer that resumes reads files in the first ones
 EVENTS_MAX = 4096  # decoded at once
+COLLECTED_MAX = 16_384  # events, as in the kernel's queue by default
 HIDING_SECONDS = 1.0  # a command may read its whole checkpoint during an update that takes longer
 
 READ = inotify.IN_ACCESS | inotify.IN_CLOSE_NOWRITE
 WRITTEN = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE
+OPENED_OR_CLOSED = inotify.IN_OPEN | inotify.IN_CLOSE_NOWRITE
 REPLACED = inotify.IN_CREATE | inotify.IN_MOVED_TO
 MASK = inotify.IN_OPEN | READ | WRITTEN | REPLACED | inotify.FOLDER_ONLY
 
@@ -32,10 +36,10 @@ MASK = inotify.IN_OPEN | READ | WRITTEN | REPLACED | inotify.FOLDER_ONLY
 class Reads:
     """Watches some files for reads. `files` maps each path below `root` to its checkpoint. Use one thread at a time.
 
-    A read of the first checkpoint ends the observation.
+    A read of the first checkpoint ends the observation. Any thread that holds `events_lock` may `collect_events`.
     """
 
-    def __init__(self, root: str, files: Mapping[str, str]) -> None:
+    def __init__(self, root: str, files: Mapping[str, str], events_lock: threading.Lock) -> None:
         self.is_doubtful = False  # a read may have been discarded together with the agent's own
         self._root = root
         self._files = files
@@ -46,6 +50,8 @@ class Reads:
         self._written_series: set[str] = set()
         self.late: set[str] = set()  # the checkpoints that were first opened after a new save in their series
         self._folders: dict[int, str] = {}
+        self._events_lock = events_lock
+        self._collected: list[tuple[str, int]] = []  # events that `poll` has not counted yet
         self._inotify: inotify.Inotify | None = None
         try:
             self._inotify = inotify.Inotify()
@@ -108,17 +114,33 @@ class Reads:
         """Return the watched files that are at or below one of these paths."""
         return {path for path in self._files if not paths.isdisjoint(("", *with_parents(path)))}
 
+    def _take_events(self) -> Iterator[tuple[str, int]]:
+        """Empty the kernel's queue, and yield the path and the mask of each event."""
+        while self._inotify is not None and (events := self._inotify.read(EVENTS_MAX)):
+            for watch, mask, name in events:
+                yield os.path.join(self._folders.get(watch, ""), name), mask
+
+    def collect_events(self, opened: str | None = None) -> None:
+        """Keep the queued events for `poll`, except the opens and closes of a file that the agent has just `opened`."""
+        for path, mask in self._take_events():
+            if len(self._collected) >= COLLECTED_MAX:
+                self._collected.append(("", inotify.IN_Q_OVERFLOW))
+                return
+            if path != opened or not mask & OPENED_OR_CLOSED:
+                self._collected.append((path, mask))
+
     def poll(self, ignored: Collection[str] = ()) -> None:
         """Count the queued events. The agent itself has opened the `ignored` files since the last call.
 
         After a queue overflow the observation ends, because a read may have been missed (`is_blind`).
         """
-        while self._inotify is not None and (events := self._inotify.read(EVENTS_MAX)):
-            for watch, mask, name in events:
+        with self._events_lock:
+            collected = self._collected
+            self._collected = []
+            for path, mask in chain(collected, self._take_events()):
                 if mask & inotify.IN_Q_OVERFLOW:
                     self.close()
                     return
-                path = os.path.join(self._folders.get(watch, ""), name)
                 if path in self._files and path not in self._written:
                     self._note(path, mask, is_own=path in ignored)
                 if mask & (WRITTEN | REPLACED) and len(self._written_series) < SERIES_MAX:

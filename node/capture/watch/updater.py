@@ -43,11 +43,6 @@ class Updater:
     pruner: Pruner
     sources: SourceSync
 
-    @property
-    def is_syncing(self) -> bool:
-        """Whether the sync of an update that did not wait for it is still running."""
-        return self.sources.is_syncing(self.access.root)
-
     def scan(self, is_full: bool, settings: Settings, only_for_checkpoints: bool) -> Update:
         """Update the listing from all directories, or from those with events or pending files. Runs in a thread.
 
@@ -69,11 +64,10 @@ class Updater:
         return update
 
     def _read_and_sync(self, hints: Hints, settings: Settings, only_for_checkpoints: bool) -> Update:
-        """Update the listing, and sync the paths that it has changed. A run's last flush does not wait for that."""
+        """Update the listing, and sync the paths that it has changed. The sync may outlast the update."""
         listing = self.snapshotter.listing
         update = self.snapshotter.update(hints, settings, only_for_checkpoints)
-        self.sources.sync(self.access.root, listing.touched, settings.is_last_flush)
-        update.opened |= listing.touched - listing.folders.keys()
+        self.sources.sync(self.access.root, listing.touched, settings.is_last_flush, self.probe.hiding)
         listing.touched.clear()
         return update
 

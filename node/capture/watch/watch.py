@@ -58,7 +58,6 @@ from storage.blobstore.ingest import Accepted
 QUIET_SECONDS = 0.02  # without events for this long, a burst of writes has ended and becomes one snapshot
 DEBOUNCE_SECONDS_MAX = 1.0  # a longer burst gets a snapshot although it continues
 FAILURE_SECONDS = 5.0  # after an update that the agent's storage has failed
-SYNC_CHECK_SECONDS = 0.005
 LOGS_SLOWDOWN = 2  # a run's logs alone are polled less often; the update for a save copies them too
 LOGGED_EXCLUSIONS_MAX = 1_000  # remembered in the registry
 FIRST_SCAN = Reason(Code.QUEUED, "is being scanned")
@@ -366,7 +365,7 @@ class Watch:
         self._next_save.min_free_bytes = routing.min_free_bytes
         try:
             update = await self._scan_and_commit(updater, settings, is_full, began)
-            await self._track_command(updater, update, requests)
+            await self._track_command(updater.progress, update, requests)
         except MissingPartsError as error:
             updater.mark_lost(error.digests)  # the next update stores their content again
             update = Update(trouble=Reason(Code.QUEUED, str(error)), retry_seconds=0.1)
@@ -465,16 +464,12 @@ class Watch:
             registration.identity = identity
             await self._save_registry()
 
-    async def _track_command(self, updater: Updater, update: Update, requests: Sequence[Request]) -> None:
+    async def _track_command(self, progress: Progress, update: Update, requests: Sequence[Request]) -> None:
         """Begin to observe the reads of a command that is about to start, and persist what is known of them."""
-        progress = updater.progress
         self._checkpoints = progress.checkpoints
         for request in requests:
-            # A sync opens the checkpoint, which would count as the command's read. The request's timeout ends the wait.
-            while request.choice is not None and updater.is_syncing and self._inbox.is_idle:  # noqa: ASYNC110
-                await asyncio.sleep(SYNC_CHECK_SECONDS)
             choice = request.choice
-            if choice is None or update.trouble or updater.is_syncing:
+            if choice is None or update.trouble:
                 continue
             if update.partial:  # an old checkpoint that is listed later would pass for the command's save
                 choice = replace(choice, uses_depths=False)

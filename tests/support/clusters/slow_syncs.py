@@ -1,18 +1,18 @@
-"""Runs spore as on a busy disk, where the sync of each of a user's files begins late."""
+"""Runs spore as on a busy disk, where the sync of a user's files begins late."""
 
 import time
 
 from node.capture.root.source_sync import SourceSync
 from node.cli import main
 
-DELAY_SECONDS = 0.1
+DELAY_SECONDS = 0.4
 
 if __name__ == "__main__":
-    sync_file = SourceSync._sync_file
+    sync = SourceSync._sync
 
-    def sync_file_late(self: SourceSync, folder_fd: int, name: str) -> None:
+    def sync_late(*arguments) -> None:
         time.sleep(DELAY_SECONDS)
-        sync_file(self, folder_fd, name)
+        sync(*arguments)
 
-    SourceSync._sync_file = sync_file_late
+    SourceSync._sync = sync_late
     main()

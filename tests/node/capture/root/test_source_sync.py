@@ -7,9 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from node.base.ipc import runs
 from node.capture.root import source_sync
 from node.capture.root.source_sync import SYNC_EACH_MAX, SourceSync
+from node.capture.watch.read_probe import Expectation, ReadProbe
+from node.capture.watch.update import Update
 from storage.files import FileLayer
+from storage.snapshots.listing import Listing
 from tests.support.disks.folders import write_folder
 
 
@@ -23,9 +27,11 @@ class Disk(FileLayer):
         self.is_syncfs_reliable = True
         self.is_ready = threading.Event()
         self.is_ready.set()
+        self.has_begun = threading.Event()
         self.has_synced_top = threading.Event()
 
     def fsync(self, fd: int) -> None:
+        self.has_begun.set()
         self.is_ready.wait()
         path = os.path.relpath(os.readlink(f"/proc/self/fd/{fd}"), self.top)
         if path == self.failing:
@@ -119,3 +125,40 @@ def test_a_final_flush_ends_the_wait_for_a_sync_that_has_begun(disk: Disk) -> No
     assert (answers, disk.synced) == ([], [])
     disk.is_ready.set()
     assert disk.has_synced_top.wait(60)
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+@pytest.mark.parametrize("observed_from", ["before the open", "after the open"])
+def test_a_sync_that_outlasts_its_update_neither_counts_as_a_read_nor_hides_one(
+    disk: Disk, observed_from: str, is_read: bool
+) -> None:
+    write_folder(disk.top, {"a/last.pt": b"5"})
+    probe = ReadProbe(str(disk.top))
+    expected = Expectation("a/last.pt", {"a/last.pt": "a/last.pt"})
+    disk.is_ready.clear()
+    if observed_from == "before the open":
+        probe.expect(expected)
+    SourceSync(disk, lambda: True).sync(disk.top, ["a/last.pt"], hide=probe.hiding)
+    assert disk.has_begun.wait(60)
+    if observed_from == "after the open":
+        probe.expect(expected)
+    if is_read:
+        (disk.top / "a/last.pt").read_bytes()
+    disk.is_ready.set()
+    assert disk.has_synced_top.wait(60)
+    assert probe.judge().state == (runs.READ if is_read else runs.UNREAD)
+    probe.close()
+
+
+def test_an_update_can_wait_for_the_sync_of_an_observed_file(disk: Disk) -> None:
+    write_folder(disk.top, {"last.pt": b"5"})
+    probe = ReadProbe(str(disk.top))
+    probe.expect(Expectation("last.pt", {"last.pt": "last.pt"}))
+
+    def update() -> Update:
+        SourceSync(disk, lambda: False).sync(disk.top, ["last.pt"], hide=probe.hiding)
+        return Update()
+
+    probe.during(Listing(), update)
+    assert (disk.synced, probe.judge().state) == (["last.pt", "."], runs.UNREAD)
+    probe.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 from contextlib import closing
 from pathlib import Path
+from threading import Lock
 
 import pytest
 
@@ -17,7 +18,7 @@ from tests.support.disks.trees import write
 @pytest.mark.parametrize("how", ["renamed", "recreated"])
 def test_reading_a_new_save_is_not_reading_the_restored_one(tmp_path: Path, how: str) -> None:
     checkpoint = write(tmp_path / "ckpt.pt", b"restored")
-    with closing(Reads(str(tmp_path), {"ckpt.pt": "ckpt.pt"})) as reads:
+    with closing(Reads(str(tmp_path), {"ckpt.pt": "ckpt.pt"}, Lock())) as reads:
         new = write(tmp_path / "new", b"new")
         if how == "renamed":
             new.replace(checkpoint)
@@ -32,7 +33,7 @@ def test_reading_a_new_save_is_not_reading_the_restored_one(tmp_path: Path, how:
 
 def test_a_checkpoint_that_is_still_mapped_when_it_is_replaced_was_read(tmp_path: Path) -> None:
     checkpoint = write(tmp_path / "ckpt.pt", b"restored")
-    with closing(Reads(str(tmp_path), {"ckpt.pt": "ckpt.pt"})) as reads, checkpoint.open("rb") as file:
+    with closing(Reads(str(tmp_path), {"ckpt.pt": "ckpt.pt"}, Lock())) as reads, checkpoint.open("rb") as file:
         with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
             write(tmp_path / "new", b"new").replace(checkpoint)
             reads.poll()
@@ -46,7 +47,7 @@ def test_the_reads_of_an_update_that_fails_are_not_the_commands(tmp_path: Path) 
         checkpoint.read_bytes()
         raise OSError("the disk is full")
 
-    with closing(Reads(str(tmp_path), {"step-1/model.pt": "step-1"})) as reads:
+    with closing(Reads(str(tmp_path), {"step-1/model.pt": "step-1"}, Lock())) as reads:
         with pytest.raises(OSError, match="full"):
             reads.during(Listing(), failing_update)
         reads.poll()
