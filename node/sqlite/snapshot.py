@@ -451,14 +451,14 @@ def try_exclusive_use(status: os.stat_result) -> Iterator[bool]:
 
 
 def close_between_copies(
-    fd: int, status: os.stat_result, around: Callable[[], AbstractContextManager[object]] = nullcontext
+    fd: int, status: os.stat_result, hiding: Callable[[], AbstractContextManager[object]] = nullcontext
 ) -> None:
     """Close a descriptor once no snapshot of its file is running, since any close drops SQLite's POSIX locks.
 
-    `around` encloses the close, but not the wait.
+    `hiding` encloses the close, but not the wait for a snapshot.
     """
     while True:
-        with around(), _reserved_files_lock:
+        with hiding(), _reserved_files_lock:
             if (status.st_dev, status.st_ino) not in _reserved_files:
                 os.close(fd)
                 return

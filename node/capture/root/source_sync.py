@@ -2,7 +2,7 @@
 
 Few programs sync their files. After a power cut, the writer would come back with older or empty ones, and replicate
 those over the confirmed copies. A file's sync does not cover its name (fsync(2)), so its directories are synced too.
-No lock is held meanwhile, and so the program does not wait.
+No file is locked meanwhile, and so the program does not wait.
 
 Errors are ignored: data on a failing disk needs its copies all the more.
 """
@@ -18,7 +18,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from typing import Protocol
+from weakref import WeakValueDictionary
 
+from node.base.host import inotify
 from node.sqlite.snapshot import close_between_copies
 from storage.blobstore.detaching import is_on_nfs
 from storage.blobstore.mappings import tick_of
@@ -31,7 +34,11 @@ THREADS = 8  # so that a slow sync of a large file does not delay those of the d
 FLUSH_CHECK_SECONDS = 0.02
 FOLDERS_MAX = 10_000  # of those that are known to be synced; forgetting one costs only a sync
 
-Hide = Callable[[str], AbstractContextManager[object]]  # encloses each open and close of the file at a path
+
+class ReadObserver(Protocol):
+    """Watches a directory for a command's reads, and must not count the opens and closes of a sync."""
+
+    def hiding(self, path: str, event: int) -> AbstractContextManager[None]: ...
 
 
 class SourceSync:
@@ -42,17 +49,13 @@ class SourceSync:
         self._is_final_flush = is_final_flush
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="source-sync")
         self._synced_ctimes_ns: dict[tuple[int, int], int] = {}  # of directories, by device and inode
+        # By top directory. A sync can outlast its watch, so it looks up the current one for each open and close.
+        self.observers: WeakValueDictionary[Path, ReadObserver] = WeakValueDictionary()
 
     def close(self) -> None:
         self._threads.shutdown(wait=False)
 
-    def sync(
-        self,
-        top: Path | str,
-        paths: Collection[str],
-        is_last_flush: Callable[[], bool] = bool,
-        hide: Hide = nullcontext,
-    ) -> None:
+    def sync(self, top: Path | str, paths: Collection[str], is_last_flush: Callable[[], bool] = bool) -> None:
         """Make the state of these paths below `top` durable, with their SQLite logs. A path may have been deleted.
 
         This blocks until the sync ends or a final flush begins: the agent's, or the caller's `is_last_flush`. The sync
@@ -61,7 +64,7 @@ class SourceSync:
         if not paths:
             return
         try:
-            syncing = self._threads.submit(self._sync, Path(top), list(paths), hide)
+            syncing = self._threads.submit(self._sync, Path(top), list(paths))
         except RuntimeError:
             return  # the agent has stopped
         while not (self._is_final_flush() or is_last_flush()):
@@ -83,7 +86,7 @@ class SourceSync:
                 self.sync(target.parent, [target.name])
         self.sync(real_root, inside)
 
-    def _sync(self, top: Path, paths: Collection[str], hide: Hide) -> None:
+    def _sync(self, top: Path, paths: Collection[str]) -> None:
         names_by_folder = defaultdict(list)
         for path in paths:
             folder, _, name = path.rpartition("/")
@@ -93,7 +96,7 @@ class SourceSync:
                 return
             # The content comes first. A durable name without it would replace a confirmed file with an empty one.
             for folder, names in names_by_folder.items():
-                self._sync_files(top_fd, folder, names, hide)
+                self._sync_files(top, top_fd, folder, names)
             self._sync_folder(top_fd)
             for folder in filter(None, names_by_folder):
                 with suppress(OSError):
@@ -118,7 +121,7 @@ class SourceSync:
                 os.close(fd)
         return True
 
-    def _sync_files(self, top_fd: int, folder: str, names: list[str], hide: Hide) -> None:
+    def _sync_files(self, top: Path, top_fd: int, folder: str, names: list[str]) -> None:
         with suppress(OSError):
             folder_fd = _open_below(top_fd, folder)
             try:
@@ -126,21 +129,24 @@ class SourceSync:
                 for name in names:
                     # The database comes last, because a checkpoint may move the log's commits there meanwhile.
                     for suffix in (*logs, ""):
-                        path = os.path.join(folder, name + suffix)
-                        self._sync_file(folder_fd, name + suffix, partial(hide, path))
+                        self._sync_file(top, folder_fd, os.path.join(folder, name + suffix))
             finally:
                 os.close(folder_fd)
 
-    def _sync_file(self, folder_fd: int, name: str, hidden: Callable[[], AbstractContextManager[object]]) -> None:
+    def _sync_file(self, top: Path, folder_fd: int, path: str) -> None:
         with suppress(OSError):
-            with hidden():
-                fd = os.open(name, FILE_FLAGS, dir_fd=folder_fd)
+            with self._hiding(top, path, inotify.IN_OPEN):
+                fd = os.open(os.path.basename(path), FILE_FLAGS, dir_fd=folder_fd)
             status = os.fstat(fd)
             try:
                 if stat.S_ISREG(status.st_mode):
                     self._files.fsync(fd)
             finally:
-                close_between_copies(fd, status, hidden)
+                close_between_copies(fd, status, partial(self._hiding, top, path, inotify.IN_CLOSE_NOWRITE))
+
+    def _hiding(self, top: Path, path: str, event: int) -> AbstractContextManager[None]:
+        observer = self.observers.get(top)
+        return nullcontext() if observer is None else observer.hiding(path, event)
 
     def _sync_folder(self, fd: int) -> None:
         """Sync a directory, unless it is unchanged since the last time. On ext4, each sync would commit the journal."""

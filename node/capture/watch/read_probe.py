@@ -48,7 +48,7 @@ class ReadProbe:
         self._root = root
         self._reads: Reads | None = None
         self._lock = threading.Lock()
-        self._events_lock = threading.Lock()  # held briefly, also during an update; take it after `_lock`
+        self._events_lock = threading.Lock()  # guards the queue of inotify events; take it after `_lock`
         self._first_save: str | None = None
         self._loaded: list[str] = []  # the checkpoints that were read before that save
         self._started_over_with: str | None = None
@@ -92,18 +92,24 @@ class ReadProbe:
                 reads.is_doubtful |= time.monotonic() - began > HIDING_SECONDS
 
     @contextmanager
-    def hiding(self, path: str) -> Iterator[None]:
-        """Discard the event of one open or close by the agent. Unlike `reading`, this does not wait for an update."""
+    def hiding(self, path: str, event: int) -> Iterator[None]:
+        """Discard a file's inotify events of one type, while the agent opens or closes it.
+
+        Unlike `reading`, this does not wait for an update, which may be waiting for the caller.
+        """
         with self._events_lock:
             reads = self._reads
-            if reads is None or not reads.observes(path):
-                yield
+            if reads is None:
+                yield  # `expect` waits for this call
                 return
-            reads.collect_events()
-            try:
-                yield
-            finally:
-                reads.collect_events(opened=path)
+            if reads.observes(path):
+                reads.collect_events()
+                try:
+                    yield
+                finally:
+                    reads.collect_events(without=(path, event))
+                return
+        yield  # a slow close must not delay an update
 
     def judge(self, saves: Sequence[str] = ()) -> Verdict:
         """Return the verdict, given the command's new saves. The agent or `spore run` may notice a save first.

@@ -2,7 +2,8 @@
 
 inotify does not say who opened a file (inotify(7)), and reports no read through a mapping. A file therefore counts as
 read if it was read, or opened and not written, before it was first modified or replaced. `during` discards the
-events of the agent's own reads. A watch is on the directory, so that a read through another hard link causes no event.
+events of the agent's own reads, and `collect_events` those of its syncs. A watch is on the directory, so that a read
+through another hard link causes no event.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ HIDING_SECONDS = 1.0  # a command may read its whole checkpoint during an update
 
 READ = inotify.IN_ACCESS | inotify.IN_CLOSE_NOWRITE
 WRITTEN = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE
-OPENED_OR_CLOSED = inotify.IN_OPEN | inotify.IN_CLOSE_NOWRITE
 REPLACED = inotify.IN_CREATE | inotify.IN_MOVED_TO
 MASK = inotify.IN_OPEN | READ | WRITTEN | REPLACED | inotify.FOLDER_ONLY
 
@@ -120,14 +120,14 @@ class Reads:
             for watch, mask, name in events:
                 yield os.path.join(self._folders.get(watch, ""), name), mask
 
-    def collect_events(self, opened: str | None = None) -> None:
-        """Keep the queued events for `poll`, except the opens and closes of a file that the agent has just `opened`."""
-        for path, mask in self._take_events():
+    def collect_events(self, without: tuple[str, int] | None = None) -> None:
+        """Keep the queued events for `poll`, except those with one path and mask."""
+        for event in self._take_events():
             if len(self._collected) >= COLLECTED_MAX:
                 self._collected.append(("", inotify.IN_Q_OVERFLOW))
                 return
-            if path != opened or not mask & OPENED_OR_CLOSED:
-                self._collected.append((path, mask))
+            if event != without:
+                self._collected.append(event)
 
     def poll(self, ignored: Collection[str] = ()) -> None:
         """Count the queued events. The agent itself has opened the `ignored` files since the last call.

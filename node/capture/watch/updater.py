@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from node.capture.root.source_sync import SourceSync
 from node.capture.streams.writer import StreamWriter
@@ -67,7 +68,9 @@ class Updater:
         """Update the listing, and sync the paths that it has changed. The sync may outlast the update."""
         listing = self.snapshotter.listing
         update = self.snapshotter.update(hints, settings, only_for_checkpoints)
-        self.sources.sync(self.access.root, listing.touched, settings.is_last_flush, self.probe.hiding)
+        self.sources.observers[Path(self.access.root)] = self.probe
+        self.sources.sync(self.access.root, listing.touched, settings.is_last_flush)
+        update.opened |= listing.touched - listing.folders.keys()
         listing.touched.clear()
         return update
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from node.base.host import inotify
 from node.base.ipc import runs
 from node.capture.root import source_sync
 from node.capture.root.source_sync import SYNC_EACH_MAX, SourceSync
@@ -128,19 +129,22 @@ def test_a_final_flush_ends_the_wait_for_a_sync_that_has_begun(disk: Disk) -> No
 
 
 @pytest.mark.parametrize("is_read", [False, True])
-@pytest.mark.parametrize("observed_from", ["before the open", "after the open"])
+@pytest.mark.parametrize("observed_from", ["before the open", "after the open", "the next watch"])
 def test_a_sync_that_outlasts_its_update_neither_counts_as_a_read_nor_hides_one(
     disk: Disk, observed_from: str, is_read: bool
 ) -> None:
     write_folder(disk.top, {"a/last.pt": b"5"})
-    probe = ReadProbe(str(disk.top))
+    sources = SourceSync(disk, lambda: True)
+    probe = sources.observers[disk.top] = ReadProbe(str(disk.top))
     expected = Expectation("a/last.pt", {"a/last.pt": "a/last.pt"})
     disk.is_ready.clear()
     if observed_from == "before the open":
         probe.expect(expected)
-    SourceSync(disk, lambda: True).sync(disk.top, ["a/last.pt"], hide=probe.hiding)
+    sources.sync(disk.top, ["a/last.pt"])
     assert disk.has_begun.wait(60)
-    if observed_from == "after the open":
+    if observed_from == "the next watch":
+        probe = sources.observers[disk.top] = ReadProbe(str(disk.top))
+    if observed_from != "before the open":
         probe.expect(expected)
     if is_read:
         (disk.top / "a/last.pt").read_bytes()
@@ -150,15 +154,28 @@ def test_a_sync_that_outlasts_its_update_neither_counts_as_a_read_nor_hides_one(
     probe.close()
 
 
-def test_an_update_can_wait_for_the_sync_of_an_observed_file(disk: Disk) -> None:
+@pytest.mark.parametrize("event", [inotify.IN_OPEN, inotify.IN_CLOSE_NOWRITE])
+def test_a_command_that_only_maps_a_file_while_a_sync_opens_or_closes_it_has_read_it(disk: Disk, event: int) -> None:
     write_folder(disk.top, {"last.pt": b"5"})
     probe = ReadProbe(str(disk.top))
     probe.expect(Expectation("last.pt", {"last.pt": "last.pt"}))
+    with probe.hiding("last.pt", event):
+        (disk.top / "last.pt").open().close()
+    assert probe.judge().state == runs.READ
+    probe.close()
+
+
+def test_an_update_and_a_sync_do_not_block_each_other(disk: Disk) -> None:
+    write_folder(disk.top, {"last.pt": b"5"})
+    sources = SourceSync(disk, lambda: False)
+    probe = sources.observers[disk.top] = ReadProbe(str(disk.top))
+    probe.expect(Expectation("last.pt", {"last.pt": "last.pt"}))
 
     def update() -> Update:
-        SourceSync(disk, lambda: False).sync(disk.top, ["last.pt"], hide=probe.hiding)
+        sources.sync(disk.top, ["last.pt"])
         return Update()
 
-    probe.during(Listing(), update)
+    with probe.hiding("unobserved", inotify.IN_CLOSE_NOWRITE):
+        probe.during(Listing(), update)
     assert (disk.synced, probe.judge().state) == (["last.pt", "."], runs.UNREAD)
     probe.close()
