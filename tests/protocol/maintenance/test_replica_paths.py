@@ -1,5 +1,6 @@
 """A node's paths follow from its names. Another name with the same bytes keeps the content, but not the path."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -22,6 +23,7 @@ from protocol.values import (
     State,
 )
 from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, private, record, store_of
+from tests.support.known_faults import known_fault
 
 KINDS = (
     Kind("net", paths=("nets/*",), strategy="broadcast"),
@@ -283,6 +285,20 @@ def test_a_found_original_is_deleted_although_an_equal_file_was_announced_after_
     alpha.has(holding("alpha", 5)._replace(seq=tombstone(own).hlc + 1))
     delete(alpha, own)
     assert unlinked(alpha) == ["nets/a"]
+
+
+@pytest.mark.parametrize("named_finder", ["alpha", "beta"])
+def test_a_deleted_original_that_two_hosts_had_found_is_removed_again_after_a_crash(named_finder: str) -> None:
+    found = {finder: replace(A, origin=finder, hlc=1_750_000_000) for finder in ("alpha", "beta")}
+    original = place("nets/a", 5, mtime_s=1_750_000_000)
+    alpha = node([*found.values()], [original])
+    delete(alpha, found[named_finder])
+    assert unlinked(alpha) == ["nets/a"]
+
+    restarted = node([*alpha.catalog.versions(A.name)], [alpha.catalog.place(original.path)])
+    restarted.done(e.ReviewPaths((A.name,)))
+    with known_fault("Leftover replica") if named_finder == "beta" else nullcontext():
+        assert unlinked(restarted) == ["nets/a"]
 
 
 @pytest.mark.parametrize(("content", "expected"), [(6, ["nets/a"]), (5, [])])
