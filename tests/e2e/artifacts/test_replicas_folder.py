@@ -141,6 +141,12 @@ def query(path: Path, sql: str):
     return None
 
 
+def databases_in(root: Path) -> list[Path] | None:
+    with suppress(FileNotFoundError):  # Python 3.11's glob fails if the agent removes an emptied directory meanwhile
+        return list(root.rglob("*.db"))
+    return None
+
+
 @pytest.mark.parametrize("size_bytes", [100, pytest.param(10 << 20, marks=pytest.mark.soak)])
 def test_a_glob_of_the_root_finds_a_live_database_once(size_bytes):
     with two_nodes(None) as fleet:
@@ -154,7 +160,7 @@ def test_a_glob_of_the_root_finds_a_live_database_once(size_bytes):
                 replica = root / folder / "a/data/games/live.db"
                 tables = "SELECT name FROM sqlite_master"
                 fleet.until(lambda: query(replica, tables) == [("games",)], f"{replica} is current", GENEROUS_SECONDS)
-                fleet.until(lambda: list(root.rglob("*.db")) == [replica], "it is the only one", GENEROUS_SECONDS)
+                fleet.until(lambda: databases_in(root) == [replica], "it is the only one", GENEROUS_SECONDS)
                 return replica
 
             delivered("peers")
