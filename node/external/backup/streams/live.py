@@ -31,7 +31,6 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords, BackupLost, BackupVerified
 from protocol.fleet import WATCH_KIND, ExternalStorage
-from protocol.gossip.capabilities import STREAMS
 from protocol.holds import held_snapshot
 from protocol.names import called
 from protocol.placement import backup
@@ -264,11 +263,9 @@ class BucketStreams:
         return Step.WAIT if step is Step.LOOK else step
 
     def _uploaders(self, stream: str, record: Record) -> list[NodeId]:
-        context, features_of = self._context, self._context.core.capabilities.features_of
-        able = [u for u in self._uploads.uploader_set.able if u.node == context.node or STREAMS in features_of(u.node)]
-        around = None if stream_described_by(record.name) else context.core.backlog.pool_of(record)
+        around = None if stream_described_by(record.name) else self._context.core.backlog.pool_of(record)
         holders = [candidate.node for candidate in around.candidates[: around.copies]] if around else []
-        return backup.stream_uploaders(able, stream, record.origin, holders)
+        return backup.stream_uploaders(self._uploads.uploader_set.able, stream, record.origin, holders)
 
     async def _pause(self, tracked: Tracked, failures: int) -> None:
         began = time.monotonic()
