@@ -87,7 +87,6 @@ from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
-from protocol.gossip.capabilities import GROUPS
 from protocol.replication.exposure import Exposure
 from protocol.replication.group import name_in_root, shares_our_root
 from protocol.replication.withholding import recorded_as
@@ -418,11 +417,10 @@ class Agent(Examined):
             self.report,
             self.committer.space,
             self.request,
-            self.core.capabilities.without_folders,
-            self._is_durable,
-            self.committer.committed,
-            self.clock,
-            lambda name: recorded_as(self.core.ctx, name),
+            is_durable=self._is_durable,
+            committed=self.committer.committed,
+            clock=self.clock,
+            recorded_as=lambda name: recorded_as(self.core.ctx, name),
         )
 
     async def _start_ingestor(self) -> None:
@@ -432,7 +430,6 @@ class Agent(Examined):
         group = self.ingestor.group
         group.name_in_root = partial(name_in_root, self.core.ctx, self.core.capabilities)
         group.is_alive = lambda node: self.core.members.is_alive(node) and shares_our_root(self.core.ctx, node)
-        group.is_older = lambda node: node != self.node and self.core.capabilities.lacks(node, GROUPS)
         self.ingestor.propagating_folders = lambda: {folder for folder, _ in propagation.prefixes()}
         await self.ingestor.start()
         self.spawn(self.persist(self.vacancies.run), permanent="periodic: vacancies")

@@ -32,7 +32,6 @@ from protocol import shell
 from protocol.effects import Report
 from protocol.errors import Code, SporeError, reason_of
 from protocol.fleet import Fleet
-from protocol.gossip.capabilities import BATCHES, FORGETTING
 from protocol.gossip.config_history import ConfigHistory, ConfigVersion, spare_slot, version_of
 from protocol.gossip.documents import CONFIGS
 
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
 LOCAL_SUFFIX = ".local"  # for a hosts file with local edits that a published version replaced
-OLDER_PATHS_MAX = 64  # releases without BATCHES reject a hosts file with more `allowed_paths`
 NOTE_CHARACTERS_MAX = 200  # one line of `spore config history`
 DIFFERS = "the hosts file differs on"
 NAMED_MAX = 5  # nodes in one alarm
@@ -131,7 +129,7 @@ class Configuration(Follower):
     def _skip(self, version: ConfigVersion) -> bool:
         """Count a version as installed if Ansible or a user has written a newer file, and return whether that is so.
 
-        This happens on a node that was down at the time of the version, or ran a release that does not install it.
+        This happens on a node that was down at the time of the version.
         """
         directory = self._context.directory
         published = (known.text for known in self.history.versions)
@@ -227,14 +225,6 @@ class Configuration(Follower):
                 raise EditError(f"it does not list {name}, which is running; run `spore leave` there first")
         if any(host.issuer for host in now.hosts.values()) and not any(host.issuer for host in fleet.hosts.values()):
             raise EditError("it marks no host as an issuer; mark another one with `issuer: true` first")
-        older = self._context.core.capabilities.lacking(BATCHES)
-        if older and _most_paths(now) <= OLDER_PATHS_MAX < _most_paths(fleet):
-            remedy = f"remove some with `spore config edit`, or upgrade {_named(older)}"
-            raise EditError(f"older releases accept only {OLDER_PATHS_MAX} `allowed_paths`; {remedy}")
-        if _ignores_files(fleet) and not _ignores_files(now):
-            lacks = self._context.core.capabilities.lacks
-            if older := [node for node in sorted(alive) if lacks(node, FORGETTING)]:  # both came in one release
-                raise EditError(f"older releases do not accept `ignore_files`; upgrade {_named(older)} first")
 
     async def _publish(self, text: str, note: str, joined: str) -> ConfigVersion:
         line = " ".join(note.split())[:NOTE_CHARACTERS_MAX]
@@ -289,32 +279,16 @@ class Configuration(Follower):
             "dismiss this with `spore config apply`"
         )
 
-    def _describe_difference(self, differing: list[str]) -> str:
-        older = [node for node in differing if self._context.core.capabilities.lacks_streams(node)]
-        remedies = []
-        if len(older) < len(differing) or self.history.current is None:
-            remedies.append("run `spore config apply` on an issuer to send its file to every node")
-        if older:  # the release that added streams also added this module
-            remedies.append(f"upgrade spore on {_named(older)}, or copy the file there and send the agent SIGHUP")
-        return f"{DIFFERS} {_named(differing)}, so no old version is deleted; {'; '.join(remedies)}"
-
     def facts(self) -> ConfigStatus:
         """Return the `config` field of `status`."""
         installed, differing = self.history.installed, self.differing()
         alarms = [self._held_back] if self._held_back else []
         if differing and time.monotonic() >= self._settled_at:
-            alarms.append(self._describe_difference(differing))
+            remedy = "run `spore config apply` on an issuer to send its file to every node"
+            alarms.append(f"{DIFFERS} {_named(differing)}, so no old version is deleted; {remedy}")
         alarms += map(self.describe_loss, self.history.lost_changes(self._context.node))
         number, version_id = (installed.number, installed.id) if installed else (0, "")
         return {"version": number, "id": version_id, "differing": differing, "alarms": alarms}
-
-
-def _ignores_files(fleet: Fleet) -> bool:
-    return any(routing.ignore_files for routing in (fleet.routing, *map(fleet.routing_for, fleet.hosts)))
-
-
-def _most_paths(fleet: Fleet) -> int:
-    return max(len(fleet.routing_for(node).allowed_paths) for node in ("", *fleet.hosts))
 
 
 def _named(nodes: list[str]) -> str:

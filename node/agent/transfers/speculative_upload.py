@@ -307,7 +307,7 @@ class SpeculativeUploader:
             needed = receivers(core.ctx, core.members, kind, file.name)
             file.chain.followers = followers(core.ctx, core.members, kind, needed)
             for peer in (*needed, *file.chain.followers):
-                if core.capabilities.is_recent(peer) and context.address_of(peer):
+                if peer in core.members.peers and context.address_of(peer):
                     wanted.setdefault((peer, ""), []).append(file)
         for forwarded in self._receiver.forwarded() if self._receiver else ():
             wanted.setdefault((forwarded.successor, forwarded.origin), []).append(forwarded)

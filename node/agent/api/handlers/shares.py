@@ -24,7 +24,6 @@ from node.base.ipc.interface import JsonObject, PutRequest
 from node.capture.streams.eligibility import needs_one_piece
 from node.capture.watch.shares.registry import Shared
 from protocol.errors import Code, SporeError, reason_of
-from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
 from protocol.shares.saves import Save
@@ -51,7 +50,7 @@ class ShareHandler:
         may_hide_quota = free_bytes is not None and await asyncio.to_thread(probe, store.root, store.device)
         return {
             "node": self.agent.node,
-            "usable": not core.capabilities.lacking(STREAMS),
+            "usable": True,  # clients of 0.8.0 read it
             "in_one_piece": in_one_piece,
             "free_bytes": free_bytes,
             "device": store.device if may_hide_quota else None,

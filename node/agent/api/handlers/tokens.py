@@ -23,7 +23,6 @@ from protocol.scope import ScopeError, check_quota, token_of
 if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import Invitation, NewToken, SshTunnel, TokenQuota, TokenRow
 
-FEATURES_SECONDS = 5.0  # for the feature record of a node that has just joined to arrive
 INVITE_SECONDS = 3600.0  # fixed, because the dashboard offers this request and its URL may leak
 
 
@@ -79,11 +78,6 @@ class TokenHandler:
     async def _create(self, terms: Terms) -> NewToken:
         agent = self.agent
         require_issuer(agent)
-        until = time.monotonic() + FEATURES_SECONDS
-        while terms.guest and (refusal := agent.core.guests.refusal()):
-            if time.monotonic() > until:
-                raise ApiError(refusal)
-            await asyncio.sleep(0.1)
         address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
         identity, revocations = agent.contexts.identity, dict(agent.revocations)
         with as_api_error(ScopeError, TokenError, TokenStoreDamagedError, exit_code=EXIT_USAGE):
