@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import filterfalse
 
 from protocol.chunks import CHUNK_BYTES
@@ -42,7 +42,7 @@ from protocol.names import (
     kind_in,
     private_facts,
 )
-from protocol.replication.path_rule import claims, files_of, is_ours, names_at
+from protocol.replication.path_rule import claims, deletes_users_file, files_of, is_ours, names_at
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
 from protocol.replication.retirements import is_held_version
@@ -164,8 +164,19 @@ class Deletions:
         retracted = (digest for digest in digests if digest in unshared or self._is_only_at(digest, rewritten))
         retractions = tuple(self.ctx.holding(digest, False) for digest in retracted if self.ctx.has_stated(digest))
         forget = (*(place.path for place in removable if place.private), *rewritten)
-        batch = Batch(Rows(holdings=retractions), tuple(ignored), tuple(dropped), forget)
+        changed = (*ignored, *self._as_replicas(leaving, versions))
+        batch = Batch(Rows(holdings=retractions), changed, tuple(dropped), forget)
         return _Drop(live, versions, removable, [place for place in unclaimed if place in leaving], replicas, batch)
+
+    def _as_replicas(self, leaving: Iterable[Place], versions: Sequence[Record]) -> list[Place]:
+        """Relabel the user's files that a drop deletes, unless the name's tombstone alone proves that they must leave.
+
+        The drop removes the versions from which that decision follows. If the agent is killed before the unlink, its
+        next start finds replicas that no name claims, and `path_rule` removes them.
+        """
+        originals = filterfalse(is_ours, leaving)
+        unproven = [place for place in originals if not deletes_users_file(self.ctx, versions[0], place)]
+        return [replace(place, published=True) for place in unproven]
 
     def _is_only_at(self, digest: Digest, paths: Collection[str]) -> bool:
         return bool(paths) and all(place.path in paths for place in self.ctx.places(digest))

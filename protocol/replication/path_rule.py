@@ -99,7 +99,7 @@ def former_version(ctx: Context, place: Place) -> Record | None:
     """Describe the dropped version in a file without `claims`, for the trash. None means that the file must stay."""
     records = records_at(ctx, place.path)
     if not is_ours(place):
-        records = [record for record in records[:1] if _deletes_users_file(ctx, record, place)]
+        records = [record for record in records[:1] if deletes_users_file(ctx, record, place)]
     if not records:
         return None
     successor = records[-1]
@@ -107,7 +107,7 @@ def former_version(ctx: Context, place: Place) -> Record | None:
     return replace(successor, state=State.LIVE, hlc=older_hlc, digest=place.digest, size=place.size, meta=())
 
 
-def _deletes_users_file(ctx: Context, tombstone: Record, place: Place) -> bool:
+def deletes_users_file(ctx: Context, tombstone: Record, place: Place) -> bool:
     """Whether a user deleted the version that this file was the original of."""
     if tombstone.state is not State.DELETED or SPACE_MARK in tombstone.meta or not tombstone.deletes(place.digest):
         return False

@@ -1,6 +1,5 @@
 """A node's paths follow from its names. Another name with the same bytes keeps the content, but not the path."""
 
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -23,7 +22,6 @@ from protocol.values import (
     State,
 )
 from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, private, record, store_of
-from tests.support.known_faults import known_fault
 
 KINDS = (
     Kind("net", paths=("nets/*",), strategy="broadcast"),
@@ -297,8 +295,20 @@ def test_a_deleted_original_that_two_hosts_had_found_is_removed_again_after_a_cr
 
     restarted = node([*alpha.catalog.versions(A.name)], [alpha.catalog.place(original.path)])
     restarted.done(e.ReviewPaths((A.name,)))
-    with known_fault("Leftover replica") if named_finder == "beta" else nullcontext():
-        assert unlinked(restarted) == ["nets/a"]
+    assert unlinked(restarted) == ["nets/a"]
+
+
+def test_a_deleted_original_is_removed_again_after_a_crash_although_a_peer_has_created_its_name_again() -> None:
+    own = replace(A, origin="alpha")
+    original = place("nets/a", 5, mtime_s=NOW // 1000 - 1)
+    alpha = node([own], [original])
+    alpha.told("gamma", tombstone(own), record(A.name, 6, "gamma", NOW + 2))
+    alpha.tick()
+    assert unlinked(alpha) == ["nets/a"]
+
+    restarted = node([*alpha.catalog.versions(A.name)], [alpha.catalog.place(original.path)])
+    restarted.done(e.ReviewPaths((A.name,)))
+    assert unlinked(restarted) == ["nets/a"]
 
 
 @pytest.mark.parametrize(("content", "expected"), [(6, ["nets/a"]), (5, [])])
