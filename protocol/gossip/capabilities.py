@@ -22,6 +22,7 @@ import enum
 
 from protocol.clock import stamp_ms
 from protocol.context import Context
+from protocol.errors import Code, Reason
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
@@ -60,6 +61,25 @@ def older_name(node: NodeId) -> str:
 def declared(node: NodeId, features: tuple[str, ...]) -> Declare:
     """Return the event that records a node's features. An issuer also does this for a node that joins."""
     return Declare(0, folders_name(node), (("features", " ".join(features)),))
+
+
+def declaration(ctx: Context) -> Declare | None:
+    """Return the event that declares this node's features, or None if its record already lists them."""
+    record = ctx.current(folders_name(ctx.node))
+    if record is not None and text_in(record.meta, "features") == " ".join(FEATURES):
+        return None
+    return declared(ctx.node, FEATURES)
+
+
+def is_too_old(features: str) -> bool:
+    """Whether the features in a `Hello`, a join request or a record are those of a release before 0.8.0."""
+    return REWRITES not in features.split()
+
+
+def too_old_reason(agent: str) -> Reason:
+    """Return why an agent is refused. A close frame holds 120 bytes, which suffices if `agent` is "your agent"."""
+    advice = "upgrade it to 0.8.0, then to the current release (docs/reference/upgrading.md)"
+    return Reason(Code.PEER_TOO_OLD, f"{agent} is older than 0.8.0: {advice}")
 
 
 class Capabilities:
