@@ -9,7 +9,7 @@ From the lowest layer up:
 - `engine`: virtual time, disks and the network.
 - `checks`: the oracle, which tracks what was promised and what is on the disks.
 - `fakes`: the simulated node, which executes the core's effects.
-- `compat`, `inspection`, `workloads`: older releases, checks of the nodes' state, and users and faults.
+- `inspection`, `workloads`: checks of the nodes' state, and users and faults.
 - `world` assembles and executes a run, `reporting` summarizes it, and `scenarios` is the entry point.
 - `remedies` and `shrink` repeat a run with other settings or a smaller case.
 """

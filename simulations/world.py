@@ -31,7 +31,7 @@ from simulations.engine.manifest import MemoryCatalog
 from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
 from simulations.fakes.environment import Environment
-from simulations.fakes.node import CURRENT, SimNode, Version
+from simulations.fakes.node import SimNode
 from simulations.fakes.streams import Streams
 from simulations.fakes.uplinks import Uplinks
 from simulations.fakes.watcher import Claims
@@ -87,7 +87,7 @@ def gc_disabled() -> Iterator[None]:
 
 
 def _is_catching_up(node: SimNode) -> bool:
-    return node.is_recent and node.core.anti_entropy.is_hurrying(node.clock_ms())
+    return node.core.anti_entropy.is_hurrying(node.clock_ms())
 
 
 class World:
@@ -149,8 +149,7 @@ class World:
         self.network_obstacles: list[Reason] = []  # why a what-if run did not get that far
 
     def _build(self) -> None:
-        uuids, versions = self._uuids(), self._versions()
-        self.oracle.old_nodes = dict.fromkeys(versions)
+        uuids = self._uuids()
         stores: dict[str, StoreDisk] = {}
         claims: dict[str, Claims] = {}
         for name in sorted(self.fleet.hosts):
@@ -161,7 +160,7 @@ class World:
             store = stores[group]
             store.ephemeral = host.ephemeral
             disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name, self.options.cells))
-            node = SimNode(name, self.env, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, CURRENT))
+            node = SimNode(name, self.env, store, disk, Random(f"{self.seed}/{name}"))
             node.watcher.claims = claims.setdefault(group, Claims())
             self.nodes[name] = node
             self.env.network.join(node, self.fleet.domain(name))
@@ -186,15 +185,6 @@ class World:
         self.env.network.fault_state.deaf[name] = None
         self.oracle.join(name, store, disk)
         return node
-
-    def _versions(self) -> dict[NodeId, Version]:
-        if not self.options.released:
-            return {}
-        from simulations.compat.released import released_version  # it reads the repository's history
-
-        names = sorted(self.fleet.hosts)
-        share = round(self.options.released * len(names))
-        return dict.fromkeys(Random(f"{self.seed}/released").sample(names, share), released_version())
 
     def _uuids(self) -> dict[str, StoreId]:
         """Return each storage root's UUID, by NFS group or node. A cloned machine has the UUID of its original.
@@ -352,8 +342,6 @@ class World:
 
     def _steady_ms(self) -> int:
         """Return how long the cluster must stay converged. Its traffic is measured over that time."""
-        if self.oracle.old_nodes and self.writers.jobs:
-            return LONG_STEADY_MS  # older nodes keep retired records, and are sometimes compared with
         backlogs = [guest.core.backlog for guest in self.guests.values() if guest.up]
         is_over_quota = any(pending.no_space for backlog in backlogs for pending in backlog.open.values())
         return LONG_STEADY_MS if is_over_quota else STEADY_MS  # such a guest offers its parts every ten seconds

@@ -45,7 +45,5 @@ class OptimizationRules:
             )
 
     def uploading(self, node: NodeId, peer: NodeId) -> None:
-        if peer in self.oracle.old_nodes or self.oracle.fleet.host(peer).excluded:
-            self.oracle.violation(
-                f"{node} uploads speculatively to {peer}, which is too old or is excluded", Failure.INCOMPATIBILITY
-            )
+        if self.oracle.fleet.host(peer).excluded:
+            self.oracle.violation(f"{node} uploads speculatively to {peer}, which is excluded", Failure.INCOMPATIBILITY)

@@ -42,7 +42,6 @@ class History:
         self.conflict_copies: dict[RecordKey, Record] = {}  # conflict copies, by their original key
         self.skipped_ms = 0  # by which all clocks have jumped ahead of the schedule
         self.first_ms: dict[RecordKey, int] = {}
-        self.old_nodes: dict[NodeId, None] = {}  # nodes that run the released core
         self.former: dict[NodeId, list[StoreDisk]] = {}  # the stores that a node had before it was replaced
         self._written_on: dict[tuple[int, NodeId], StoreDisk] = {}  # by stamp and origin, which a conflict copy shares
         self._distinct: list[StoreDisk] = []
@@ -90,17 +89,17 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     newer = [r for r in known if r.order > record.order and (r.digest != but or r.state is State.DELETED)]
     kind = history.kind(record.name)
     goes_on = kind is not None and len(newer) >= kind.versions and any(_succeeds(history, r, record) for r in newer)
-    apart, is_on_old_node = history.conflict_copies.get(record.key), _is_on_old_node(history, record)
+    apart = history.conflict_copies.get(record.key)
     if apart is not None and _was_deleted_before(history, record, apart, newer):
         return True
-    if apart is not None and not goes_on and not superseded(history, apart, but) and not is_on_old_node:
+    if apart is not None and not goes_on and not superseded(history, apart, but):
         return False
     if any(r.state is State.DELETED for r in newer) or kind is None:
         return bool(newer)
     if len(newer) < kind.versions:
         return False
     is_changed = kind.delete == "propagate" and _was_changed_elsewhere(history, record, newer)
-    return goes_on or is_on_old_node or kind.handover or is_changed or apart is not None
+    return goes_on or kind.handover or is_changed or apart is not None
 
 
 def _was_changed_elsewhere(history: History, record: Record, newer: list[Record]) -> bool:
@@ -121,21 +120,12 @@ def _was_deleted_before(history: History, record: Record, conflict_copy: Record,
 
 def _is_unsent(history: History, record: Record) -> bool:
     """Whether a version has never had its copies, and its origin still has its WAL entry and its content."""
-    if record.origin in history.gone or record.origin in history.old_nodes:
+    if record.origin in history.gone:
         return False
     disk, store = history.disks[record.origin], history.stores[record.origin]
     is_pending = record.key in disk.wal and record.key not in disk.released
     has_content = store.holds(record.digest) or disk.inline(record.digest)
     return is_pending and has_content and history.copies(record) < history.needed(record)
-
-
-def _is_on_old_node(history: History, record: Record) -> bool:
-    """Whether a node of the first release wrote a version's name or stored its content. It ignores conflicts."""
-    if not history.old_nodes:
-        return False
-    writers = {record.origin, *(version.origin for version in history.by_name.get(record.name, {}).values())}
-    stores = (store for node in history.old_nodes for store in (history.stores[node], *history.former.get(node, ())))
-    return not writers.isdisjoint(history.old_nodes) or any(record.digest in store.held_since for store in stores)
 
 
 def _succeeds(history: History, newer: Record, record: Record) -> bool:

@@ -279,14 +279,10 @@ class SimBlobStore:
                 self.store.write(aside, there.digest, there.size, now_ms)
             self._remembered[aside] = self.store.place(aside, True)
             work.moved.append((path, self._remembered[aside]))
-        self.store.write(path, record.digest, record.size, now_ms, self.node, self.mtime_ns(record))
+        self.store.write(path, record.digest, record.size, now_ms, self.node, modified_ns(record))
         self._remembered[path] = self.store.place(path, private)
         self.staged.pop(record.digest, None)
         work.renamed.append(Renamed(record, path, private))
-
-    def mtime_ns(self, record: Record) -> int | None:
-        """Return the mtime for a replica; None means the current time."""
-        return modified_ns(record)
 
     def _has_bytes(self, digest: Digest) -> bool:
         staged = self.staged.get(digest)

@@ -26,7 +26,6 @@ SYNC_MS = (1, 8)  # about 4 ms per sync
 class Owner(Protocol):
     name: str
     io_fails: bool
-    is_recent: bool
     trash: SimTrash
     meter: Meter
 
@@ -97,8 +96,7 @@ class SimCommitter:
             self._failed(group, "the manifest does not take writes")
             return
         batches = [effect.batch for effect in group if isinstance(effect, Commit)]
-        if self.owner.is_recent:
-            self.owner.trash.committing(batches)
+        self.owner.trash.committing(batches)
         self.disk.catalog.apply(batches)
         self.owner.meter.commits += 1
         for batch in batches:

@@ -7,7 +7,7 @@ publication, and the process dies at zero. Only the state on its disks survives.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any
@@ -65,40 +65,18 @@ class ProcessCrashed(Exception):
     """Raised to crash the node's process immediately."""
 
 
-@dataclass(frozen=True, slots=True)
-class Version:
-    """The components of one release: its core, its blob store and its watcher."""
-
-    core: Callable[..., Any] = NodeCore  # or `ReleasedCore`, which is no subclass because compiled code forbids that
-    blobstore: type[SimBlobStore] = SimBlobStore
-    watcher: type[SimWatcher] = SimWatcher
-
-
-CURRENT = Version()
-
-
 class SimNode:
-    def __init__(
-        self,
-        name: NodeId,
-        env: Environment,
-        store: StoreDisk,
-        disk: LocalDisk,
-        random: Random,
-        version: Version = CURRENT,
-    ) -> None:
+    def __init__(self, name: NodeId, env: Environment, store: StoreDisk, disk: LocalDisk, random: Random) -> None:
         self.name = name
         self.env = env
         self.store = store
         self.disk = disk
         self.random = random
-        self.version = version
         self.meter = Meter()
         self.scope: GuestScope | None = None  # from its certificate, if it is a guest
         self.blobstore = self._new_blobstore()
-        self.watcher = version.watcher(self)
+        self.watcher = SimWatcher(self)
         self.uploader = Uploader(self)
-        self.is_recent = version is CURRENT  # supports speculative uploads and deltas
         self.on_document: Callable[[], None] = lambda: None  # see workloads/configurations.py
         self.core: NodeCore | Any
         self.committer: SimCommitter
@@ -129,13 +107,12 @@ class SimNode:
 
     def _new_blobstore(self) -> SimBlobStore:
         env, name = self.env, self.name
-        blobstore = self.version.blobstore(name, self.store, self.disk, env.fleet.routing_for(name), self.random)
+        blobstore = SimBlobStore(name, self.store, self.disk, env.fleet.routing_for(name), self.random)
         blobstore.on_trouble = self.count_hit
         blobstore.on_full = lambda: env.optimizations.short_of_space(self.name)
         blobstore.seconds = lambda: self.clock_ms() / 1000
-        if self.version is CURRENT:
-            blobstore.on_replace = lambda path, there, record: writes.replacing(env.oracle, name, path, there, record)
-            blobstore.may_set_aside = lambda path: self.core.ctx.fleet.in_replicas_folder(path)  # noqa: PLW0108
+        blobstore.on_replace = lambda path, there, record: writes.replacing(env.oracle, name, path, there, record)
+        blobstore.may_set_aside = lambda path: self.core.ctx.fleet.in_replicas_folder(path)  # noqa: PLW0108
         blobstore.recorded = lambda path, inode: (path, inode) in self.watcher.claims.recorded
         return blobstore
 
@@ -158,7 +135,7 @@ class SimNode:
         self.env.oracle.booted(self.name, pending)
         seed = self.seed or self.random.getrandbits(32)
         self.seed = 0
-        core = partial(NodeCore, many_rows=self.env.many_rows) if self._serves_tables() else self.version.core
+        core = partial(NodeCore, many_rows=self.env.many_rows) if self.env.many_rows else NodeCore
         if self.scope is not None:
             core = partial(NodeCore, scope=self.scope)
         self.core = core(
@@ -173,9 +150,8 @@ class SimNode:
         self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups, self.disk.acknowledged))
         self._poll_space()
         self.watcher.start()
-        if self.is_recent:
-            self.later(0, take_inventory, self, self.watcher, self.has_links)
-            self.later(CHECK_MS, check_delivery, self)
+        self.later(0, take_inventory, self, self.watcher, self.has_links)
+        self.later(CHECK_MS, check_delivery, self)
 
     def crash(self, power: bool) -> None:
         """Kill the process. With `power`, unsynced writes may be lost too."""
@@ -284,8 +260,8 @@ class SimNode:
         return True
 
     def is_ready(self) -> bool:
-        """Whether the node runs the current core and would handle an event immediately."""
-        return self.up and self.is_recent and not self.stalled
+        """Whether the node would handle an event immediately."""
+        return self.up and not self.stalled
 
     def lives(self, life: int) -> bool:
         return self.up and self.life == life
@@ -330,10 +306,7 @@ class SimNode:
 
     def hello(self) -> Hello:
         hello: Hello = self.core.hello()
-        return replace(hello, tables=True) if self._serves_tables() else hello
-
-    def _serves_tables(self) -> bool:
-        return self.is_recent and bool(self.env.many_rows)
+        return replace(hello, tables=True) if self.env.many_rows else hello
 
     def handle(self, event: Event) -> None:
         """Pass an event to the core and execute its effects, unless the process crashes in between."""
@@ -488,8 +461,7 @@ class SimNode:
 
     def _unlink(self, effect: f.Unlink) -> None:
         deletions.unlinking(self.env.oracle, self.name, effect.places)
-        if self.is_recent:
-            self.trash.unlinking(effect)
+        self.trash.unlinking(effect)
         self.blobstore.unlink(effect.places)
         for place in effect.places:
             if (effect.why or not place.private) and place.path not in self.store.files:
@@ -572,8 +544,7 @@ class SimNode:
     def _poll_space(self) -> None:
         self._report_space()
         self.meter.peak_disk_bytes = max(self.meter.peak_disk_bytes, self.store.used_bytes())
-        if self.is_recent:
-            self.trash.collect(self.env.schedule.now_ms, self.blobstore.routing.trash_percent)
+        self.trash.collect(self.env.schedule.now_ms, self.blobstore.routing.trash_percent)
         self.later(SPACE_MS, self._poll_space)
 
     def _report_space(self) -> None:

@@ -124,7 +124,7 @@ class SimSpeculativeUploader:
         core, wanted = self.node.core, dict[NodeId, list[Unfinished]]()
         for file in () if core.outbound.held else self.files.values():
             for peer in receivers(core.ctx, core.members, file.kind, file.name):
-                if not file.barred and core.capabilities.is_recent(peer):
+                if not file.barred:
                     wanted.setdefault(peer, []).append(file)
         for peer in sorted({*wanted, *self._queues}):
             queue = self._queues.setdefault(peer, UploadQueue(self.streams.nodes[peer]))

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
-from protocol.core import NodeCore
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
 from protocol.events import (
     Acknowledged,
@@ -22,7 +21,7 @@ from protocol.events import (
     Withdrawn,
 )
 from protocol.fleet import Kind, is_reserved
-from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of, rescued_path
+from protocol.names import held_path, is_folder_path, kind_in, rescued_path
 from protocol.replication.group import name_in_root
 from protocol.replication.removals import standing
 from protocol.replication.withholding import CUT_MARK
@@ -39,7 +38,6 @@ VACATED_MS = 2_000  # a path must stay empty this long; by then the file of a mo
 RESCAN_FIRST_MS = 1_000
 FOLDERS = "checkpoints/whole/"  # trainers save directories here; LAST_FILE completes each one
 LAST_FILE = "trainer_state"
-FLEET_MS = 5_000  # the interval for checking whether all members support directory artifacts
 CLAIM_MS_MAX = 30_000  # a claim without a record is broken after this time
 
 
@@ -59,7 +57,6 @@ class SimWatcher:
         self.old: dict[tuple[str, int], None] = {}  # unknown files that existed before the first scan
         self.preexisting: set[int] = set()  # the inodes of files that were there before the node's first start
         self.root_known = False  # all of those are ingested
-        self.together = False  # whether directories are ingested as single artifacts
         self.cut: set[Digest] = set()  # the contents that fail the check of their format
         self.saves: dict[str, SimFile] = {}  # the last ingested weights at each path
 
@@ -69,11 +66,9 @@ class SimWatcher:
         self.saves.clear()
         self.node.later(RESCAN_FIRST_MS, self._rescan)
         if self.node.env.folders:
-            self.begin_with_folders()
+            self._declare_features()
 
-    def begin_with_folders(self) -> None:
-        """Declare support for directory artifacts, as the agent does at each start."""
-        self.follow_fleet()
+    def _declare_features(self) -> None:
         if declaration := self.node.core.capabilities.declaration():
             self.node.handle(declaration)
 
@@ -92,7 +87,7 @@ class SimWatcher:
         node, kind = self.node, self.node.env.fleet.kind_of_path(path)
         file = node.store.write(path, digest, len(chunks) * CHUNK_BYTES, node.env.schedule.now_ms)
         file.users, file.open = True, chunks
-        if node.up and node.is_recent and kind is not None and self.is_artifact(path):
+        if node.up and kind is not None and self.is_artifact(path):
             node.later(0, self.speculative_uploader.grew, path, self._name(path, kind), kind)
 
     def user_removes(self, path: str) -> None:
@@ -114,7 +109,7 @@ class SimWatcher:
         kind = node.env.fleet.kind_of_path(path)
         assert kind is not None
         name = self._name(path, kind)
-        if node.core is not None and node.is_recent and standing(node.core.ctx.versions(name)):
+        if node.core is not None and standing(node.core.ctx.versions(name)):
             names = node.core.temporary_names
             node.handle(Acknowledged(name))
             node.disk.acknowledged = tuple(names.acknowledged.items())
@@ -128,7 +123,7 @@ class SimWatcher:
         self.user_writes(final, file.digest, file.size)
         self.user_removes(path)
         node.env.oracle.renamed[self._name(path, kind)] = self._name(final, kind)
-        if node.up and node.is_recent:
+        if node.up:
             node.handle(Renamed(self._name(path, kind), self._name(final, kind)))
 
     def user_vacates(self, path: str, target: str = "") -> None:
@@ -147,7 +142,7 @@ class SimWatcher:
         node.later(VACATED_MS, self._report_vacated, Vacated(path, node.clock_ms(), moved=bool(target)))
 
     def _report_vacated(self, event: Vacated) -> None:
-        if self.node.is_recent and not self.node.store.gone and event.path not in self.node.store.files:
+        if not self.node.store.gone and event.path not in self.node.store.files:
             self.node.handle(event)
 
     def _user_touched(self, path: str) -> None:
@@ -185,14 +180,9 @@ class SimWatcher:
             return False
         return self.claims.taken.get((path, inode), (self.node.name, 0))[0] == self.node.name
 
-    def follow_fleet(self) -> None:
-        """Ingest directories file by file while any member lacks support for directory artifacts."""
-        self.together = not self.node.core.capabilities.without_folders()
-        self.node.later(FLEET_MS, self.follow_fleet)
-
     def _goes_with_folder(self, path: str) -> bool:
         """Whether a file is ingested as part of its directory, which requires that no file there was ingested alone."""
-        if not self.together or not path.startswith(FOLDERS) or is_folder_path(path):
+        if not path.startswith(FOLDERS) or is_folder_path(path):
             return False
         files = self.node.store.below(path.rpartition("/")[0] + "/")
         claimed = any((each, file.inode) in self.claims.taken for each, file in files.items())
@@ -236,14 +226,10 @@ class SimWatcher:
 
     def is_artifact(self, path: str) -> bool:
         kind = self.node.env.fleet.kind_of_path(path)
-        known = self.together or not is_folder_path(path)
-        return known and kind is not None and kind.snapshot is None and not is_reserved(path)
+        return kind is not None and kind.snapshot is None and not is_reserved(path)
 
     def _name(self, path: str, kind: Kind) -> str:
-        if isinstance(self.node.core, NodeCore):
-            return name_in_root(self.node.core.ctx, self.node.core.capabilities, kind, path)
-        name = name_of(kind.name, path.rstrip("/"), self.node.name, kind.namespace == "node")
-        return folder_name(name) if is_folder_path(path) else name
+        return name_in_root(self.node.core.ctx, self.node.core.capabilities, kind, path)
 
     def found(self, path: str, kind: Kind | None) -> None:
         file = self.node.store.files.get(path)
@@ -303,7 +289,7 @@ class SimWatcher:
 
     def _keep_last_save(self, path: str, file: SimFile) -> None:
         """Keep the replaced weights as the delta base for the new ones."""
-        if file.digest in self.node.env.chunks and self.node.is_recent and not self.node.store.shared:
+        if file.digest in self.node.env.chunks and not self.node.store.shared:
             if path in self.saves:
                 self.node.store.last_saves[path] = self.saves[path]
             self.saves[path] = file

@@ -37,7 +37,7 @@ class DeltaTransfers:
         self, node: SimProcess, source: SimProcess, record: Record, run: ChunkRange, bytes_per_second: int
     ) -> Asked:
         chunks, staged = node.env.chunks.get(record.digest), node.blobstore.staged.get(record.digest)
-        if chunks is None or staged is None or not staged.reserved or not (node.is_recent and source.up):
+        if chunks is None or staged is None or not staged.reserved or not source.up:
             return Asked(min(run.count * CHUNK_BYTES, record.size - run.first * CHUNK_BYTES))
         missing = None
         if not staged.listed:
@@ -46,7 +46,7 @@ class DeltaTransfers:
             missing = staged.missing(but=run) or (ChunkRange(0, 0),)
         lacking = [index for index in range(run.first, run.first + run.count) if not staged.written >> index & 1]
         older = delta_base(node, record.name, but=record.digest)
-        if not (older and source.is_recent) or (node.name, source.name, record.digest) in self._refused:
+        if not older or (node.name, source.name, record.digest) in self._refused:
             return Asked(len(lacking) * CHUNK_BYTES, missing)
         percents = {index: packed_percent(xor(chunks[index], _read(source, older, index))) for index in lacking}
         packed = tuple(index for index in lacking if percents[index] <= percent_worth(bytes_per_second))

@@ -73,9 +73,9 @@ class Verdict:
         return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
 
     def may_differ(self) -> bool:
-        """Whether final manifests may differ: there are old-release nodes, expiring artifacts or lost ones."""
+        """Whether final manifests may differ: there are expiring artifacts or lost ones."""
         may_expire = any(kind.expire_after_seconds for kind in self.oracle.fleet.kinds)
-        if self.oracle.old_nodes or may_expire or self._futile_digests():
+        if may_expire or self._futile_digests():
             return True
         return any(map(self._held_by_slow_clock, self.living()))
 
@@ -111,8 +111,7 @@ class Verdict:
     def is_left_over(self, node: SimNode, record: Record) -> bool:
         """Whether a record may legitimately exist on only some nodes at the end of the run.
 
-        An old-release node lists the conflict copy of deleted content, and retired parts, until it is upgraded. A
-        version that expires before it is replicated stays on its origin alone, because the peers reject it.
+        A version that expires before it is replicated stays on its origin alone, because the peers reject it.
         The origin of a version that was lost with its root lists and offers it, and the peers drop it again.
         A node with a slow clock keeps a protected snapshot longer.
         """
@@ -120,20 +119,7 @@ class Verdict:
             return True
         if record.origin in self.oracle.former and self.nodes[record.origin].disk.protects(record.digest):
             return self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record)
-        if node.disk.protects(record.digest) and has_expired(self.oracle, record):
-            return True
-        if node.name in self.oracle.old_nodes and (is_composite(record.name) or retired_epoch(record.name)):
-            return self.oracle.superseded(record) or not is_composite(record.name)
-        if node.name in self.oracle.old_nodes:
-            return bool(record.conflict_of) and self._is_void(record)
-        return self._is_dropped_by_old_nodes(node, record)
-
-    def _is_dropped_by_old_nodes(self, node: SimNode, record: Record) -> bool:
-        """Whether only this release keeps a version that another writer's has replaced."""
-        old = [each for each in self.living() if each.name in self.oracle.old_nodes]
-        if not old or node.disk.catalog.versions(record.name)[0].origin == record.origin:
-            return False
-        return all(each.disk.catalog.record(record.key) is None for each in old)
+        return node.disk.protects(record.digest) and has_expired(self.oracle, record)
 
     def _open_in(self, node: SimNode) -> list[str]:
         core = node.core
@@ -141,10 +127,9 @@ class Verdict:
         futile |= {entry.record.digest for entry in node.disk.pending() if has_expired(self.oracle, entry.record)}
         kept = [each.record for each in core.backlog.open.values() if self._is_kept_for_slow_clock(each.record)]
         futile |= {record.digest for record in kept}
-        stuck = self._stuck_repairs(node) + kept
         incoming = [each for each in core.inbound.incoming.values() if not _only(each.offered, futile)]
         offers = [offer for lane in core.outbound.lanes.values() for offer in lane.offers.values()]
-        pending = [each.record for each in core.backlog.open.values() if each.record not in stuck]
+        pending = [each.record for each in core.backlog.open.values() if each.record not in kept]
         counts = (
             ("pending replications", sum(not self._is_unreplicable(record) for record in pending)),
             ("incoming transfers", len(incoming)),
@@ -178,13 +163,7 @@ class Verdict:
         pending = (
             (name, entry.record.digest) for name in self.oracle.former for entry in self.nodes[name].disk.pending()
         )
-        stuck = {record.digest for node in self.living() for record in self._stuck_repairs(node)}
-        return stuck | {digest for name, digest in pending if self.oracle.lost_with_root(name, digest)}
-
-    def _stuck_repairs(self, node: SimNode) -> list[Record]:
-        """Return the dropped versions that a node of the first release keeps offering until it restarts."""
-        offered = [] if node.is_recent else [pending.record for pending in node.core.backlog.open.values()]
-        return [r for r in offered if node.disk.catalog.record(r.key) is None and self.oracle.superseded(r)]
+        return {digest for name, digest in pending if self.oracle.lost_with_root(name, digest)}
 
     def _unfitting_digests(self, node: SimNode) -> set[Digest]:
         """The digests that a node keeps offering or fetching, because too few stores have space for them."""
@@ -236,7 +215,6 @@ class Verdict:
         persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
         taking = [n for n in self.living() if n.blobstore.accepting and self.env.fleet.receives(n.name, record.kind)]
-        taking = [node for node in taking if node.is_recent or not is_composite(record.name)]
         outside = [node for node in taking if not _is_host(record, node.name)]
         if len({node.store.store for node in outside} - {own}) >= self._needed(record):
             taking = outside
@@ -283,13 +261,11 @@ class Verdict:
         )
 
     def _live_records(self) -> list[Record]:
-        living = self.living()
-        catalog = living[0].disk.catalog
-        recent = next((node for node in living if node.is_recent), living[0]).disk.catalog
+        catalog = self.living()[0].disk.catalog
         names = dict.fromkeys(key.name for key in sorted(self.oracle.records))
         live = []
         for name in names:
-            kind, listed = self.oracle.kind(name), (recent if is_composite(name) else catalog).versions(name)
+            kind, listed = self.oracle.kind(name), catalog.versions(name)
             versions = [r for r in listed if r.state is State.LIVE and r.digest != NO_DIGEST]
             live += versions[: kind.versions if kind else 1]
         return [r for r in live if not (has_expired(self.oracle, r) or self._is_kept_for_slow_clock(r))]
@@ -454,7 +430,7 @@ class Verdict:
         held = [holding for holding in held if holding.store == node.store.store]
         if host.excluded and held:
             self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
-        for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):
+        for digest in (holding.digest for holding in held if not node.store.shared):
             if not catalog.places(digest):
                 self.oracle.violation(
                     f"{node.name} advertises a copy of {digest.hex()[:12]}, but lists no file for it",
@@ -479,8 +455,6 @@ class Verdict:
         if place is None or place.private or not node.store.is_intact(place):
             return None
         if node.store.files[path].users and not place.published:
-            return None
-        if any(self.nodes[name].store is node.store for name in self.oracle.old_nodes):
             return None
         sharers = dict.fromkeys(record.name for record in catalog.sharers(place.digest))
         outdated = [name for name in sharers if self._shows_older(node, name, place.digest)]

@@ -12,7 +12,6 @@ AUTHORS_MAX = 12  # all nodes of a usual run; each costs a walk through the clus
 def late_gossip(living: Sequence[SimNode]) -> list[str]:
     """Name the nodes that a new row would not reach within 2 log2 n hops, plus one to and one from a hub."""
     cores = {node.name: node.core for node in living}
-    old = {node.name for node in living if not node.is_recent}  # they forward every row to all neighbours
     hops_max = 2 * len(cores).bit_length() + 2
     for author in list(cores)[:AUTHORS_MAX]:
         sources = {author: author}  # the first sender to each node
@@ -25,7 +24,7 @@ def late_gossip(living: Sequence[SimNode]) -> list[str]:
                 for peer in core.members.neighbours():
                     if peer in sources:
                         continue
-                    if sender in old or core.rumors.subscriptions.forwards(sources[sender], peer):
+                    if core.rumors.subscriptions.forwards(sources[sender], peer):
                         sources[peer] = sender
                         reached.append(peer)
         if late := sorted(cores.keys() - sources.keys()):

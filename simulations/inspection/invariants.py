@@ -114,8 +114,6 @@ class Inspection:
             self._violation(f"the sketch of {node.name} is not that of its {len(committed)} committed rows")
 
     def _check_bounds(self, node: SimNode) -> None:
-        if type(node.core) is not NodeCore:
-            return  # the released core has other attribute names
         for what, count, most in self._bounds:
             if count(node.core) > most:
                 self._violation(f"{node.name} has {count(node.core)} {what}, and {most} is the bound")

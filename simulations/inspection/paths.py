@@ -47,8 +47,6 @@ class PathComparison:
         newest = [versions[0] for versions in self.live.values() if versions and not self._is_half(versions[0])]
         indexes = self._newest_snapshots()
         for store, nodes in self.roots.items():
-            if self._has_old_agent(store):
-                continue
             who = " and ".join(node.name for node in nodes)
             for version in newest:
                 if self._wants(store, version) and (path := self._missing_path(store, version)):
@@ -59,9 +57,6 @@ class PathComparison:
             for path, file in store.files.items():
                 if not path.startswith(f"{OWN_FOLDER}/") and self._is_extra(store, path, file):
                     yield f"the root of {who} has an extra file at {path}", Failure.WRONG_CONTENT
-
-    def _has_old_agent(self, store: StoreDisk) -> bool:
-        return any(self.oracle.stores[node] is store for node in self.oracle.old_nodes)
 
     # --- the names ---
 

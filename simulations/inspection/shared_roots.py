@@ -12,7 +12,7 @@ def unserved_copies(living: Sequence[SimNode]) -> list[str]:
     """Describe the copies that count because their root has a running node, although no such node announces them."""
     problems = []
     for node in living:
-        if not (node.store.shared and node.is_recent) or node.core.ctx.excluded:
+        if not node.store.shared or node.core.ctx.excluded:
             continue
         members = {other.name for other in living if other.store.store == node.store.store}
         for held in node.disk.catalog.tables.holdings.values():

@@ -65,7 +65,7 @@ class Cleanups:
         """All nodes, or some, delete all their replicas in the same instant."""
         share = self.random.choice((0.3, 1.0))
         for _, node in sorted(self.clients.nodes.items()):
-            if node.up and node.is_recent and not node.store.shared and self.random.random() <= share:
+            if node.up and not node.store.shared and self.random.random() <= share:
                 self._delete_replicas(node)
 
     def _delete_replicas(self, node: SimNode) -> None:
@@ -86,6 +86,6 @@ class Cleanups:
             catalog = node.disk.catalog
             for name in catalog.tables.names:
                 place = catalog.place(name.partition("/")[2])
-                if node.is_recent and place and place.published and RENAMED_MARK in catalog.versions(name)[0].meta:
+                if place and place.published and RENAMED_MARK in catalog.versions(name)[0].meta:
                     problems.append(f"{node.name} still has the temporary file {place.path}")
         return problems

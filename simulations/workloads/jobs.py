@@ -389,10 +389,11 @@ class Jobs:
 
     def unconverged(self, living: list[SimNode]) -> list[str]:
         """Describe the retired rows and bytes that are left, and the saves that should have been retired."""
-        recent = [node for node in living if node.is_recent and self.runs]
-        problems = [problem for node in recent for problem in self._stream_rules.garbage(node.name, node.disk)]
-        for run in self.runs if recent and not problems else ():
-            view = recent[0].core.streams
+        if not (living and self.runs):
+            return []
+        problems = [problem for node in living for problem in self._stream_rules.garbage(node.name, node.disk)]
+        for run in self.runs if not problems else ():
+            view = living[0].core.streams
             saves = view.saves_below(run.folder)
             durable = [at for at, save in enumerate(saves) if save.head and view.is_durable(save.head)]
             if run.keep_last and len(durable) >= run.keep_last:
@@ -409,7 +410,7 @@ class Jobs:
         self.rules.check()
         for run in self.runs:
             kept = [save for save in self.rules.kept() if save.folder == run.folder]
-            for node in (node for node in living if node.is_recent):
+            for node in living:
                 newest = self._newest(node, run)
                 true = self.rules.handed_out(node.name, newest) if newest else None
                 others = (save for save in kept if save is not true)

@@ -68,7 +68,6 @@ class Options:
     script: tuple[Action, ...] = ()  # faults at fixed times, in addition to the random ones
     storm: bool = False  # all ephemeral machines are destroyed within seconds
     besides: float = 0.0  # the chance that persistent machines also die before the repair is done
-    released: float = 0.0  # the share of nodes that run the released core (see released.py)
     upgrade: bool = False  # nodes are restarted one by one with a future version
     absence: bool = False  # one node is offline for longer than tombstones last, and rejoins
     deletes: int = 4  # the weight of deletes; the other operations sum to about 100
@@ -272,10 +271,6 @@ def swarm(random: Random, nodes: int | None) -> Options:
     )
 
 
-def half_upgraded(random: Random, nodes: int | None) -> Options:
-    return replace(swarm(random, nodes), released=0.5, trainers=3)
-
-
 def checkpoints(random: Random, nodes: int | None) -> Options:
     """A random cluster and random faults, while trainers save checkpoint directories or `put` their checkpoints."""
     return replace(swarm(random, nodes), trainers=3, hooks=2)
@@ -301,10 +296,6 @@ def shared_files(random: Random, nodes: int | None) -> Options:
     options = swarm(random, nodes or random.randint(4, 6))
     shape = replace(options.shape, shared_kinds=True)
     return replace(options, shared_files=50, busy_ms=25_000, operations=0, savers=0, shape=shape)
-
-
-def shared_files_half_upgraded(random: Random, nodes: int | None) -> Options:
-    return replace(shared_files(random, nodes), released=0.3)
 
 
 def safety(random: Random, nodes: int | None) -> Options:
@@ -361,11 +352,6 @@ def self_play(random: Random, nodes: int | None) -> Options:
         shape=replace(options.shape, self_play=True, expire_seconds=0, gossip_seconds=random.choice((5.0, 30.0))),
     )
     return _with_partition(options) if random.random() < 0.2 else options
-
-
-def streams_half_upgraded(random: Random, nodes: int | None) -> Options:
-    options = swarm(random, nodes or random.randint(6, 9))
-    return replace(options, directories=1, databases=random.randint(0, 1), operations=10, savers=0, released=0.3)
 
 
 def shards(random: Random, nodes: int | None) -> Options:

@@ -210,8 +210,6 @@ class SharedFiles:
         node.count_hit(f"{action}_by_{actor}")
         if actor != "holder":
             self._vacated.add((node.name, path))
-        if self._awaits_upgrade(node):
-            return
         for version in versions:
             is_original = version.origin == node.name and not self._was_found_in_several_roots(version)
             is_entitled = is_original or (actor == "consumer" and not host.ephemeral)
@@ -221,11 +219,6 @@ class SharedFiles:
     def _was_found_in_several_roots(self, version: Record) -> bool:
         """Whether a version is a file of `_copy_old_disk`, which counts as a replica in every root."""
         return version.digest in self._copied and version.hlc < SCANNED_MAX
-
-    def _awaits_upgrade(self, node: SimNode) -> bool:
-        """Whether an older release keeps a node's deletions from spreading: a rental's, or those on its own root."""
-        is_rental = self.env.fleet.host(node.name).ephemeral
-        return any(is_rental or self.oracle.stores[old] is node.store for old in self.oracle.old_nodes)
 
     def _note_seen(self, name: str, deleted: list[Digest]) -> None:
         """Let a deletion cover a name's last write if the deleter's host has its content."""

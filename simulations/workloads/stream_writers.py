@@ -304,7 +304,7 @@ class StreamWriters:
         """Describe the writers that are not done, the garbage that is left, and the history that is too long."""
         jobs = [job for job in self.jobs if not job.closed]
         problems = [f"the writer of {job.stream} on {job.node.name} is not done" for job in jobs if not job.settled]
-        for node in (node for node in living if node.is_recent and self._sources):
+        for node in living if self._sources else ():
             problems += self.rules.garbage(node.name, node.disk, node.clock_ms())
         for job in self.without_copy():
             problems.append(f"the last snapshot of {job.stream} on the former {job.node.name} has no copy")

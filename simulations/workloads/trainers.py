@@ -10,13 +10,12 @@ from __future__ import annotations
 from random import Random
 
 from protocol.effects import INLINE_BYTES_MAX
-from protocol.gossip.capabilities import PATIENCE_MS
 from protocol.names import called, is_folder, is_folder_path
 from protocol.values import Digest, State
 from simulations.checks.failures import Failure
 from simulations.engine.disks import folder_digest
 from simulations.fakes.node import SimNode
-from simulations.fakes.watcher import FLEET_MS, FOLDERS, LAST_FILE
+from simulations.fakes.watcher import FOLDERS, LAST_FILE
 from simulations.workloads.clients import Clients
 
 FILES = ("model", "optimizer", LAST_FILE)
@@ -36,12 +35,11 @@ class Trainers:
         self.complete: dict[Digest, None] = {}
 
     def schedule(self) -> None:
-        met_ms = PATIENCE_MS + 2 * FLEET_MS if self.env.oracle.old_nodes else 0
         for number in range(self.clients.options.trainers):
             node = self.clients.nodes[self.random.choice(sorted(self.clients.nodes))]
             size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
-            begins_ms = met_ms + self.random.randint(*STEP_MS)
-            self.env.schedule.after(begins_ms, self._begin, node, f"run{number}", size)
+            begins_ms = self.random.randint(*STEP_MS)
+            self.env.schedule.after(begins_ms, self._save, node, f"run{number}", 0, size, ())
         for number in range(self.clients.options.hooks):
             self.env.schedule.after(self.hooks.randint(*STEP_MS), self._hook, None, f"hook{number}", 0)
 
@@ -63,14 +61,6 @@ class Trainers:
             self.clients.ask_put(node, f"checkpoint/{path}", digest, size, rotated=self.hooks.random() < 0.9)
         step = step + 1 if self.hooks.random() < 0.95 else 0
         self.env.schedule.after(self.hooks.randint(*STEP_MS), self._hook, node, run, step)
-
-    def _begin(self, node: SimNode, run: str, size: int) -> None:
-        """Start a trainer once its node has noticed any old peers that do not support directory artifacts."""
-        older = [name for name in self.env.oracle.old_nodes if not self.env.fleet.host(name).excluded]
-        if older and node.watcher.together:
-            self.env.schedule.after(FLEET_MS, self._begin, node, run, size)
-        else:
-            self._save(node, run, 0, size, ())
 
     def _save(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
         """Write a checkpoint's next file, or crash and later restart the save from an empty directory."""

@@ -22,9 +22,8 @@ from pathlib import Path
 
 from node.cli.demo import local_fleet
 from node.cli.demo.local_fleet import LocalFleet
-from simulations.compat.history import sources
 from tests.benchmarks.bench_buckets import MIB, create_files
-from tests.support.clusters.released import PACKAGES
+from tests.support.clusters.released import PACKAGES, sources
 from tests.support.paths import ROOT
 from tests.support.servers.buckets import Store
 from tests.support.servers.s3_servers import SERVERS, real_store

@@ -14,8 +14,6 @@ import pytest
 from node.cli.demo.game import SelfPlay, count_games
 from node.cli.demo.local_fleet import LocalFleet
 from node.config import load_fleet
-from simulations.compat.history import sources
-from simulations.compat.released import COMMIT
 from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -32,10 +30,12 @@ from tests.support.clusters.released import (
     BEFORE_AGES,
     BEFORE_CATALOG,
     BEFORE_HOLDS,
+    COMMIT,
     WITH_DIRECTORIES,
     keep_released,
     python,
     released_spore,
+    sources,
     unpacked,
     upgrade,
 )

@@ -5,8 +5,8 @@ import tomllib
 
 import pytest
 
-from simulations.compat.history import sources
 from tests.support.clusters import released
+from tests.support.clusters.released import sources
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system

@@ -14,7 +14,6 @@ from simulations import run
 SEEDS = {
     **{"swarm": (3, 8), "first-light": (6,), "crash": (4,)},
     **{"disk-full": (4,), "rolling-restart": (12,), "rehearsal": (4,)},
-    "half-upgraded": (4,),
     "streams": (32,),
     "shards": (2,),
     "runs": (2,),

@@ -276,9 +276,9 @@ def test_lasting_garbage_blocks_a_release(monkeypatch):
 
 
 @pytest.mark.slow
-def test_gossip_that_reaches_nobody_beside_old_nodes(monkeypatch):
-    world = build_case(Case("half-upgraded", 1, operations=0))
+def test_gossip_that_reaches_nobody(monkeypatch):
+    world = build_case(Case("swarm", 1, operations=0))
     world.run()
-    recent = next(node for node in world.verdict.living() if node.is_recent)
-    monkeypatch.setattr(type(recent.core.rumors.subscriptions), "forwards", lambda *_: False)
+    node = world.verdict.living()[0]
+    monkeypatch.setattr(type(node.core.rumors.subscriptions), "forwards", lambda *_: False)
     assert "do not reach" in "".join(world._unconverged())

@@ -10,7 +10,6 @@ from protocol.fleet import DEFAULT_KINDS, Fleet, Host, Routing
 from protocol.gossip.peers import UNUSED_MS
 from protocol.swim.state import SwimState
 from simulations import Case
-from simulations.compat.released import released_version
 from simulations.inspection.gossip import late_gossip
 from simulations.scenarios import build_case
 from simulations.workloads.options import Options, with_writes
@@ -61,16 +60,6 @@ def test_players_get_models_from_the_last_hub():
     world.nodes["t1"].vanish()
     world.nodes["t2"].vanish()
     assert lag_seconds(world) <= LAG_SECONDS_MAX
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("older", [("t",), ("p",), ("t0", "t1", "p1", "p2")], ids="-".join)
-def test_a_player_is_served_if_it_or_a_hub_is_upgraded(older, monkeypatch):
-    def versions(world):
-        return {name: released_version() for name in world.fleet.hosts if name.startswith(older)}
-
-    monkeypatch.setattr(World, "_versions", versions)
-    assert lag_seconds(started(3, 10, GAMES, models("t0"))) <= LAG_SECONDS_MAX
 
 
 @pytest.mark.system

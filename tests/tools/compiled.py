@@ -8,31 +8,18 @@ compiler and Python's headers, it prints a warning and the uncompiled code runs.
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import subprocess
 import sys
 import sysconfig
 from pathlib import Path
-from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPILED = ROOT / "build" / "compiled"
 PACKAGES = ("protocol", "simulations", "storage", "node", "tests")  # the first two are compiled
 INTERPRETED = {"protocol/errors.py"}  # mypyc cannot compile a subclass of `str`
 OUTPUT = COMPILED / "compiler.txt"
-
-
-def needs_interpreter(scenario: str) -> bool:
-    """Whether a scenario cannot run here. Compiled code rejects the values of the older release that it loads."""
-    return scenario.endswith("half-upgraded") and ROOT.name == COMPILED.name
-
-
-def run_interpreted(module: str, call: str) -> Any:
-    """Evaluate a call in a module of the checkout from which this copy was compiled. Its result must be JSON."""
-    line = f"import json; from {module} import *; print(json.dumps({call}))"
-    return json.loads(subprocess.check_output([sys.executable, "-c", line], cwd=ROOT.parents[1]))
 
 
 def compile_here() -> None:

@@ -26,7 +26,6 @@ from simulations import SCENARIOS, Case
 from simulations.checks.failures import Failure
 from simulations.reporting.report import report
 from simulations.scenarios import build_case
-from tests.tools.compiled import needs_interpreter, run_interpreted
 from tests.tools.long_checks import version_of
 
 ROOT = Path.cwd()  # the checkout; this file may be its compiled copy
@@ -59,8 +58,6 @@ def scenario_of(seed: int) -> str:
 
 def findings_of(seed: int) -> Findings:
     case = Case(scenario_of(seed), seed)
-    if needs_interpreter(case.scenario):
-        return dict(run_interpreted("tests.tools.seeds", f"findings_of({seed})"))
     gc.collect()  # the previous world has cycles, and a run disables the collector
     try:
         world = build_case(case)

@@ -10,7 +10,7 @@ from protocol.names import is_composite
 from protocol.values import ROTATED_MARK, Digest, NodeId, Place, Record
 from simulations.checks import retention
 from simulations.checks.failures import Failure
-from simulations.checks.oracle import DECIDED_MS, Oracle, Promise
+from simulations.checks.oracle import DECIDED_MS, Oracle
 from simulations.engine.disks import StoreDisk
 
 
@@ -163,10 +163,7 @@ def _check_eviction(oracle: Oracle, node: NodeId, store: StoreDisk, place: Place
             continue
         if oracle.disks[node].catalog.record(record.key) is None:
             continue  # it was put again elsewhere, which this node does not know yet
-        # The first release drops its spooled file of a repeated put. The earlier writer is a remote holder then.
-        newest = oracle.newest_with(Promise(record))
-        is_own_put = node in oracle.old_nodes and newest.origin == node and place.private and not has_asked
-        own = oracle.stores[node if is_own_put else record.origin].store
+        own = oracle.stores[record.origin].store
         left = [s for s in oracle.distinct_stores() if s is not store and s.store != own and s.holds(digest)]
         unnoticed = unnoticed_losses(oracle, node, digest)
         if len({*left, *unnoticed}) < retention.copies_kept(oracle, record):

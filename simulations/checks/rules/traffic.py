@@ -67,7 +67,7 @@ def _is_unaware(oracle: Oracle, node: NodeId, digest: Digest) -> bool:
     """Whether a user or a root peer removed a file that the node's manifest still lists."""
     store = oracle.stores[node]
     by_peer = store.shared and store.by_root_peer.get(digest, node) != node
-    is_listed = node in oracle.old_nodes or bool(oracle.disks[node].catalog.places(digest))
+    is_listed = bool(oracle.disks[node].catalog.places(digest))
     return is_listed and (digest in store.by_user or by_peer)
 
 

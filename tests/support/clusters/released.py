@@ -6,16 +6,17 @@ the directory in which it is started.
 
 from __future__ import annotations
 
+import io
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 from node.cli.demo.local_fleet import LocalFleet
-from simulations.compat.history import sources
-from simulations.compat.released import COMMIT
 from tests.support.paths import ROOT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
+COMMIT = "622cda06"  # release 0.8.0
 WITH_DIRECTORIES = "4df170a"  # the last build of 0.1.0
 BEFORE_STREAMS = "7074e55a"  # release 0.2.0
 WITH_STREAMS = "8068889e"  # release 0.3.0
@@ -26,6 +27,14 @@ BEFORE_AGES = "fec13d79"  # release 0.6.0
 BEFORE_SOURCE_SYNCS = "517e7541"  # release 0.7.0
 # Every commit that users have installed. Add each new release.
 RELEASES = (COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG, BEFORE_ROLES, BEFORE_AGES, BEFORE_SOURCE_SYNCS)
+
+
+def sources(commit: str, *paths: str) -> dict[str, bytes]:
+    """Return the files below these paths at a commit."""
+    packed = subprocess.check_output(["git", "archive", "--format=tar", commit, "--", *paths], cwd=ROOT)
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        files = ((member.name, archive.extractfile(member)) for member in archive)
+        return {name: file.read() for name, file in files if file is not None}
 
 
 def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:

@@ -22,10 +22,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from node.base.host.http_request import http_request
 from node.cli.demo.local_fleet import LocalFleet, free_ports
-from simulations.compat.history import sources
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holds, running, stopped, written
 from tests.support.clusters.recipes import validator
-from tests.support.clusters.released import BEFORE_AGES
+from tests.support.clusters.released import BEFORE_AGES, sources
 from tests.support.clusters.versions import runs
 from tests.support.disks.folders import write_folder
 from tests.support.programs.checkpoints import STATE, saved
