@@ -303,7 +303,7 @@ class Publisher:
         path = self._store.root / job.older.path
         try:
             with suppress(OSError, NoSpaceError):  # a rename needs no copy, and so still delivers the version
-                if job.item.may_grow and self._may_grow(job, job.older):
+                if self._may_grow(job, job.older):
                     self._space.require_local(job.record.size)
                     job.moved = self._private.copy_file(path, job.older)
                     job.grows = True

@@ -11,7 +11,6 @@ from node.capture.directories import marks
 from node.capture.streams.eligibility import needs_one_piece
 from protocol.composites import Meta, Position, index_name
 from protocol.fleet import WATCH_KIND, Kind
-from protocol.gossip.capabilities import STREAMS
 from protocol.names import InvalidNameError, check_name, folder_name
 from protocol.replication.series import series_of
 from storage.blobstore.access import real_root
@@ -104,8 +103,6 @@ def _cluster_obstacle(context: AgentContext) -> str:
         return "some nodes share a root"
     if core.ctx.scope is not None:
         return "this node is a guest"
-    if core.capabilities.lacking(STREAMS):
-        return "a member is not known to run 0.3.0 or later"
     return ""
 
 

@@ -26,7 +26,6 @@ from node.sqlite.copies import Opener
 from node.sqlite.reset_detection import Loss
 from protocol.errors import Code, Reason
 from protocol.fleet import Kind
-from protocol.gossip.capabilities import STREAMS
 from protocol.names import InvalidNameError, called, is_composite, is_folder
 from protocol.replication import found_files
 from protocol.replication.conflicts import are_kept, awaits_next_state
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
 # a smaller log is copied whole, which is cheap and gives its holders an ordinary replica
 WHOLE_BYTES_MAX = 8 << 20
 OVERDUE_SECONDS = 2.0  # a change to a database in WAL mode is in a snapshot well before this
-FIRST_CONTACT_SECONDS = 15.0  # after a start; a session with every member that is up takes about one
 DELETIONS_SECONDS = 5.0  # after a start, a found database waits at most this long for the peers' rows
 DELETIONS_POLL_SECONDS = 0.1
 QUICK_THREADS = 2
@@ -74,8 +72,8 @@ class LiveFiles(LiveStreams):
             self._shared.slow.shutdown(wait=False, cancel_futures=True)
 
     def is_enabled(self) -> bool:
-        """Whether files may get streams: this system can test SQLite's locks, and every member supports streams."""
-        return locks.AVAILABLE and not self._context.core.capabilities.lacking(STREAMS)
+        """Whether files may get streams: this system can test SQLite's locks."""
+        return locks.AVAILABLE
 
     # --- starting and ending ---
 
@@ -90,7 +88,7 @@ class LiveFiles(LiveStreams):
             return False
         follower = self._followers.get(found.path)
         kind = self._context.fleet.kind(found.kind)
-        if kind is None or not self._allows_stream(kind, found):
+        if kind is None or not self._allows_stream(kind):
             self._end(found.path)
             return False
         is_database = found.snapshot
@@ -108,23 +106,11 @@ class LiveFiles(LiveStreams):
         """Whether the file at a path is followed as a log, and not as a database."""
         return path in self._followers and self._followers[path].is_log
 
-    def _allows_stream(self, kind: Kind, found: Found) -> bool:
-        """Whether the file's kind and the fleet permit a stream. A kind with `send_to` delivers whole versions."""
+    def _allows_stream(self, kind: Kind) -> bool:
+        """Whether a file's kind and this system permit a stream. A kind with `send_to` delivers whole versions."""
         if kind.send_to or not may_publish(self._context.core.ctx, kind):  # only a whole version can be withheld
             return False
-        return self.is_enabled() or self._may_continue_after_start(found)
-
-    def _may_continue_after_start(self, found: Found) -> bool:
-        """Whether to continue a file's existing stream although not all members are known to support streams.
-
-        That is so just after a start, before the members have stated their capabilities. It saves a whole copy.
-        """
-        has_just_started = time.monotonic() - self._context.started < FIRST_CONTACT_SECONDS
-        if not (locks.AVAILABLE and has_just_started):
-            return False
-        with suppress(InvalidNameError):
-            return self._has_current_stream(self._context.ingestor.databases.name_of(found.kind, found.path))
-        return False
+        return self.is_enabled()
 
     def _has_current_stream(self, name: str) -> bool:
         """Whether this node's store wrote the newest snapshot of a name, and no whole version has replaced it since.

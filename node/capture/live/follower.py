@@ -44,7 +44,6 @@ from protocol.clock import modified_ns
 from protocol.composites import Meta
 from protocol.effects import Inline, Report
 from protocol.errors import NO_REASON, Reason, SporeError, code_of
-from protocol.gossip.capabilities import REPLICAS
 from protocol.replication import found_files
 from protocol.replication.lineage import NOTE, SMALL_BYTES_MAX
 from protocol.replication.protected_copies import has_halved, used_bytes
@@ -578,14 +577,10 @@ class Follower:
 
         A database does not if the version has no note to compare with, or if half of its data has disappeared since.
         The caller deletes the version only if the file continues it, because it may otherwise have the only copy of
-        some rows. A predecessor's version needs no comparison, because it stays as a conflict copy. An older holder
-        would leave a small one at its path, however, until another whole version replaces it.
+        some rows. A predecessor's version needs no comparison, because it stays as a conflict copy.
         """
-        if self.is_log:
+        if self.is_log or self._context.ingestor.live.is_predecessors(version):
             return RowComparison.CONTINUED
-        if self._context.ingestor.live.is_predecessors(version):
-            may_keep_path = tracker.saved_bytes <= SMALL_BYTES_MAX and self._context.core.capabilities.lacking(REPLICAS)
-            return RowComparison.DISCONTINUED if may_keep_path else RowComparison.CONTINUED
         if not text_in(version.meta, NOTE) or has_halved(used_bytes(version), data_bytes(head)):
             return RowComparison.DISCONTINUED
         if await self._resets.may_have_lost(tracker, self._shared.slow, version):

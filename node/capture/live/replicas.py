@@ -112,16 +112,7 @@ class Replicas(Assembler):
                     await self._in_thread(partial(self.files.hand_over, item.record))
                 self.refresh_soon(note.stream)
             adjusted.append(item)
-        if self._has_older_root_peer():
-            return [replace(item, may_grow=False) for item in adjusted]
         return adjusted
-
-    def _has_older_root_peer(self) -> bool:
-        return self._context.store.shared and self._context.core.capabilities.has_older_root_peer()
-
-    def _may_assemble_at(self, path: str) -> bool:
-        """Whether no other node of this root would ingest an assembled file at a path."""
-        return not self._has_older_root_peer() or self._context.fleet.is_for_replicas(path)
 
     async def before_receipt(self, stored: Sequence[Record]) -> None:
         """Update the plain files of newly stored databases, so that they are current when the writer's `wait` ends."""
@@ -154,7 +145,7 @@ class Replicas(Assembler):
         for version in dropped:
             replicas = (place for place in files if place.published and _is_file_of(place, version))
             place = next(replicas, None)
-            if place is None or not (self._is_continued(version) and self._may_assemble_at(place.path)):
+            if place is None or not self._is_continued(version):
                 continue
             with suppress(SporeError):
                 if private := await self._in_thread(partial(self.files.take_over, version, place, is_needed=True)):
@@ -196,7 +187,6 @@ class Replicas(Assembler):
         context = self._context
         config_hash = context.fleet.hash
         is_fetching = True
-        is_mixed = False
         absent: set[NodeId] = set()
         connected_at = context.loop.time() + GOSSIP_MS / 1000  # until then, live nodes look absent
         while True:
@@ -204,9 +194,7 @@ class Replicas(Assembler):
             self._expiring.clear()
             was_fetching = is_fetching
             is_fetching = context.core.policy.receives_for_store()
-            was_mixed = is_mixed
-            is_mixed = self._has_older_root_peer()
-            if (is_fetching and not was_fetching) or is_mixed != was_mixed:
+            if is_fetching and not was_fetching:
                 config_hash = ""
             if config_hash != context.fleet.hash:
                 config_hash = context.fleet.hash
@@ -423,7 +411,7 @@ class Replicas(Assembler):
             return await self._in_thread(partial(self.files.verify, stream))
         newest = records[-1]
         ordinary = None if stream in self.files.notes else self._ordinary_replica(stream, replace(newest, name=stream))
-        if ordinary is not None and self._may_assemble_at(ordinary[1].path):
+        if ordinary is not None:
             version, place = ordinary
             if await self._in_thread(partial(self._is_intact, place)):
                 is_needed = version.order < newest.order or place.path not in self._candidate_paths(newest)
@@ -516,8 +504,7 @@ class Replicas(Assembler):
         except InvalidNameError:
             return []
         name = plain_name(record.name, record.conflict_of)
-        paths = context.fleet.possible_paths(name, record.origin, context.core.policy.reader_of(record), normal)
-        return list(filter(self._may_assemble_at, paths))
+        return context.fleet.possible_paths(name, record.origin, context.core.policy.reader_of(record), normal)
 
     async def place_at(self, stream: str, path: str) -> None:
         """Assemble a pinned stream's replica at its normal path, which must be free, once its parts have arrived.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Coroutine
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,10 +62,6 @@ class IngestContext(Protocol):
     def request(self) -> tuple[int, asyncio.Future[Answer]]: ...
 
     def report(self, report: Report, /) -> None: ...
-
-    def without_folders(self) -> Sequence[NodeId]:
-        """Return the members that do not support directory artifacts."""
-        ...
 
     def recorded_as(self, name: str, /) -> str:
         """Return the name under which the core records this node's whole files of a name."""

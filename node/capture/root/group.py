@@ -41,7 +41,6 @@ class Group:
     fleet: Callable[[], Fleet]
     name_in_root: Callable[[Kind, str], str] | None = None
     is_alive: Callable[[NodeId], bool] = lambda node: True
-    is_older: Callable[[NodeId], bool] = lambda node: False  # it runs a release that takes no turns
     _began: float = field(default_factory=time.monotonic)
     _listing_peers: tuple[NodeId, ...] = ()  # a dead member's programs have closed their files
     _lists: dict[NodeId, frozenset[str]] = field(default_factory=dict)

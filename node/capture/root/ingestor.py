@@ -117,7 +117,6 @@ class Ingestor:
     report: Callable[[Report], None]
     space: Callable[[], bool]
     request: Callable[[], tuple[int, asyncio.Future[Answer]]]
-    without_folders: Callable[[], Sequence[NodeId]] = tuple  # members without support for directory artifacts
     is_durable: Callable[[Digest], bool] = lambda digest: True
     committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # waits for all posted events to commit or fail
     clock: SteadyClock = field(default_factory=SteadyClock)

@@ -25,7 +25,7 @@ class LiveStreams:
         """Stop following a file that was deleted."""
 
     def is_enabled(self) -> bool:
-        """Whether every member of the fleet supports streams."""
+        """Whether files may get streams on this system."""
         return False
 
     def follows(self, path: str) -> bool:

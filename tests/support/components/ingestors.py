@@ -100,7 +100,6 @@ class Node:
         self.puts: dict[str, Put] = {}
         self.reports: list[Report] = []
         self.root_known = 0
-        self.without_folders: tuple[str, ...] = ()  # members without support for directory artifacts
         self.is_durable: Callable[[Digest], bool] = lambda digest: True
         self.ingestor: Ingestor | None = None  # of the current run
 
@@ -133,8 +132,8 @@ class Node:
                         cast(Manifest, self.memory),
                         threads,
                     ),
-                    *(self._post, self.reports.append, lambda: True, _never_answered, lambda: self.without_folders),
-                    self.is_durable,
+                    *(self._post, self.reports.append, lambda: True, _never_answered),
+                    is_durable=self.is_durable,
                 )
                 self.ingestor = ingestor
                 await ingestor.start()

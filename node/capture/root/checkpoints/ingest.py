@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sqlite3
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -65,7 +64,6 @@ INSPECT_SECONDS_MIN = 0.1  # between inspections of one directory; also at least
 INCOMPLETE_SECONDS = 600.0  # no framework pauses this long in the middle of a checkpoint
 RETRY_SECONDS = 30.0  # after a failure
 UNCHANGED_SECONDS = 600.0  # a known directory without events is inspected again after this
-FLEET_SECONDS = 5.0  # between checks whether all members support directory artifacts
 OWN_LINKS = {"logs/debug-core.log"}  # wandb links its debug log from the user's cache into every run
 
 Result = TypeVar("Result")
@@ -123,7 +121,6 @@ class CheckpointIngestor:
         self.shared: dict[str, int] = {}  # by real path: the marks of directories that are a host's share of a save
         self._settled: dict[str, float] = {}  # known directories, and when their last inspection began
         self._asked = 0.0  # the time of the latest safety check
-        self._apart: set[str] = set()  # directory artifacts that too few members support
         self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
         self.split_count = 0  # how often directories were split up; only a later scan sees their files
         self._wake = asyncio.Event()
@@ -135,7 +132,7 @@ class CheckpointIngestor:
     def matcher(self) -> CheckpointMatcher:
         """Return a matcher for the current hosts file."""
         kinds = self._ingestor.fleet().kinds
-        matcher = CheckpointMatcher(
+        return CheckpointMatcher(
             os.path.realpath(self._ingestor.root),
             {kind.name: kind.folders for kind in kinds},
             {kind.name: kind.usual_folders for kind in kinds},
@@ -144,12 +141,10 @@ class CheckpointIngestor:
             self._ingestor.blobstore.store.replica_folders,
             self._has_version,
         )
-        matcher.together = not self._ingestor.without_folders()
-        return matcher
 
     def _mark_of(self, path: str) -> int | None:
         """Return the change token that is recorded for the artifact at a path, or None if there is none."""
-        place = self._ingestor.blobstore.place_at(path) if path not in self._apart else None
+        place = self._ingestor.blobstore.place_at(path)
         return place.inode if place is not None and place.inode != self._split.get(path) else None
 
     def _has_version(self, path: str, kind: str) -> bool:
@@ -160,27 +155,6 @@ class CheckpointIngestor:
             return False
         newest = [version for name in names for version in self._ingestor.manifest.thread_catalog.versions(name)[:1]]
         return any(record.state is State.LIVE for record in newest)
-
-    def _follow_fleet(self) -> None:
-        """While any node lacks directory artifacts, ingest checkpoints file by file, even under-replicated ones."""
-        watcher, together = self._ingestor.watcher, not self._ingestor.without_folders()
-        if watcher is None or watcher.matcher.together == together:
-            return
-        matcher = watcher.matcher
-        # reads the manifest, so it may raise
-        kept = {path for path in list(matcher.found) if together or self._is_safe(path)}
-        matcher.together = together
-        self._apart = {f"{path}/" for path in list(matcher.found) if not together and path not in kept}
-        for path in self._apart:
-            matcher.forget(path[:-1])
-            self._waiting.pop(path[:-1], None)
-        if self._apart:
-            self.split_count += 1
-            self._ingestor.spawn(watcher.rescan())
-
-    def _is_safe(self, path: str) -> bool:
-        place = self._ingestor.manifest.place(f"{path}/") or self._ingestor.blobstore.place_at(f"{path}/")
-        return place is not None and (place.published or self._ingestor.is_durable(place.digest))
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -240,8 +214,6 @@ class CheckpointIngestor:
 
     async def run(self) -> None:
         while True:
-            with suppress(sqlite3.Error):  # the next iteration retries
-                self._follow_fleet()
             now = time.monotonic()
             due = [path for path, waiting in self._waiting.items() if waiting.due <= now and path not in self._busy]
             for path in due:
@@ -250,7 +222,7 @@ class CheckpointIngestor:
             self._wake.clear()
             pending = [waiting.due for path, waiting in self._waiting.items() if path not in self._busy]
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, min([*pending, now + FLEET_SECONDS]) - time.monotonic())):
+                async with asyncio.timeout(min(pending) - time.monotonic() if pending else None):
                     await self._wake.wait()
 
     async def _process(self, path: str, waiting: PendingFolder) -> None:

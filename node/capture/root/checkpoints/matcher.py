@@ -48,7 +48,6 @@ class CheckpointMatcher:
         self._files, self._mark_of = KindPatterns(files), mark_of
         self._has_version = has_version
         self._by_file: set[str] = set()  # one entry for each run directory with a live database or an open data file
-        self.together = False  # whether all members support directory artifacts; otherwise files go separately
         self.found: dict[str, str] = {}  # the kind of each directory that has matched so far
 
     def may_hold(self, folder: str) -> bool:
@@ -113,7 +112,7 @@ class CheckpointMatcher:
         configured = stated or self._usual.kind_of(folder)
         usual = configured or self._kind_of_files(folder)
         name = folder.rpartition("/")[2]
-        names = self._names(folder) if self.together and usual is not None else None
+        names = self._names(folder) if usual is not None else None
         if not configured and (folder in self._by_file or any(each.endswith(SQLITE_SIDECARS) for each in names or ())):
             names = None
         if names is not None and is_temp_file(name):

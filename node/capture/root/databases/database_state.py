@@ -11,7 +11,7 @@ from node.capture.root.found import Found
 from node.sqlite.snapshot import SnapshotFacts
 from protocol.errors import NO_REASON, Reason
 from protocol.replication.group import Turn
-from protocol.values import Digest, RecordKey
+from protocol.values import Digest, NodeId, RecordKey
 
 SLOW_SECONDS = 1.0  # a database whose copy takes longer must not delay the quick ones
 SHARE_MAX = 0.1  # the share of time spent on snapshots of one database; the interval is stretched to keep it
@@ -93,6 +93,11 @@ class Observation:
     may_claim: bool  # that was recent enough to take the turn
     began: float
     unchanged_since: float  # when a check first returned this stamp
+
+    @property
+    def reader(self) -> NodeId:
+        """The member that has the turn, or ""."""
+        return self.turn.reader if self.turn else ""
 
 
 @dataclass(slots=True)

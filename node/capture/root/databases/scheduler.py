@@ -374,7 +374,7 @@ class SnapshotScheduler:
             database.schedule.cancel_attempt()
             return
         if database.unoffered is not None and live.is_enabled() and is_still_watched:
-            live.offer(database.unoffered)  # all members now support streams, or a follower has ended
+            live.offer(database.unoffered)  # a follower has ended, or the kind now permits a stream
             database.unoffered = None
         # The stream takes this lock too, so that an older state never becomes the newer version.
         async with database.snapshot_lock:
@@ -469,7 +469,7 @@ class SnapshotScheduler:
     def _may_lock(self, database: Database, now: float) -> bool:
         """Return whether to copy through SQLite, whose locks can block the database's writer.
 
-        A fleet without streams begins with that. Otherwise it is the last resort for a writer that has outpaced the
+        A system without streams begins with that. Otherwise it is the last resort for a writer that has outpaced the
         copies without a lock: for a minute, or when the agent is shutting down.
         """
         outpaced_since = database.failures.outpaced_since

@@ -27,8 +27,8 @@ from node.capture.root.databases.database_state import Database, LastSnapshot, O
 from node.capture.root.databases.shared_root import WRITER_SECONDS
 from node.sqlite.revalidation import revalidate_database
 from protocol.errors import Code, Reason
-from protocol.names import node_in, path_key
-from protocol.replication.group import Turn, Vacancy, covers, covers_without_turn, should_take_turn
+from protocol.names import path_key
+from protocol.replication.group import Turn, Vacancy, covers, should_take_turn
 from protocol.values import Hlc, NodeId, Record
 from storage.blobstore.mappings import tick_of
 from storage.errors import storage_errors
@@ -124,7 +124,7 @@ class Turns:
         writer = seen.turn.writer if seen.turn else ""
         sharing.is_writer_down = bool(writer) and not self._ingestor.group.is_up(writer)
         history = self._scheduler.live_history(database)
-        is_reader = self._reader(seen, history) == self._node
+        is_reader = seen.reader == self._node
         is_idle = seen.began - sharing.changed_at > IDLE_SECONDS and not (seen.has_wal and is_reader)
         turn: Turn | None
         if is_reader:
@@ -138,15 +138,6 @@ class Turns:
         if sharing.due_at:  # otherwise the watcher has reported a change meanwhile
             sharing.due_at = math.inf if is_idle and is_done else seen.began + pause_seconds
         return turn
-
-    def _reader(self, seen: Observation, history: list[Record]) -> NodeId:
-        """Return the member that has the turn, or "". An older release copies a database without taking turns."""
-        group = self._ingestor.group
-        if history and group.is_older(history[0].origin) and not seen.is_writing:
-            is_replaced = seen.turn is not None and not group.is_up(history[0].origin)
-            if not is_replaced:
-                return history[0].origin
-        return seen.turn.reader if seen.turn else ""
 
     # --- the reader ---
 
@@ -227,8 +218,8 @@ class Turns:
             database.changed_at = None
             sharing.pending = seen
         elif is_late and (_is_requested(database) or not is_awaited):
-            reader = self._reader(seen, history) or "the host that writes it"
-            why = f"has commits that {reader} has not copied; start or upgrade the agent there, or stop the program"
+            reader = seen.reader or "the host that writes it"
+            why = f"has commits that {reader} has not copied; start the agent there, or stop the program"
             database.failures.reason = Reason(Code.FILE_IN_USE, f"{database.path} {why}")
         gives_up = is_late and not is_awaited
         if (is_covered or gives_up) and pending.began >= asked_at:
@@ -239,8 +230,6 @@ class Turns:
         newest = history[0] if history else None
         if newest is not None and not (self._ingestor.live.records_of(newest) and self._survives(newest)):
             return False
-        if newest is not None and self._ingestor.group.is_older(self._reader(seen, history)):
-            return covers_without_turn(asked.stamp_ns, seen.stamp_ns, newest)
         return covers(seen.turn, asked.stamp_ns, seen.stamp_ns, newest)
 
     def _survives(self, state: Record) -> bool:
@@ -251,8 +240,7 @@ class Turns:
 
     def _should_claim(self, database: Database, seen: Observation, history: list[Record], is_covered: bool) -> bool:
         group = self._ingestor.group
-        reader = self._reader(seen, history)
-        last_reader = history[0].origin if history and not reader else reader
+        last_reader = history[0].origin if history and not seen.reader else seen.reader
         pending = database.sharing.pending or seen
         facts = Vacancy(
             turn=seen.turn,
@@ -263,18 +251,11 @@ class Turns:
             is_covered=is_covered,
             is_next=self._next_reader(history) == self._node,
             is_requested=_is_requested(database),
-            gets_second_name=group.is_older(reader) or self._would_get_second_name(database, history),
+            gets_second_name=False,
             behind_seconds=seen.began - pending.began,
             quiet_seconds=seen.began - seen.unchanged_since,
         )
         return should_take_turn(facts)
-
-    def _would_get_second_name(self, database: Database, history: list[Record]) -> bool:
-        """Whether this member may not continue the database's name, because some node runs an older release."""
-        kind = self._ingestor.fleet().kind(database.kind)
-        if not history or kind is None or kind.namespace != "node":
-            return False
-        return node_in(history[0].name) != node_in(self._scheduler.name_of(database.kind, database.path))
 
     def _next_reader(self, history: list[Record]) -> NodeId:
         """Return the member that takes a vacant turn."""

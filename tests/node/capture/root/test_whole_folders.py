@@ -16,6 +16,7 @@ import pytest
 from node.capture.root import barrier
 from node.capture.root.barrier import ingest_barrier
 from node.capture.root.checkpoints import ingest
+from node.capture.root.checkpoints.matcher import CheckpointMatcher
 from node.saves import frameworks
 from protocol.events import Put
 from protocol.fleet import Host, Kind
@@ -88,13 +89,18 @@ def test_a_new_checkpoint_is_ingested_when_its_last_file_appears(node: Node) -> 
     assert node.puts[NAME].known  # it is live, so it outranks the cluster's versions
 
 
+def ingest_file_by_file(node: Node, *names: str) -> None:
+    """Leave a root as a release without directory artifacts did."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CheckpointMatcher, "at", lambda matcher, folder: False)
+        node.live(*names)
+
+
 @pytest.mark.costly
 def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node) -> None:
     """A Trainer leaves the final model in its folder, and the next run saves its checkpoints there."""
     run = write_folder(node.root / "checkpoints/run", {"config.json": b"{}", "model.safetensors": WEIGHTS})
-    node.without_folders = ("old",)
-    node.live(*(f"checkpoint/checkpoints/run/{path}" for path in ("config.json", "model.safetensors")))
-    node.without_folders = ()
+    ingest_file_by_file(node, *(f"checkpoint/checkpoints/run/{path}" for path in ("config.json", "model.safetensors")))
 
     def save() -> bool:
         watcher = node.ingestor.watcher if node.ingestor is not None else None
@@ -173,55 +179,9 @@ def test_checkpoints_saved_into_an_ingested_model_directory_are_separate_artifac
 @pytest.mark.costly
 def test_a_directory_that_an_older_release_ingested_file_by_file_stays_that_way(node: Node) -> None:
     write_folder(node.root / STEP, FILES)
-    node.without_folders = ("old",)
-    files = {f"checkpoint/{STEP}/{path}" for path in FILES}
-    node.live(*files)
-    node.without_folders = ()
+    ingest_file_by_file(node, *(f"checkpoint/{STEP}/{path}" for path in FILES))
     node.live()
     assert node.puts == {}
-
-
-def test_files_are_ingested_separately_while_a_member_lacks_directory_support(node: Node) -> None:
-    write_folder(node.root / STEP, FILES)
-    node.without_folders = ("old",)
-    node.live(*(f"checkpoint/{STEP}/{path}" for path in FILES))
-    assert NAME not in node.puts
-
-
-def test_a_transient_manifest_error_does_not_stop_directory_ingestion(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked: list[None] = []
-
-    def without_folders(node: Node) -> tuple[str, ...]:
-        asked.append(None)
-        if len(asked) == 2:  # the first call is the watcher's, at startup
-            raise sqlite3.OperationalError("disk I/O error")
-        return ()
-
-    monkeypatch.setattr(Node, "without_folders", property(without_folders, lambda node, value: None), raising=False)
-    write_folder(node.root / STEP, FILES)
-    ended: list[str] = []
-
-    def is_done() -> bool:
-        ended.extend(node.ingestor.ended() if node.ingestor is not None else ())
-        return bool(ended) or NAME in node.puts
-
-    node.live(known=False, until_then=is_done)
-    assert (ended, list(node.puts)) == ([], [NAME])
-
-
-def test_an_under_replicated_directory_is_also_ingested_file_by_file(node: Node) -> None:
-    write_folder(node.root / STEP, FILES)
-    files = {f"checkpoint/{STEP}/{path}" for path in FILES}
-
-    def a_released_agent_comes() -> bool:
-        node.without_folders = ("old",) if NAME in node.puts else ()
-        return files <= node.puts.keys()
-
-    node.is_durable = lambda digest: False
-    node.live(until_then=a_released_agent_comes)
-    assert NAME in node.puts
 
 
 def test_a_deleted_directory_is_retracted(node: Node) -> None:
