@@ -21,6 +21,7 @@ from protocol.events import (
     Withdrawn,
 )
 from protocol.fleet import Kind, is_reserved
+from protocol.gossip.capabilities import declaration
 from protocol.names import held_path, is_folder_path, kind_in, rescued_path
 from protocol.replication.group import name_in_root
 from protocol.replication.removals import standing
@@ -65,12 +66,8 @@ class SimWatcher:
         self.old.clear()
         self.saves.clear()
         self.node.later(RESCAN_FIRST_MS, self._rescan)
-        if self.node.env.folders:
-            self._declare_features()
-
-    def _declare_features(self) -> None:
-        if declaration := self.node.core.capabilities.declaration():
-            self.node.handle(declaration)
+        if self.node.env.folders and (features := declaration(self.node.core.ctx)):
+            self.node.handle(features)
 
     # --- user operations ---
 

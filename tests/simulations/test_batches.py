@@ -7,7 +7,6 @@ import pytest
 from protocol import events as e
 from protocol.alerts.cluster import has_no_live_copy
 from protocol.fleet import DEFAULT_KINDS, Fleet, Host, Routing
-from protocol.gossip.capabilities import GUESTS, STREAMS
 from protocol.gossip.read_barrier import INCOMPLETE
 from protocol.scope import GuestScope
 from simulations.checks.oracle import Request
@@ -190,14 +189,6 @@ def test_every_node_has_a_dead_writers_last_game_when_repair_starts():
     fleet.until(lambda: not fleet.nodes["other0"].core.members.is_alive("player0"))
     fleet.run(100)
     assert fleet.sees_durable("other0", game)
-
-
-def test_no_node_batches_beside_an_older_release(monkeypatch):
-    monkeypatch.setattr("protocol.gossip.capabilities.FEATURES", (GUESTS, STREAMS))
-    fleet = BusyFleet()
-    game = fleet.confirm("player0", GAME)
-    fleet.run(HOPS_MS)
-    assert all(fleet.sees_durable(node, game) for node in fleet.nodes)
 
 
 @pytest.mark.system

@@ -22,6 +22,7 @@ from node.peers.sessions.dialer import ClientSocket, new_client, open_socket
 from node.peers.sessions.session import SessionLimits
 from protocol import messages as m
 from protocol.fleet import DEFAULT_KINDS
+from protocol.gossip.capabilities import FEATURES
 from protocol.scope import GuestScope, guest_scope
 from protocol.values import Member
 from protocol.wire import codec as wire
@@ -89,7 +90,8 @@ async def calling(fleet: LocalFleet, contexts: IdentityContexts, **row: Any) -> 
         sock = connection.get_extra_info("socket")
         try:
             caller = Caller(connection)
-            await caller.say(m.Hello(CLUSTER, Member(contexts.identity.node, stamp(), **row), stamp(), (0, 0), 1, 1))
+            member = Member(contexts.identity.node, stamp(), **row)
+            await caller.say(m.Hello(CLUSTER, member, stamp(), (0, 0), 1, 1, features=" ".join(FEATURES)))
             await caller.until(m.Hello)
             yield caller
         finally:
