@@ -17,7 +17,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import islice
 from pathlib import Path
@@ -221,6 +221,32 @@ def write_synced(files: FileLayer, path: Path, content: bytes) -> None:
     with opened(files, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644) as fd:
         files.write(fd, content)
         files.fsync(fd)
+
+
+@contextmanager
+def replacing(files: FileLayer, path: Path, temp_file: Path, mode: int) -> Iterator[int]:
+    """Yield the descriptor of a new file, and then rename that file to `path`. After an error, `path` is unchanged.
+
+    The caller syncs the descriptor and then the directory, if the new content must survive a power cut.
+    """
+    with suppress(FileNotFoundError):
+        files.unlink(temp_file)  # a crash may have left it
+    try:
+        # O_EXCL follows no symlink and reuses no file, so the file never has wider permissions than `mode`.
+        with opened(files, temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode) as fd:
+            yield fd
+        files.rename(temp_file, path)
+    except BaseException:
+        with suppress(OSError):
+            files.unlink(temp_file)
+        raise
+
+
+def replace_synced(files: FileLayer, path: Path, temp_file: Path, content: bytes, mode: int = 0o644) -> None:
+    """Replace a small file. After a crash the path has either the old or the new content."""
+    with replacing(files, path, temp_file, mode) as fd:
+        files.write(fd, content)
+        files.fdatasync(fd)
 
 
 def _create_exclusively(create: Callable[[], T]) -> T:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import io
 import math
 import os
@@ -18,6 +17,7 @@ from spore import shell
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
 from spore.local_socket import SOCKET_NAME, address_of, attached, default_folder
 from spore.portable.errors import FileError
+from spore.portable.file_locks import try_lock
 from spore.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
 from spore.values import JsonObject
 
@@ -117,10 +117,9 @@ def is_starting(folder: Path) -> bool:
     """Return whether an agent is starting: it keeps the file `starting` locked until it accepts requests."""
     try:
         with (folder / "starting").open("rb") as note:
-            fcntl.flock(note, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+            return not try_lock(note, shared=True)
+    except OSError:
+        return False
 
 
 class _RawStream(io.RawIOBase):

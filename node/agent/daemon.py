@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import logging
 import os
 import signal
@@ -33,7 +32,6 @@ from node.agent.lifecycle.startup import Phases
 from node.agent.recovery.recloning import awaited_checkout
 from node.agent.safety import group
 from node.agent.safety.repair import confirm_late
-from node.base.host.atomic_files import open_lock
 from node.base.host.log_file import rotate_log
 from node.base.host.priority import raise_priority
 from node.base.host.restart import Restarts
@@ -59,6 +57,7 @@ from storage.errors import StoreError
 from storage.manifest.file import ManifestRejectedError
 from storage.manifest.manifest import ManifestFailedError
 from storage.mounts import is_on_fuse, network_file_system
+from storage.portable.file_locks import take_lock
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import DashboardClosed, DashboardUrl
@@ -186,11 +185,10 @@ def _lock(directory: Path) -> Iterator[None]:
             f"{directory} is on a network file system ({network}); the data directory must be on a local disk, only "
             "its root may be shared"
         )
-    with open_lock(directory / "lock") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise StartupError(f"another agent runs on {directory}; stop it first") from None
+    lock = take_lock(directory / "lock")
+    if lock is None:
+        raise StartupError(f"another agent runs on {directory}; stop it first")
+    with lock:
         yield
 
 

@@ -20,6 +20,7 @@ from node.base.host.atomic_files import replace_file
 from node.saves.checkpoints import checkpoints_in
 from node.saves.names import is_log
 from protocol.runs.local_files import Attempt, Write
+from storage.portable.file_locks import try_lock
 from storage.portable.walk import files_below, ignore_error
 
 FOLDER = "attempts"
@@ -110,12 +111,9 @@ def is_live(directory: Path, name: str, folder: Path | str) -> bool:
     """
     try:
         with _record_of(directory, name, folder).open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
+            return not try_lock(file)
     except OSError:  # there is no record
         return False
-    return False
 
 
 def files_in(path: str) -> dict[str, os.stat_result]:

@@ -6,14 +6,13 @@ never lists a missing one. A map with a wrong checksum is ignored.
 
 from __future__ import annotations
 
-import os
 import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from protocol.chunks import chunk_count
 from protocol.values import DIGEST_BYTES, ChunkRange, Digest
-from storage.files import FileLayer, opened
+from storage.files import FileLayer, replace_synced
 from storage.portable.no_follow import FILE_FLAGS
 
 MAGIC = b"SPOREMAP"
@@ -89,11 +88,7 @@ def decode_map(content: bytes, digest: Digest, size: int) -> ChunkSet | None:
 
 def replace_file(files: FileLayer, path: Path, content: bytes) -> None:
     """Replace a small file atomically. After a crash the path has either the old or the new content."""
-    temp_file = path.with_name(path.name + ".new")
-    with opened(files, temp_file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
-        files.write(fd, content)
-        files.fdatasync(fd)
-    files.rename(temp_file, path)
+    replace_synced(files, path, path.with_name(f"{path.name}.new"), content, 0o600)
 
 
 def read_file(files: FileLayer, path: Path, size_bytes_max: int) -> bytes | None:

@@ -27,14 +27,13 @@ from storage.blobstore.safe_paths import (
     entry_status,
     open_below,
     place_of,
-    remove_if_there,
     same_file,
     signature_of,
 )
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, without_modes
 from storage.errors import BlobChangedError, FileGoneError, storage_errors
-from storage.files import FileLayer, opened, write_synced
+from storage.files import FileLayer, opened, replace_synced
 from storage.mounts import network_file_system
 from storage.portable.no_follow import FILE_FLAGS
 
@@ -57,9 +56,7 @@ class SharedRoot:
         with storage_errors("write this node's marker into the root"):
             ensure_folder(self.files, folder)
             temp_file = folder / f"{self.store.node}.new"
-            remove_if_there(self.files, temp_file)
-            write_synced(self.files, temp_file, nonce.hex().encode())
-            self.files.rename(temp_file, folder / self.store.node)
+            replace_synced(self.files, folder / self.store.node, temp_file, nonce.hex().encode())
             self.files.fsync_dir(folder)
 
     def sees_mark(self, node: NodeId, nonce: bytes) -> bool:

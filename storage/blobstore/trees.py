@@ -36,7 +36,7 @@ from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import entry_status, remove_if_there, rename_new_folder
 from storage.blobstore.store import Store
 from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, storage_errors
-from storage.files import FileLayer, write_synced
+from storage.files import FileLayer, replace_synced
 
 OPENED_MAX = 2  # cached listings; one with 100,000 files takes 20 MB
 OPENED_SECONDS = 10.0  # requests for the ranges of one artifact arrive in quick succession
@@ -231,9 +231,7 @@ class Trees:
         """Save a directory's listing as `<digest>.json`. It is durable after the next sync of `.spore/folders/`."""
         path, temp_file = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
         with self._lock:
-            remove_if_there(self.files, temp_file)
-            write_synced(self.files, temp_file, listing.encode())
-            self.files.rename(temp_file, path)
+            replace_synced(self.files, path, temp_file, listing.encode())
 
     def is_rest_of(self, digest: Digest, tree: Tree) -> bool:
         """Return whether a directory contains a proper subset of the files of a version that was stored here."""

@@ -36,7 +36,7 @@ OUTSIDE_THE_STORE = (
 # For each reason, the modules and the number of their calls.
 ALLOWED = {
     "execute the decisions of the gate and the collector": """
-        storage/blobstore/removal.py:5 storage/blobstore/trash.py:2 storage/blobstore/trees.py:4
+        storage/blobstore/removal.py:5 storage/blobstore/trash.py:2 storage/blobstore/trees.py:3
         storage/blobstore/volume_links.py:1 node/external/objectstore/directory.py:2
     """,
     "call `Removal`": """
@@ -44,7 +44,7 @@ ALLOWED = {
         node/capture/streams/writer.py:2
     """,
     "remove the probe of a mount": "node/external/objectstore/volumes.py:1",
-    "define the removing functions": "storage/archive/tree.py:1 storage/blobstore/safe_paths.py:2 storage/files.py:1",
+    "define the removing functions": "storage/archive/tree.py:1 storage/blobstore/safe_paths.py:2",
     "remove a second name or an assembled copy of stored content": """
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
         node/agent/api/handlers/conflict.py:1 node/capture/directories/replica_trees.py:1
@@ -56,13 +56,13 @@ ALLOWED = {
     """,
     "remove temporary files and unfinished transfers": """
         storage/blobstore/partials.py:1 storage/blobstore/appends.py:2
-        storage/blobstore/shared_root.py:1 storage/blobstore/speculative.py:1 storage/blobstore/staged_bytes.py:3
+        storage/blobstore/speculative.py:1 storage/blobstore/staged_bytes.py:3
         storage/blobstore/staging.py:7 storage/blobstore/store.py:2 storage/portable/destination.py:2
         storage/portable/shares.py:1 storage/portable/sqlite_files.py:1 storage/snapshots/packs.py:1
         node/agent/api/handlers/get.py:1 node/external/backup/streams/downloads.py:1
         node/external/backup/ssh_copy.py:1
         node/external/backup/streams/plain_files.py:2 node/external/backup/streams/targets.py:1
-        node/base/host/atomic_files.py:2 node/capture/live/capture.py:1 node/capture/live/stored_pages.py:1
+        storage/files.py:3 node/capture/live/capture.py:1 node/capture/live/stored_pages.py:1
         node/capture/live/row_comparison.py:1 node/capture/live/replica_files.py:3
         node/peers/transports/rsync_export.py:2
         node/peers/transports/scratch.py:2 node/capture/watch/database_copy.py:1

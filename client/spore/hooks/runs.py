@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import math
 import os
 import shutil
 import time
-from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from glob import escape
 from pathlib import Path
@@ -20,6 +18,7 @@ from spore import api
 from spore.connection import Location, ask, pause
 from spore.hooks import shares
 from spore.hooks.ranks import Ranks
+from spore.portable.file_locks import locked
 from spore.safety import wait_or_give_up
 from spore.values import JsonObject
 
@@ -226,7 +225,7 @@ class Run:
         folder = cache.expanduser().absolute() / self.run.replace("/", "%2F")
         version = folder / newest.digest[:16]
         path = version / newest.name.rpartition("/")[2]
-        with locked(folder):
+        with lock_folder(folder):
             if spread:
                 path = shares.fetch(spread, ranks, whole, version, self.directory)
             elif not path.exists():
@@ -256,10 +255,7 @@ class _StallLog:
             self._since = now
 
 
-@contextmanager
-def locked(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path) -> AbstractContextManager[None]:
     """Hold an exclusive lock on a directory, across processes."""
     folder.mkdir(parents=True, exist_ok=True)
-    with (folder / ".lock").open("a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+    return locked(folder / ".lock", 0o666)  # NFS cannot lock the directory itself

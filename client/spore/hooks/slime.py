@@ -21,7 +21,7 @@ from spore import api
 from spore.connection import pause
 from spore.hooks import shares
 from spore.hooks.ranks import Ranks
-from spore.hooks.runs import locked
+from spore.hooks.runs import lock_folder
 
 VARIABLE = "SPORE_WEIGHTS"
 VERSION = r"weight_v\d+"
@@ -52,7 +52,7 @@ def pre_read(source_dir: str, target_version: int) -> None:
     source, prefix = _path("pre_read", source_dir), _prefix()
     if type(target_version) is not int or target_version < 0:
         raise _not_understood("pre_read", f"{target_version!r} is not a version number")
-    with locked(source / MARKERS):
+    with lock_folder(source / MARKERS):
         fetched: list[Path] = []
         for number in range(target_version, 0, -1):
             folder = source / f"weight_v{number:06d}"

@@ -5,7 +5,6 @@ The substitute is below /var/tmp or /tmp. The system may empty those, so it neve
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 import sqlite3
@@ -14,10 +13,11 @@ import tempfile
 from contextlib import closing, suppress
 from pathlib import Path
 
-from node.base.host.atomic_files import FOLDER_MODE, open_lock, open_to_others, replace_file
+from node.base.host.atomic_files import FOLDER_MODE, open_to_others, replace_file
 from node.base.ipc.address import SOCKET_NAME, address_of, default_folder, is_own_folder, substitute_folders
 from protocol.errors import Code, Reason, code_of
 from storage.mounts import network_file_system
+from storage.portable.file_locks import take_lock
 
 _SIGNS_OF_USE = ("identity", "runs", SOCKET_NAME)
 _TEMPORARY = Reason(Code.INVALID_CONFIG, "is temporary, and this node would be persistent")
@@ -67,8 +67,8 @@ def _probe(directory: Path) -> Reason | None:
             if open_to_others(scratch / "key"):
                 return Reason(Code.INVALID_CONFIG, f"{problem} (it ignores file modes)")
             problem = "cannot hold a lock or a socket"
-            with open_lock(scratch / "lock") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if lock := take_lock(scratch / "lock"):
+                lock.close()
             with socket.socket(socket.AF_UNIX) as sock, address_of(scratch / SOCKET_NAME) as address:
                 sock.bind(address)
             problem = "cannot hold a database"

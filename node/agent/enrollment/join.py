@@ -10,13 +10,12 @@ identity never coexists with rows from before the join. An interrupted join can 
 
 from __future__ import annotations
 
-import fcntl
 import json
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from io import FileIO
 from pathlib import Path
 
 from node.agent.enrollment.data_directory import why_unusable
@@ -25,7 +24,6 @@ from node.agent.enrollment.installed_config import HOSTS_FILE, write_hosts_file,
 from node.agent.enrollment.membership import note_join
 from node.base.host import tcp
 from node.base.host.addresses import is_free_port, source_address
-from node.base.host.atomic_files import open_lock
 from node.base.ipc.address import SECOND_NODES
 from node.config.stored_role import store_role
 from node.config.tunnel_routes import store_tunnel
@@ -49,6 +47,7 @@ from protocol.gossip.capabilities import FEATURES
 from protocol.gossip.config_history import ConfigVersion, version_of
 from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
+from storage.portable.file_locks import take_lock
 
 MANIFEST, LOCK = "manifest.db", "lock"
 REPLACED_SUFFIX = ".before-join"  # for an existing hosts file that differs from the issuer's
@@ -203,17 +202,12 @@ def _forget(directory: Path, node: str) -> None:
         raise JoinError(why, Code.MANIFEST_ERROR) from error
 
 
-@contextmanager
-def _stopped(directory: Path) -> Iterator[None]:
-    """Hold the agent's lock, so that the manifest is never changed under a running agent."""
-    with open_lock(directory / LOCK) as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise JoinError(
-                f"an agent runs on {directory}: stop it with `spore stop`, and join again", Code.CONFLICT
-            ) from None
-        yield
+def _stopped(directory: Path) -> FileIO:
+    """Take the agent's lock, so that the manifest is never changed under a running agent."""
+    lock = take_lock(directory / LOCK)
+    if lock is None:
+        raise JoinError(f"an agent runs on {directory}: stop it with `spore stop`, and join again", Code.CONFLICT)
+    return lock
 
 
 def _question(token: Token, node: str, csr: bytes, stated: Whereabouts) -> dict[str, object]:

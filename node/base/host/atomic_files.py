@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
-from io import FileIO
 from pathlib import Path
 
 from storage.checkouts import hide_in_checkout
+from storage.files import FileLayer, replacing
 from storage.portable.attributes import set_mode
 from storage.portable.drive_cache import flush_drive
 
@@ -18,50 +17,29 @@ FILE_MODE = 0o600
 OTHERS = stat.S_IRWXG | stat.S_IRWXO  # any permission of group and others
 
 
-def replace_file(path: Path, content: bytes, mode: int = FILE_MODE, *, concurrent: bool = False) -> None:
-    """Replace a file atomically and durably: after a crash it has either the old or the new content. Raises OSError.
+def replace_file(
+    path: Path, content: bytes, mode: int = FILE_MODE, *, concurrent: bool = False, synced: bool = True
+) -> None:
+    """Replace a file atomically. If `synced`, it has the old or the new content after a power cut. Raises OSError.
 
     The temp file has a fixed name, so the next writer removes one that a crash left behind. Callers that may run at the
     same time without a common lock pass `concurrent`, which makes the name unique.
     """
+    files = FileLayer()
     unique = f".{os.urandom(6).hex()}" if concurrent else ""
-    temporary = path.with_name(f".{path.name}{unique}.new")
-    temporary.unlink(missing_ok=True)
-    try:
-        _write_durably(temporary, content, mode)
-        temporary.rename(path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            temporary.unlink(missing_ok=True)
-        raise
-    fsync_folder(path.parent)
-
-
-def _write_durably(path: Path, content: bytes, mode: int) -> None:
-    # O_EXCL follows no symlink and reuses no file, so the file never has wider permissions than `mode`.
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-    with open(descriptor, "wb") as file:
+    with replacing(files, path, path.with_name(f".{path.name}{unique}.new"), mode) as descriptor:
         set_mode(descriptor, mode)  # an unusual umask must not make a key unreadable for its owner
-        file.write(content)
-        file.flush()
-        os.fsync(descriptor)
+        files.write(descriptor, content)
+        if synced:
+            files.fsync(descriptor)
+    if synced:
+        fsync_folder(path.parent)
 
 
 def make_node_folder(path: Path) -> None:
     """Create a data directory and its parents. An existing directory keeps its permissions."""
     path.mkdir(mode=NODE_FOLDER_MODE, parents=True, exist_ok=True)
     hide_in_checkout(path)
-
-
-def open_lock(path: Path) -> FileIO:
-    """Open the lock file of a data directory and make it private. Raises OSError.
-
-    Any user who can open the file can lock it and keep the agent from starting. Older releases left it readable.
-    """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
-    with contextlib.suppress(PermissionError):  # another user owns it and has granted access
-        os.fchmod(descriptor, FILE_MODE)
-    return FileIO(descriptor, "r+")
 
 
 def make_private_folder(path: Path) -> None:

@@ -7,7 +7,6 @@ for each file. Where a missing feature gives a wrong answer instead of an error,
 
 from __future__ import annotations
 
-import fcntl
 import os
 import tempfile
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import TICK_NS, hides_writes, tick_of
 from storage.files import FileLayer, is_synced_as_a_whole, opened
 from storage.mounts import may_be_remote
+from storage.portable.file_locks import try_lock
 
 _FILES = FileLayer()
 
@@ -141,7 +141,7 @@ FEATURES = (
     Feature(
         "file locks",
         "NFS without a lock service, Lustre without `flock`",
-        lambda scratch: fcntl.flock(scratch.target_fd, fcntl.LOCK_EX | fcntl.LOCK_NB),
+        lambda scratch: try_lock(scratch.target_fd),
         "only a run's lease excludes a second writer; the data directory needs locks",
         "two different runs or restores in one directory are not refused",
     ),

@@ -3,12 +3,11 @@
 Loading a long WAL or a large manifest can block the event loop for minutes, so a thread writes the file. The agent
 keeps the file locked while it starts; the file of a killed agent is not locked.
 
-Use only the standard library: the command line imports this module, and the agent imports it first.
+Import nothing large: the command line imports this module, and the agent imports it first.
 """
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import threading
@@ -18,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
+
+from storage.portable.file_locks import try_lock
 
 NAME = "starting"
 WRITE_SECONDS = 0.5  # between updates
@@ -74,8 +75,8 @@ def _locked(path: Path) -> int | None:
         return None
     for _ in range(LOCK_TRIES):
         with suppress(OSError):
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return file
+            if try_lock(file):
+                return file
         time.sleep(LOCK_SECONDS)
     os.close(file)
     return None
@@ -88,10 +89,9 @@ def starting_at(directory: Path) -> str:
     except OSError:
         return ""
     try:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
+        if try_lock(file, shared=True):
+            return ""
         what, share = json.loads(os.pread(file, NOTE_BYTES, 0) or b'["loading the program", null]')
         return str(what) if share is None else f"{what}, {share:.0%} done"
     finally:
         os.close(file)
-    return ""

@@ -6,7 +6,6 @@ damaged, unless the caller chooses `salvage`. That snapshot is then restored in 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import signal
@@ -40,6 +39,7 @@ from protocol.errors import Code, code_of
 from protocol.runs.restored_files import RestoredState
 from storage.checkouts import GITIGNORE
 from storage.portable.attributes import set_mode, set_mtime
+from storage.portable.file_locks import lock_if_supported
 from storage.portable.spellings import SAME_NAME
 from storage.portable.walk import files_below, ignore_error, walk
 from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
@@ -528,15 +528,11 @@ def _locked_staging(root: str, destination: Path) -> Iterator[BinaryIO]:
     work = private_folder(root, RESTORING)
     set_mode(work, 0o711)  # an agent of another user looks for the file that stops its watch
     with open(f"{work}/lock", "ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not lock_if_supported(lock):
             message = (
                 f"another restore is writing to {destination}; wait for it, or delete {work}/lock if its host is dead"
             )
-            raise CommandError(message, code=Code.CONFLICT) from None
-        except OSError:
-            pass  # the file system has no locks
+            raise CommandError(message, code=Code.CONFLICT)
         try:
             yield lock
         finally:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 import struct
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from node.base.host.atomic_files import open_lock
 from node.base.host.log_file import LOG
 from node.base.host.process_status import stat_fields
 from node.base.ipc.address import LAPTOP_MARK
@@ -21,6 +19,7 @@ from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentStartingError, CommandError, NoAgentError
 from node.commands.workflows.errors import usage_errors
 from protocol.errors import Code
+from storage.portable.file_locks import locked, take_lock
 
 START_SECONDS = 900.0  # replaying a long WAL takes minutes; the systemd unit allows as long
 ANSWER_SECONDS = 60.0  # an agent that listens and does not answer for this long is hung
@@ -60,7 +59,7 @@ def ensure_agent(
         raise NoAgentError(
             f"there is no node at {directory}; pass its data directory, or create one with `spore init` or `spore join`"
         )
-    with usage_errors(writing=directory), one_starter(directory):
+    with usage_errors(writing=directory), locked(directory):  # or concurrent commands start two agents
         found = _start(directory, {**(defaults or {}), **os.environ})
     if found.started:
         _await_peer(directory, peers_seconds)
@@ -110,12 +109,10 @@ def has_identity(directory: Path) -> bool:
 
 def is_locked(directory: Path) -> bool:
     """Return whether a process holds the agent's lock. An agent holds it until it has exited. Raises OSError."""
-    with open_lock(directory / "lock") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
+    lock = take_lock(directory / "lock")
+    if lock is not None:
+        lock.close()
+    return lock is None
 
 
 def is_laptop(directory: Path) -> bool:
@@ -143,17 +140,6 @@ def started_here(directory: Path, process: int) -> bool:
     except OSError:
         return False
     return recorded == b"%d" % process or (recorded == parent and recorded != b"1")
-
-
-@contextmanager
-def one_starter(directory: Path) -> Iterator[None]:
-    """Lock the directory itself, so that concurrent commands do not start two agents, or join twice."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 def _start(directory: Path, environment: Mapping[str, str]) -> RunningAgent:

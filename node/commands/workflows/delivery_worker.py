@@ -6,7 +6,6 @@ standard input, and one result line is printed per artifact. Exits 1 if the targ
 
 from __future__ import annotations
 
-import fcntl
 import json
 import shutil
 import sys
@@ -26,6 +25,7 @@ from node.external.mirror.targets import recipient_of
 from node.external.mirror.wandb_artifacts import artifact_warnings
 from protocol.fleet import Ssh, Target
 from protocol.names import called, is_folder
+from storage.portable.file_locks import locked
 from storage.portable.walk import make_deletable
 
 
@@ -33,8 +33,7 @@ def main() -> None:
     order = json.load(sys.stdin)
     outbox = Path(order["directory"]).resolve() / "outbox" / order["name"]
     outbox.parent.mkdir(mode=0o700, exist_ok=True)
-    with (outbox.parent / f".{outbox.name}.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed agent may still be running
+    with locked(outbox.parent / f".{outbox.name}.lock"):  # the worker of a killed agent may still be running
         try:
             _deliver_all(order, outbox)
         except (ChannelBrokenError, EndpointError) as error:

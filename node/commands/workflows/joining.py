@@ -23,7 +23,7 @@ from node.base.host.atomic_files import make_node_folder
 from node.base.host.release import release_name
 from node.base.ipc.client import Client, patient
 from node.base.ipc.errors import CommandError
-from node.commands.workflows.background import ANSWER_SECONDS, has_identity, is_locked, one_starter
+from node.commands.workflows.background import ANSWER_SECONDS, has_identity, is_locked
 from node.commands.workflows.lifecycle import reload_agent, stop_agent
 from node.config import load_fleet
 from node.config.stored_role import stored_role
@@ -32,6 +32,7 @@ from node.peers.pki.certificates import PERSISTENT_SECONDS, CertificateFacts, ca
 from node.peers.pki.identity import Identity, restore_modes
 from node.peers.pki.tokens import Token, parse_token
 from protocol.errors import Code, SporeError, code_of
+from storage.portable.file_locks import locked
 
 RETRY_SECONDS = 2.0  # between attempts to reach an issuer; a new machine's network may come up late
 
@@ -80,7 +81,7 @@ class Joining:
         if has_identity(second):
             return second
         make_node_folder(directory)
-        with one_starter(directory):  # several lines may be pasted at once
+        with locked(directory):  # several lines may be pasted at once
             if not has_identity(directory):
                 self._join(directory)
                 return None

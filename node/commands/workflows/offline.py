@@ -1,24 +1,20 @@
 """Operations on the data directory of a stopped agent."""
 
-import fcntl
 from io import FileIO
 from pathlib import Path
 
-from node.base.host.atomic_files import open_lock
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
 from protocol.errors import Code, code_of
 from storage.manifest.file import rebuild
+from storage.portable.file_locks import take_lock
 
 
 def lock_directory(directory: Path, advice: str) -> FileIO:
     """Take the agent's lock until the returned file is closed. Raises OSError, or CommandError if an agent runs."""
-    lock = open_lock(directory / "lock")
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        lock.close()
-        raise CommandError(f"the agent at {directory} is running; {advice}", EXIT_USAGE, code=Code.CONFLICT) from None
+    lock = take_lock(directory / "lock")
+    if lock is None:
+        raise CommandError(f"the agent at {directory} is running; {advice}", EXIT_USAGE, code=Code.CONFLICT)
     return lock
 
 

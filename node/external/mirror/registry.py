@@ -6,7 +6,6 @@ process polls them twice a second. No signals are used, so control also works fr
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
@@ -24,6 +23,7 @@ from node.external.mirror.errors import MirrorError
 from node.external.mirror.plans import Plan
 from protocol import shell
 from protocol.errors import Code, with_codes
+from storage.portable.file_locks import take_lock
 
 FOLDER = "mirrors"
 LOCK_TRIES, LOCK_SECONDS = 4, 0.05  # `is_running` in another process holds the lock briefly
@@ -53,13 +53,10 @@ class Registered:
 
     def lock(self, tries: int = LOCK_TRIES) -> IO[bytes] | None:
         """Take the lock, or return None if it is held. It stays held while any process has the file open."""
-        lock = self.file.with_suffix(".lock").open("ab")
         for tried in range(tries):
             time.sleep(LOCK_SECONDS * tried)
-            with suppress(BlockingIOError):
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if lock := take_lock(self.file.with_suffix(".lock")):
                 return lock
-        lock.close()
         return None
 
     def is_running(self) -> bool:
@@ -75,9 +72,8 @@ class Registered:
 
     def write_status(self, status: dict[str, Any]) -> None:
         with suppress(OSError):  # a full local disk must not stop the mirror
-            temp_file = self.file.with_suffix(".new")  # not synced: the status is rewritten twice a second
-            temp_file.write_text(json.dumps(with_codes(status)))
-            temp_file.replace(self.file.with_suffix(".status"))
+            content = json.dumps(with_codes(status)).encode()
+            replace_file(self.file.with_suffix(".status"), content, synced=False)  # it is rewritten twice a second
 
     def start(self, lock: IO[bytes], take_over: bool = False) -> None:
         """Start the mirror as a detached background process, which inherits the lock."""

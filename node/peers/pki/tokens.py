@@ -10,18 +10,16 @@ from __future__ import annotations
 
 import base64
 import binascii
-import fcntl
 import hashlib
 import json
-import os
 import secrets
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from node.base.host.atomic_files import FILE_MODE, replace_file
+from node.base.host.atomic_files import replace_file
 from node.config.tunnel_routes import TunnelEnd
 from node.peers.pki.token_entries import (
     TTL_SECONDS_MAX,
@@ -35,6 +33,7 @@ from node.peers.pki.token_entries import (
 )
 from protocol.errors import SAME_TOKEN, Code, SporeError
 from protocol.names import check_node
+from storage.portable.file_locks import locked
 
 TOKEN_PREFIX = "spore1-"  # noqa: S105 - a format version, not a secret
 QUOTES = "\"'`\u201c\u201d\u2018\u2019"  # that shells, config files and chat programs put around a token
@@ -313,15 +312,8 @@ class TokenStore:
                 self._write(entries)
         return entries
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        lock_path = self._path.with_suffix(".lock")
-        descriptor = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(descriptor)  # closing releases the lock
+    def _locked(self) -> AbstractContextManager[None]:
+        return locked(self._path.with_suffix(".lock"))
 
     def entries(self) -> dict[str, TokenEntry]:
         """Return the stored tokens by id."""

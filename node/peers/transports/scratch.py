@@ -7,7 +7,6 @@ copies the chunk to staging. The next transport fetches the chunks that fail.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shutil
 import stat
@@ -26,6 +25,7 @@ from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.errors import StoreError
 from storage.files import FileLayer
+from storage.portable.file_locks import take_lock
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import ignore_error, walk
 
@@ -78,17 +78,13 @@ def _owned(folder: Path) -> Iterator[Scratch]:
     try:
         for each in (folder.parents[1], folder.parent, folder):  # but not a deleted store or root
             each.mkdir(exist_ok=True, mode=0o700)
-        lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        lock = take_lock(folder / "lock")
     except OSError as error:
         raise ScratchRejectedError(f"{folder} cannot be created: {error.strerror or error}") from error
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise ScratchRejectedError("another transfer of this artifact is in progress") from None
-    else:
+    if lock is None:
+        raise ScratchRejectedError("another transfer of this artifact is in progress")
+    with lock:
         yield Scratch(folder)
-    finally:
-        os.close(lock)
 
 
 def prepare(context: TransportContext, request: FetchRequest, path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shlex
@@ -14,6 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from node.agent.alerts.settings import TO_VARIABLE
+from node.base.host.atomic_files import replace_file
 from node.base.ipc.address import FOLDER_VARIABLE
 from node.run.agent.nodes import TOKEN_VARIABLE
 from node.run.checkpoint import auto_resume
@@ -21,7 +21,7 @@ from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE, ANYWA
 from node.run.checkpoint.inventory import Checkpoint
 from node.run.checkpoint.seeds import write_seeds
 from node.run.options import Options
-from storage.portable.attributes import set_mode
+from storage.portable.file_locks import try_lock
 from storage.portable.no_follow import FOLDER_FLAGS
 
 RESUME_VARIABLE = "SPORE_RESUME_FROM"
@@ -145,10 +145,7 @@ class CommandFiles:
         """Replace a file so that the command never reads a part of it. A failure must not end the run."""
         if self.folder is not None:
             with suppress(OSError):
-                temporary = self.folder / f".{name}"
-                temporary.write_bytes(os.fsencode(text))
-                set_mode(temporary, mode)
-                temporary.rename(self.folder / name)
+                replace_file(self.folder / name, os.fsencode(text), mode, synced=False)
 
 
 def _marker_name() -> str:
@@ -165,7 +162,8 @@ def _locked(folder: Path) -> Iterator[None]:
     """
     descriptor = os.open(folder, FOLDER_FLAGS)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if not try_lock(descriptor):
+            raise BlockingIOError
         yield
     finally:
         os.close(descriptor)

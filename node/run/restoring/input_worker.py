@@ -35,6 +35,7 @@ from node.saves.attempts import files_in
 from node.saves.checkpoints import NEVER_FINISHED
 from protocol.errors import Code, code_of
 from storage.portable.attributes import set_mode
+from storage.portable.file_locks import try_lock
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import Listing, joined
 
@@ -104,11 +105,7 @@ def _provide_input(request: _Request) -> None:
     CommandError if the directory has another version.
     """
     version = f"{request.version} {request.name}"
-    try:
-        fcntl.flock(request.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        pass
-    else:
+    if try_lock(request.lock):
         files = InputFiles(Path(request.state), request.folder)
         if not files.are_intact(version):
             _update_to_version(request, files, version)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import tempfile
@@ -19,6 +18,7 @@ from node.commands.workflows.errors import usage_errors
 from node.saves.private_directory import private_directory
 from protocol.errors import Code
 from protocol.streams.summary import shortened
+from storage.portable.file_locks import lock_if_supported
 
 LABEL_CHARACTERS_MAX = 80  # a watch's name has 200 bytes, of which a run's name takes up to 100
 
@@ -143,13 +143,9 @@ def _exclusive_lock(folder: Path) -> Iterator[int]:
     with usage_errors(writing=folder):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not lock_if_supported(descriptor):  # NFS cannot; the lease still refuses a second writer of this run
             message = f"another `spore run` is using {folder}; stop it first, or use another --dir"
-            raise CommandError(message, code=Code.CONFLICT) from None
-        except OSError:
-            pass  # NFS cannot lock a directory; the lease still refuses a second writer of this run
+            raise CommandError(message, code=Code.CONFLICT)
         yield descriptor
     finally:
         os.close(descriptor)
@@ -188,8 +184,7 @@ def _reopen(folder: Path, descriptor: int) -> None:
         return
     os.dup2(created, descriptor, inheritable=False)
     os.close(created)
-    with suppress(OSError):
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    lock_if_supported(descriptor)
 
 
 def remove_keeping_files(folder: Path, data: Path, say: Callable[[str], None]) -> None:

@@ -7,7 +7,6 @@ so the stream's hash covers them too.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
@@ -21,6 +20,7 @@ from storage.checkouts import GITIGNORE, hide_in_checkout
 from storage.portable.attributes import set_mode
 from storage.portable.destination import Block, append_blocks, write_file
 from storage.portable.errors import DamagedError
+from storage.portable.file_locks import lock_if_supported
 
 KEPT_BYTES_MIN = 8 << 20  # a smaller file is downloaded again
 RANGES_MAX = 1_500  # so that the request fits into one line; the largest are used
@@ -85,13 +85,7 @@ def _lock(folder: Path, stack: ExitStack) -> bool:
         lock = stack.enter_context(open(folder / LOCK, "ab"))  # noqa: SIM115
     except OSError:
         return False
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except OSError:
-        pass  # the file system has no locks
-    return True
+    return lock_if_supported(lock)
 
 
 class KeptFiles:

@@ -358,7 +358,7 @@ def test_a_failed_replacement_keeps_the_old_file_and_leaves_no_temp_file(
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Path if failing == "rename" else os, failing, fail)
+        patch.setattr(os, failing, fail)
         with pytest.raises(OSError, match="No space left"):
             atomic_files.replace_file(path, b"new")
     assert path.read_bytes() == b"old"
@@ -369,18 +369,18 @@ def test_a_replacement_syncs_the_file_before_the_rename_and_the_directory_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order: list[str] = []
-    fsync, rename = os.fsync, Path.rename
+    fsync, rename = os.fsync, os.rename
 
     def noted_fsync(descriptor: int) -> None:
         order.append("folder" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "file")
         fsync(descriptor)
 
-    def noted_rename(self: Path, target: Path) -> Path:
+    def noted_rename(source: Path, target: Path) -> None:
         order.append("rename")
-        return rename(self, target)
+        rename(source, target)
 
     monkeypatch.setattr(os, "fsync", noted_fsync)
-    monkeypatch.setattr(Path, "rename", noted_rename)
+    monkeypatch.setattr(os, "rename", noted_rename)
     atomic_files.replace_file(tmp_path / "x", b"new")
     assert order == ["file", "rename", "folder"]
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host.atomic_files import open_lock
 from node.peers.pki.identity import begin_join, init_identity
 from storage.manifest.file import rebuild
 from storage.manifest.manifest import Manifest
+from storage.portable.file_locks import take_lock
 
 NOW = 1_800_000_000.0
 
@@ -61,5 +61,5 @@ def test_the_manifest_and_its_sidecars_are_private(tmp_path: Path) -> None:
 def test_a_world_readable_lock_file_is_made_private(tmp_path: Path) -> None:
     (tmp_path / "lock").touch()
     for path in (tmp_path / "lock", tmp_path / "new"):
-        with open_lock(path):
+        with take_lock(path):
             assert mode(path) == 0o600
