@@ -198,7 +198,7 @@ async def _serve(
     def report(report: Report) -> None:
         logger.log(LEVELS.get(report.level, logging.INFO), "%s: %s", report.event, report.message)
 
-    with starting, Notifier.from_environment(os.environ) as notifier:
+    with starting, contextlib.closing(Notifier(os.environ)) as notifier:
         agent = Agent(directory, identity, fleet, os.environ, report)
         asyncio.get_running_loop().set_exception_handler(unexpected(agent.report))
         process = _Process(agent, notifier, restarts)

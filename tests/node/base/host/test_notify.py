@@ -9,11 +9,13 @@ import socket
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock, call
 
 import pytest
 
-from node.base.host.sd_notify import STATUS_CHARACTERS_MAX, Notifier
+from node.base.host.sd_notify import Notifier
 
 
 @pytest.fixture
@@ -25,41 +27,35 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.
         yield receiver
 
 
-def notifier(**more: str) -> Notifier:
-    return Notifier.from_environment({"NOTIFY_SOCKET": "/proc/self/cwd/notify", **more})
+def notifier(**more: str) -> closing[Notifier]:
+    return closing(Notifier({"NOTIFY_SOCKET": "/proc/self/cwd/notify", **more}))
 
 
 def heard(receiver: socket.socket) -> list[str]:
     return receiver.recv(8192).decode().split("\n")
 
 
-def test_without_the_variable_every_call_does_nothing() -> None:
-    with Notifier.from_environment({}) as silent:
-        assert not silent.enabled
-        assert silent.watchdog_interval_seconds is None
-        said = [silent.ready(), silent.stopping(), silent.status("x"), silent.watchdog(), silent.reloading()]
-        assert not any(said)
+def test_without_the_variable_every_call_does_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    with closing(Notifier({})) as silent:
+        silent.ready()
         asyncio.run(silent.keep_watchdog(lambda: True))
+    assert not caplog.records
 
 
 def test_each_call_is_one_datagram_of_assignments(manager: socket.socket) -> None:
     with notifier() as link:
-        assert link.ready("holding 3 artifacts")
+        link.ready("holding 3 artifacts")
         assert heard(manager) == ["READY=1", "STATUS=holding 3 artifacts"]
-        assert link.status("2 at risk")
-        assert heard(manager) == ["STATUS=2 at risk"]
-        assert link.watchdog()
-        assert heard(manager) == ["WATCHDOG=1"]
-        assert link.extend_timeout(8.5)
+        link.extend_timeout(8.5)
         assert heard(manager) == ["EXTEND_TIMEOUT_USEC=8500000"]
-        assert link.stopping()
-        assert heard(manager) == ["STOPPING=1"]
+        link.stopping("uploading")
+        assert heard(manager) == ["STOPPING=1", "STATUS=uploading"]
 
 
 def test_a_reload_includes_its_monotonic_start_time(manager: socket.socket) -> None:
     with notifier() as link:
         before_usec = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
-        assert link.reloading()
+        link.reloading()
         first, second = heard(manager)
         assert first == "RELOADING=1"
         key, _, value = second.partition("=")
@@ -72,19 +68,9 @@ def test_an_abstract_socket_address_works() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("\0" + name)
         receiver.settimeout(10)
-        with Notifier.from_environment({"NOTIFY_SOCKET": "@" + name}) as link:
-            assert link.ready()
+        with notifier(NOTIFY_SOCKET="@" + name) as link:
+            link.ready()
         assert heard(receiver) == ["READY=1"]
-
-
-def test_a_status_stays_one_bounded_line(manager: socket.socket) -> None:
-    with notifier() as link:
-        link.status("a\nREADY=1\r\nb" + "x" * 5000)
-        (line,) = heard(manager)
-        assert line.startswith("STATUS=a READY=1 b")
-        assert len(line) == len("STATUS=") + STATUS_CHARACTERS_MAX
-        link.status("")
-        assert heard(manager) == ["STATUS="]
 
 
 @pytest.mark.parametrize(
@@ -100,10 +86,13 @@ def test_a_status_stays_one_bounded_line(manager: socket.socket) -> None:
     ],
 )
 def test_the_watchdog_interval_is_half_the_limit_for_this_process(
-    environment: dict[str, str], interval_seconds: float | None
+    environment: dict[str, str], interval_seconds: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Notifier.from_environment(environment) as link:
-        assert link.watchdog_interval_seconds == interval_seconds
+    sleep = AsyncMock(side_effect=InterruptedError)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with notifier(**environment) as link, suppress(InterruptedError):
+        asyncio.run(link.keep_watchdog(lambda: False))
+    assert sleep.call_args == (interval_seconds and call(interval_seconds))
 
 
 def test_the_watchdog_is_fed_only_while_the_agent_is_alive(manager: socket.socket) -> None:
@@ -124,18 +113,10 @@ def test_the_watchdog_is_fed_only_while_the_agent_is_alive(manager: socket.socke
         manager.recv(8192)
 
 
-def test_a_missing_service_manager_is_logged_once_and_ignored(caplog: pytest.LogCaptureFixture) -> None:
-    with (
-        caplog.at_level(logging.WARNING),
-        Notifier.from_environment({"NOTIFY_SOCKET": "/nonexistent/notify"}) as link,
-    ):
-        assert not link.ready()
-        assert not link.watchdog()
+@pytest.mark.parametrize("address", ["/nonexistent/notify", "vsock:2:1234"])
+def test_an_unusable_address_is_logged_once_and_ignored(caplog: pytest.LogCaptureFixture, address: str) -> None:
+    with caplog.at_level(logging.WARNING), notifier(NOTIFY_SOCKET=address) as link:
+        link.ready()
+        link.reloading()
     assert len(caplog.records) == 1
     assert "NOTIFY_SOCKET" in caplog.text
-
-
-def test_an_unsupported_address_is_logged_and_ignored(caplog: pytest.LogCaptureFixture) -> None:
-    with Notifier.from_environment({"NOTIFY_SOCKET": "vsock:2:1234"}) as link:
-        assert not link.enabled
-    assert "neither a path nor @name" in caplog.text
