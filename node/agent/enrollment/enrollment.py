@@ -95,7 +95,7 @@ class Enrollment:
             raise JoinRejectedError("guest", refusal)
         if grant.scope and (why := clocks.join_refusal(request.node, request.clock_ms - int(time.time() * 1000))):
             raise JoinRejectedError("clock", why)
-        if request.features and not grant.scope:  # or guests would be refused until the new member's agent has started
+        if not grant.scope:  # or agents of 0.8.0 would refuse guests until the new member's agent has started
             context.post(declared(request.node, request.features))
         if grant.ephemeral or request.node in context.fleet.hosts:
             return

@@ -32,15 +32,13 @@ class Whereabouts:
 
 
 def whereabouts_of(fields: Mapping[str, Any], seen_as: str) -> Whereabouts:
-    """Read the optional fields of a join request, which older releases omit. Raises TypeError or ValueError."""
-    address, source, ports = fields.get("address", ""), fields.get("source", ""), fields.get("ports", [])
-    if not (isinstance(address, str) and isinstance(source, str) and isinstance(ports, list)):
-        raise TypeError("address, source or ports")
-    if not isinstance(limit := fields.get("limit", ""), str):
-        raise TypeError("limit")
-    if not all(type(port) is int and 1 <= port <= 65535 for port in ports):
+    """Read these fields of a join request. Raises KeyError, TypeError or ValueError."""
+    address, source, limit, ports = (fields[name] for name in ("address", "source", "limit", "ports"))
+    if not (isinstance(address, str) and isinstance(source, str) and isinstance(limit, str)):
+        raise TypeError("address, source or limit")
+    if not isinstance(ports, list) or not all(type(port) is int and 1 <= port <= 65535 for port in ports):
         raise ValueError("ports")
-    return Whereabouts(address, source, tuple(ports[:PORTS_MAX]), fields.get("laptop") is True, seen_as, limit)
+    return Whereabouts(address, source, tuple(ports[:PORTS_MAX]), fields["laptop"] is True, seen_as, limit)
 
 
 def entry_for(joiner: Whereabouts, taken: Collection[str | None], role: str = "") -> str:

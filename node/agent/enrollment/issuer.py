@@ -36,7 +36,7 @@ from node.peers.sessions.listener import INSTALL_PATH
 from node.peers.sessions.web import RenewalRejectedError, hung_up
 from protocol.effects import Report
 from protocol.errors import Code, SporeError
-from protocol.gossip.capabilities import FEATURES
+from protocol.gossip.capabilities import FEATURES, is_too_old, too_old_reason
 from protocol.gossip.config_history import ConfigVersion
 from protocol.names import InvalidNameError, check_node
 from protocol.scope import ScopeError, parse_scope
@@ -72,7 +72,7 @@ class JoinRequest:
     features: tuple[str, ...] = ()  # those that this release knows too
     certificate_pem: bytes = b""  # of a node that rejoins
     renewal_csr_pem: bytes = b""  # for that certificate's key
-    clock_ms: int = 0  # the joiner's wall clock; releases up to 0.7.0 do not state it
+    clock_ms: int = 0  # the joiner's wall clock
     former: FormerCertificate | None = None  # once the issuer has verified both
 
 
@@ -249,7 +249,7 @@ class JoinServer(AppServer):
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         app.router.add_get("/v1/ca", self._authority)
         app.router.add_post("/v1/join", self._join)
-        app.router.add_post("/v1/rejoin", self._join)  # an older issuer would ignore the certificate, and lacks this
+        app.router.add_post("/v1/rejoin", self._join)
         self._downloads = downloads
         if downloads is not None:
             app.router.add_get(INSTALL_PATH + "{key}/{name}", downloads.serve, name="install", allow_head=False)
@@ -336,11 +336,13 @@ def _read_request(body: bytes, remote: str) -> JoinRequest:
         if not all(isinstance(text, str) for text in texts.values()):
             raise TypeError
         secret, csr = bytes.fromhex(texts["secret"]), texts["csr"].encode()
-        stated = str(fields.get("features", "")).split()
-        features = tuple(feature for feature in FEATURES if feature in stated)
+        stated = str(fields.get("features", ""))
+        if is_too_old(stated):
+            raise JoinRejectedError("unusable", f"{too_old_reason('the joining agent')}. The token was not used")
+        features = tuple(feature for feature in FEATURES if feature in stated.split())
         certificate, renewal_csr = (fields.get(name, "").encode() for name in ("certificate", "renewal_csr"))
         whereabouts = whereabouts_of(fields, remote)
-        clock_ms = int(fields.get("clock_ms", 0))
+        clock_ms = int(fields["clock_ms"])
         return JoinRequest(
             texts["token_id"], secret, texts["node"], csr, whereabouts, features, certificate, renewal_csr, clock_ms
         )

@@ -23,6 +23,7 @@ from node.peers.pki.certificates import DAY_SECONDS, create_csr
 from node.peers.pki.identity import Identity, IdentityError, begin_join
 from node.peers.pki.tls import join_server_context, unverified_join_context
 from node.peers.pki.tokens import TOKENS_FILE, TokenStore, parse_token
+from protocol.gossip.capabilities import FEATURES
 from tests.support.components.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
 
 
@@ -325,7 +326,30 @@ def test_an_endpoint_that_is_not_an_issuer_is_reported(a: Identity, tmp_path: Pa
 def good_body(token: str, request: bytes, **changed: Any) -> bytes:
     parsed = parse_token(token)
     fields = {"token_id": parsed.token_id, "secret": parsed.secret.hex(), "node": "b", "csr": request.decode()}
+    fields |= {"address": "", "source": "", "ports": [], "laptop": False, "limit": ""}
+    fields |= {"features": " ".join(FEATURES), "clock_ms": int(NOW * 1000)}
     return json.dumps({**fields, **changed}).encode()
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("features", ["", "batches forgetting guests replicas streams subscriptions"])
+def test_an_agent_from_before_0_8_0_is_told_to_upgrade_and_keeps_its_token(a: Identity, features: str) -> None:
+    _, csr = create_csr("b")
+
+    async def story() -> None:
+        async with Node(a) as issuer:
+            issuer.listed.add("b")
+            token = issuer.token()
+            fields = json.loads(good_body(token, csr, features=features))
+            del fields["clock_ms"]
+            status, answer = await post(issuer, json.dumps(fields).encode())
+            assert (status, answer["reason"]) == (403, "unusable")
+            assert "older than 0.8.0: upgrade it" in answer["error"]
+            assert "older than 0.8.0: upgrade it" in issuer.reports[-1].message
+            status, _ = await post(issuer, good_body(token, create_csr("b")[1]))
+            assert status == 200
+
+    run(story)
 
 
 @pytest.mark.costly
