@@ -87,6 +87,7 @@ from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
+from protocol.gossip.capabilities import declaration
 from protocol.replication.exposure import Exposure
 from protocol.replication.group import name_in_root, shares_our_root
 from protocol.replication.withholding import recorded_as
@@ -214,8 +215,8 @@ class Agent(Examined):
         )
         self.spawn(self.persist(self.runs.keep_vote), permanent="periodic: keep_vote")
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
-        if declaration := self.core.capabilities.declaration():
-            self.post(declaration)
+        if features := declaration(self.core.ctx):
+            self.post(features)
         self.perform(f.SetTimer("tick", self.now_ms() + FIRST_TICK_MS))
 
     def _on_committed(self, batches: list[Batch]) -> None:

@@ -1,7 +1,7 @@
 """Reads `alerts.yaml` in a node's data directory.
 
-These settings are not in the hosts file, because guests read that file, an issuer can change it, and older releases
-refuse unknown keys in it. No message here quotes the file, because any part of it may be the URL.
+These settings are not in the hosts file, because guests read that file, and an issuer can change it. No message here
+quotes the file, because any part of it may be the URL.
 """
 
 from __future__ import annotations

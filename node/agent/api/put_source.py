@@ -1,8 +1,8 @@
 """Derives the meta fields of a put from its source file, and detects a put that replaces a version from another path.
 
 An example is `runB/results.npz` replacing `runA/results.npz`. A client sends the absolute source path, percent-encoded,
-in the meta field `source`; an older agent ignores that field. The record stores only a short hash of the path, so its
-size is fixed and other nodes do not learn the path.
+in the meta field `source`. The record stores only a short hash of the path, so its size is fixed and other nodes do not
+learn the path.
 """
 
 from __future__ import annotations

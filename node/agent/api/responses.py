@@ -472,7 +472,7 @@ class Peer(TypedDict):
     unreachable: str  # the last address that this node failed to dial, and the error; empty if none
     authorities: str  # prefixes of the CA pins that it had at its last renewal
     policy: str  # `same` or `differs`: whether its hosts file matches this node's
-    release: str  # empty if it is older than 0.2.0 or has never had a session with this node
+    release: str  # empty if it has never had a session with this node
 
 
 class Status(TypedDict):

@@ -126,7 +126,6 @@ async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, unt
             except StreamError as error:
                 raise ApiError(reason_of(error)) from error
         if 0 < until_ms <= agent.now_ms():
-            # Released clients recognize a timeout by the end of the message.
             raise ApiError(f"{name} is incomplete ({save.lacks}); it stays accepted here", code=Code.TIMEOUT)
         await asyncio.sleep(min(0.5, pause_after(began)))
     raise ApiError(f"{name} was deleted, or newer checkpoints have replaced it", code=Code.SUPERSEDED)

@@ -1,7 +1,7 @@
 """The client and server of `POST /v1/rows`, with which one node asks another to query the databases that it holds.
 
 The request is JSON with `table`, `column`, `key` (or null), hexadecimal `digests`, and a timeout in `seconds`. The
-response lists `[state, has_key, rows, why]` for each digest. Older releases respond with 404.
+response lists `[state, has_key, rows, why]` for each digest.
 """
 
 from __future__ import annotations
@@ -75,8 +75,6 @@ async def ask(
     body = json.dumps({**fields, "digests": [digest.hex() for digest in digests]}).encode()
     answered = bytearray()
     async with request(contexts, node, address, "POST /v1/rows", body, seconds + LATE_SECONDS) as response:
-        if response.status == b"404":
-            raise QueryFailedError("it runs an older release, which cannot search databases", Code.PEER_TOO_OLD)
         async with asyncio.timeout_at(until):
             while len(answered) <= ANSWER_BYTES_MAX and (piece := await response.read()):
                 answered += piece

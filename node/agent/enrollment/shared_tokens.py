@@ -3,7 +3,7 @@
     spore/tokens/DAY/ID/FACT/ISSUER   a token's creation, its revocation or one join; DAY is the day on which it expires
 
 The records contain a salted hash of the secret. An issuer publishes every fact in its store that it does not find in
-its manifest, which includes the tokens that were made while its agent was stopped or by an older release.
+its manifest, which includes the tokens that were made while its agent was stopped.
 
 The documents of a join that is in the store cannot change whom the token admits. They only show that the join needs no
 publishing, so they are verified in the background, and a new join does not wait for all of them.
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
 
 DAY_SECONDS = 86_400
-TOGETHER_MAX = 100  # facts in one commit; only the tokens of an older release have more unpublished ones
+TOGETHER_MAX = 100  # facts in one commit; only a store from before tokens were shared has more unpublished ones
 POSTPONED_MAX = 500  # stored joins that are verified in one turn, for which a new join may have to wait
 
 

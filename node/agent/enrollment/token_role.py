@@ -1,8 +1,8 @@
 """The role that a join token gives to a node that the hosts file does not list.
 
 A persistent node gets the role in its new entry. An ephemeral node keeps it in `DIR/role`, and gossips it in its member
-row. It is not in the certificate, because an issuer of an older release would drop it at a join or a renewal. A role
-protects against mistakes only: every member is trusted, and a guest's rights are in its scope.
+row. It is not in the certificate, because a role protects against mistakes only: every member is trusted, and a guest's
+rights are in its scope.
 """
 
 from __future__ import annotations

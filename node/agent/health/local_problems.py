@@ -241,7 +241,7 @@ def _ignore_command(agent: Examined, paths: list[str]) -> str:
 
 
 def _backups(agent: Examined) -> Iterator[Problem]:
-    """Find the backups whose last attempt failed, also on an older node, and the live buckets that no node reaches."""
+    """Find the backups whose last attempt failed, and the live buckets that no node reaches."""
     for storage, backup in zip(agent.external.storages, agent.external.facts(), strict=True):
         last = backup["last"]
         if last is None:
@@ -279,7 +279,7 @@ def _clock(agent: Examined) -> Iterator[Problem]:
     persistent = [
         each for each in agent.sessions.facts() if not (members.is_ephemeral(each.peer) or each.peer in members.guests)
     ]
-    leads_ms = [each.clock_lead_ms or 0 for each in persistent] or [0]  # an older release states no time
+    leads_ms = [each.clock_lead_ms or 0 for each in persistent] or [0]  # None until a peer has stated its time
     lead_ms = min(median_low(leads_ms), median_high(leads_ms), key=abs)
     if abs(lead_ms) > (FUTURE_MS_MAX if ctx.host.ephemeral else CLOCK_MS_MAX):
         direction = "behind" if lead_ms > 0 else "ahead of"

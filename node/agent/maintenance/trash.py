@@ -1,8 +1,8 @@
 """Listing and reading the trash of the fleet: both ends of `POST /v1/trash` and `GET /v1/trash/{digest}`.
 
 Trash is local to each store and is not replicated, so `spore undelete` asks every node. The request is JSON with
-`pattern` and the cursor `after`; the answer has `entries` and the next cursor. An older release answers 404. With
-`snapshots`, the entries include the indexes of live files and directories.
+`pattern` and the cursor `after`; the answer has `entries` and the next cursor. The first page includes the
+indexes of live files and directories; agents of 0.8.0 add them only if the request has `snapshots`.
 With `retired`, it asks for a stream's retired snapshots, and with `erased`, whether the node has applied some erasures.
 With `emptied`, it asks the node to delete a run's retired snapshots.
 """
@@ -166,10 +166,10 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
             return {"erased": True}
         case {"emptied": [str(run), str(last)]}:
             return {"emptied": await _empty(context, run, last)}
-        case {"pattern": str(pattern), "after": str(after), **options}:
+        case {"pattern": str(pattern), "after": str(after)}:
             check_glob(pattern)
             page, following = await local_page(context, pattern, after)
-            if options.get("snapshots") and not after:
+            if not after:
                 page += await local_snapshots(context, pattern)
             return {"entries": [each.packed() for each in page], "after": following}
     raise ValueError("a trash listing request needs the string fields `pattern` and `after`")
@@ -252,7 +252,7 @@ async def records_of(context: AgentContext, index: Record) -> dict[Record, list[
     for each in recoverable(context.core.streams, stream, records):
         if each.index.key == index.key and each.is_whole and all(nodes[record.digest] for record in each.records):
             return {record: nodes[record.digest] for record in each.records}
-    raise _failed(Code.UNAVAILABLE, "the trash of the reachable nodes lacks a part of it")
+    raise QueryFailedError("the trash of the reachable nodes lacks a part of it", Code.UNAVAILABLE)
 
 
 async def ask_each(context: AgentContext, ask: Callable[[NodeId], Awaitable[None]]) -> dict[NodeId, Reason]:
@@ -276,11 +276,8 @@ async def ask_each(context: AgentContext, ask: Callable[[NodeId], Awaitable[None
 
 
 async def query(context: AgentContext, node: NodeId, key: str, value: object, seconds: float = PAGE_SECONDS) -> Any:
-    """Send the request `retired`, `erased` or `emptied`. An older release answers with an empty page."""
-    fields = await _post(context, node, {key: value, "pattern": "-", "after": "f" * 16}, seconds)
-    if key not in fields:
-        raise _failed(Code.PEER_TOO_OLD, "it runs an older release, whose trash keeps only files, for a day")
-    return fields
+    """Send the request `retired`, `erased` or `emptied`."""
+    return await _post(context, node, {key: value}, seconds)
 
 
 async def _post(context: AgentContext, node: NodeId, fields: dict[str, object], seconds: float) -> Any:
@@ -292,7 +289,7 @@ async def _post(context: AgentContext, node: NodeId, fields: dict[str, object], 
         async for piece in pieces:
             received += piece
             if len(received) > ANSWER_BYTES_MAX:
-                raise _failed(Code.PROTOCOL_ERROR, "its answer is too long")
+                raise QueryFailedError("its answer is too long", Code.PROTOCOL_ERROR)
     return json.loads(received)
 
 
@@ -306,7 +303,7 @@ def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerat
 async def _local_content(context: AgentContext, digest: Digest) -> AsyncGenerator[bytes]:
     blob = await asyncio.to_thread(context.blobstore.open_trashed, digest)
     if blob is None:
-        raise _failed(Code.NOT_FOUND, "its trash no longer has this version")
+        raise QueryFailedError("its trash no longer has this version", Code.NOT_FOUND)
     with closing(blob):
         for offset in range(0, blob.size, CHUNK_BYTES):
             block = bytearray(min(CHUNK_BYTES, blob.size - offset))
@@ -320,16 +317,8 @@ async def _remote(context: AgentContext, node: NodeId, line: str, body: bytes, s
     if (address := context.address_of(node)) is None:
         raise QueryFailedError("it accepts no inbound connections; run the command on that node")
     async with request(context.contexts, node, address, line, body, seconds) as response:
-        if response.status == b"404":
-            raise _failed(Code.PEER_TOO_OLD, "it runs an older release, which has no trash")
         if response.status != b"200":
             text = (await response.read())[:300].decode(errors="replace").strip()
-            raise _failed(Code.PEER_REJECTED, f"it answered: {text}")
+            raise QueryFailedError(f"it answered: {text}", Code.PEER_REJECTED)
         while piece := await response.read():
             yield piece
-
-
-def _failed(code: Code, message: str) -> QueryFailedError:
-    error = QueryFailedError(message)
-    error.code = code
-    return error

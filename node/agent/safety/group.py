@@ -1,7 +1,7 @@
 """Client and server of `POST /v1/safe`: `spore safe --with` asks other nodes whether they can be destroyed too.
 
 The request is JSON: `seconds`, `ending` (name patterns of the nodes to destroy) and `ignore`. The response has `safe`,
-`why` and `ephemeral_only`. An older agent answers 404, which counts as unsafe.
+`why` and `ephemeral_only`. Any other response counts as unsafe.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
     match fields:
         case {"safe": bool(safe), "why": str(why), "ephemeral_only": int(ephemeral_only)}:
             return MemberVerdict(safe, Reason(Code.UNSPECIFIED, why), ephemeral_only)
-    return _unsafe(Code.PEER_TOO_OLD, "its response to the safety check is invalid; upgrade its agent")
+    return _unsafe(Code.PROTOCOL_ERROR, f"its response to the safety check is invalid; {ASK_EACH}")
 
 
 def _unsafe(code: Code, why: str) -> MemberVerdict:

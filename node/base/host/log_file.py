@@ -27,7 +27,7 @@ def rotate_log(directory: Path, descriptor: int) -> None:
 
 
 def _copy_end(path: Path, size: int) -> None:
-    """Copy a log, or only its end if an older release has let it grow."""
+    """Copy a log, or only its end if it has grown far beyond the limit."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
     with path.open("rb") as log, open(os.open(f"{path}.1", flags, 0o600), "wb") as copy:
         os.sendfile(copy.fileno(), log.fileno(), max(0, size - 2 * LOG_BYTES_MAX), size)

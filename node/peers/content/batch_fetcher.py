@@ -1,6 +1,6 @@
 """Downloads many small artifacts from one holder, for a node that cannot receive uploads.
 
-The requests are ordinary GETs, which every release serves. They are pipelined, so an artifact costs no round trip.
+The requests are ordinary GETs. They are pipelined, so an artifact costs no round trip.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class BatchFetcher:
         return [record for record, _ in self._received if record not in failed]
 
     def _download(self, connection: Connection) -> None:
-        """Use a connection until it closes. The first request is sent alone: a busy older release serves only one."""
+        """Use a connection until it closes. The first request is sent alone, to learn whether it stays open."""
         self._meter.enter(NETWORK)
         connection.send_request("GET", *self._request(self._waiting[0]))
         self._receive(connection)

@@ -1,7 +1,7 @@
 """Sends the HTTP chunks of a body compressed, wherever that is faster (see `protocol.links.compression`).
 
-A node that can read them says so with the header in `ACCEPTED`: in a request for the response, and in a response for
-the uploads that follow. A compressed HTTP chunk has the extension `;z` and contains one block of `byte_planes`.
+A client asks for them with the header in `ACCEPTED`. Any upload may have them, but an agent of 0.8.0 sends them only
+after a response with that header. A compressed HTTP chunk has the extension `;z`, and is one block of `byte_planes`.
 `ChunkedBody` unpacks it, so the frames and chunks above never see compression, and are verified as usual.
 """
 
@@ -24,7 +24,7 @@ Pace = Callable[[int], int]
 
 
 def accepts(head: Head) -> bool:
-    """Whether the sender of a request or response can read compressed HTTP chunks."""
+    """Whether the sender of a request can read compressed HTTP chunks."""
     return CODING in map(str.strip, head.headers.get(ACCEPT, "").split(","))
 
 

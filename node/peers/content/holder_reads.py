@@ -253,6 +253,4 @@ def _get_span(record: Record, span: Span, connection: Connection) -> bytearray:
 
 def _get_hash(record: Record, span: Span, connection: Connection) -> Digest:
     head = _request_span(record, span, connection, {HASH_ONLY_HEADER: "1"})
-    if HASH_ONLY_HEADER in head.headers:
-        return bytes(_body(record, span, connection, head, DIGEST_BYTES))
-    return chunk_digest(_body(record, span, connection, head, span[1] - span[0]))  # an older release sends the bytes
+    return bytes(_body(record, span, connection, head, DIGEST_BYTES))

@@ -1,9 +1,9 @@
 """Spreads the chunks of one large upload over several connections (see `protocol.links.parallelism`).
 
-A receiver that supports this sends `SIDE_HEADER` with its `100 Continue`. The sender may then open *side connections*
-with `POST /v1/push/{transfer}/side`. Each carries the artifact's chunk list and some of its chunks, in the usual
-frames. All connections take their next chunk from one queue, so a faster one carries more. The main connection closes
-the artifact after the others have been answered, and it alone decides the upload's result.
+After the receiver's `100 Continue`, the sender may open *side connections* with
+`POST /v1/push/{transfer}/side`. Each carries the artifact's chunk list and some of its chunks, in the usual frames.
+All connections take their next chunk from one queue, so a faster one carries more. The main connection closes the
+artifact after the others have been answered, and it alone decides the upload's result.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from node.peers.content.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.parallelism import FAR_MS, connections_for
 
-SIDE_HEADER = "spore-side-connections"
+SIDE_HEADER = "spore-side-connections"  # an agent of 0.8.0 opens none unless the `100 Continue` has it
 NEAR_CHUNKS_MIN, FAR_CHUNKS_MIN = 32, 4  # per connection; fewer are sent before a new connection is up to speed
 BYTES_PER_SECOND_MIN = 128 << 10  # a slower link is full, and each share of it could look stalled
 LIMIT_BYTES_PER_SECOND = 2 << 20  # the part of a rate limit that justifies one more connection

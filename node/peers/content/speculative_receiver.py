@@ -36,7 +36,7 @@ from storage.blobstore.direct_writes import chunk_buffer
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.errors import StoreError
 
-GUESS_PATH, FORWARDED_PATH = "/v1/guess", "/v1/guess/forwarded"  # a release that cannot forward answers 404
+GUESS_PATH, FORWARDED_PATH = "/v1/guess", "/v1/guess/forwarded"
 FORWARD, ORIGIN = "spore-forward", "spore-origin"
 KEEP, GUESS, NAME = "spore-keep", "spore-guess", "spore-name"
 PROBED_CHUNKS = 8  # chunks of the first request that are compared with the older version

@@ -18,7 +18,7 @@ from typing import Protocol
 from urllib.parse import quote
 
 from node.peers.content.client import Connection, Connections, Job
-from node.peers.content.compression import Compressor, accepts
+from node.peers.content.compression import Compressor
 from node.peers.content.http1 import MESSAGE_BYTES_MAX, BadHeadError
 from node.peers.content.speculative_receiver import (
     FORWARD,
@@ -82,10 +82,8 @@ class _Sent:
 class _Answer:
     reached: dict[int, int] = field(default_factory=dict)  # the next chunk of each upload that the receiver keeps
     cut: tuple[int, ...] = ()  # the uploads that it failed to forward
-    forwards: bool = False  # its release can forward
     wait: bool = False
     reusable: bool = False  # the connection
-    unpacks: bool = False  # it reads compressed chunks
 
 
 class SpeculativeSender:
@@ -99,7 +97,6 @@ class SpeculativeSender:
         self._wanted: tuple[UnfinishedFile, ...] = ()
         self._sent: dict[UnfinishedFile, _Sent] = {}  # used only by the sender thread
         self._job = Job()
-        self._unpacks = False  # as of the last response, and unknown after a failure
         self._regular_bytes = throttle.regular_bytes
         self._thread: threading.Thread | None = None
 
@@ -179,7 +176,6 @@ class SpeculativeSender:
             answer = _answer(connection)
         finally:
             (self._connections.give_back if answer.reusable else self._connections.drop)(connection, self._job)
-            self._unpacks = answer.unpacks
         for sent in live:
             sent.begun |= sent is due
             if sent.begun:
@@ -203,7 +199,7 @@ class SpeculativeSender:
         if number not in answer.reached:  # rejected, discarded, or completed as an artifact by the receiver
             chain.leave(self._peer)
             return
-        chain.join(self._peer, answer.forwards)
+        chain.join(self._peer, forwards=True)
         if number in answer.cut:
             chain.cut(self._peer, successor)
         sent.next_index = max(sent.next_index, answer.reached[number])
@@ -211,7 +207,7 @@ class SpeculativeSender:
 
     def _send(self, connection: Connection, due: _Sent | None) -> None:
         """Send the body. The request that starts an upload has no chunks, because it may be rejected."""
-        compressor = Compressor(connection.stream, self._throttle) if self._unpacks else None
+        compressor = Compressor(connection.stream, self._throttle)
         frames = FrameWriter(connection.stream, self._pace(), compressor)
         try:
             if due is not None and due.begun:
@@ -250,16 +246,13 @@ class SpeculativeSender:
 
 
 def _answer(connection: Connection) -> _Answer:
-    """Parse the response. A peer without speculative uploads keeps none."""
+    """Parse the response. A peer that refuses the request keeps no upload."""
     head = connection.read_response(connection.stream.timeouts.answer_seconds)
     try:
         if head.status != 200 or head.length > MESSAGE_BYTES_MAX:
             return _Answer()
         fields = json.loads(connection.stream.read(head.length))
-        kept, forwards = list(map(int, fields["kept"])), "reached" in fields
-        reached = dict(zip(kept, map(int, fields["reached"]), strict=True)) if forwards else dict.fromkeys(kept, 0)
-        return _Answer(
-            reached, tuple(fields.get("cut", ())), forwards, bool(fields["wait"]), not head.closes, accepts(head)
-        )
+        reached = dict(zip(map(int, fields["kept"]), map(int, fields["reached"]), strict=True))
+        return _Answer(reached, tuple(fields["cut"]), bool(fields["wait"]), not head.closes)
     except (BadHeadError, ValueError, KeyError, TypeError) as error:
         raise StreamBrokenError(f"{connection.peer} sent a malformed response to a speculative upload") from error

@@ -35,7 +35,7 @@ class Speeds:
     def disable_xor_delta(self, peer: NodeId, digest: Digest) -> None:
         """Stop requesting XOR deltas of this artifact from a peer that lacks the older version or sent wrong chunks.
 
-        This covers all connections, because a busy peer on an older release closes the connection at each rejection.
+        This covers all connections to that peer.
         """
         with self._lock:
             self._refusals[peer, digest] = None

@@ -17,12 +17,11 @@ from typing import Protocol
 from node.peers.content.batch_fetcher import BatchFetcher
 from node.peers.content.breakers import CircuitBreakers
 from node.peers.content.client import CircuitOpenError, Connection, Connections, HandshakeError, Job, UnreachableError
-from node.peers.content.compression import Compressor, accepts
+from node.peers.content.compression import Compressor
 from node.peers.content.fetcher import Fetcher
 from node.peers.content.holder_reads import ChunkLists, HolderReads
-from node.peers.content.http1 import Head
 from node.peers.content.inbox import asked_bytes
-from node.peers.content.parallel_upload import SIDE_HEADER, SharedChunks
+from node.peers.content.parallel_upload import SharedChunks
 from node.peers.content.progress import LOGGED_BYTES_MIN, Meter, Progress
 from node.peers.content.puller import Puller
 from node.peers.content.remote_ranges import RemoteReader
@@ -237,10 +236,10 @@ class Transfers:
             connection = self._connections.take(effect.peer, task.job, fresh)
             welcome = keep = False
             try:
-                head = begin_push(connection, effect.transfer)
+                begin_push(connection, effect.transfer)
                 welcome = True
-                uploader = self._uploader(task, effect, connection, head)
-                if SIDE_HEADER in head.headers and len(effect.parcels) == 1:
+                uploader = self._uploader(task, effect, connection)
+                if len(effect.parcels) == 1:
                     uploader.send_shared(effect.parcels[0], self._shared_chunks(task, effect))
                 else:
                     uploader.send(effect.parcels)
@@ -256,11 +255,11 @@ class Transfers:
                 (self._connections.give_back if keep else self._connections.drop)(connection, task.job)
         raise AssertionError("a fresh connection returns or raises")
 
-    def _uploader(self, task: _Task, effect: Upload, connection: Connection, welcome: Head) -> Uploader:
+    def _uploader(self, task: _Task, effect: Upload, connection: Connection) -> Uploader:
         digests = [item.record.digest for item in effect.parcels]
         allow = self._throttle.pace(effect.peer, effect.transfer, effect.priority, digests)
         on_left_out = partial(self._left_out, effect.peer)
-        compressor = Compressor(connection.stream, self._throttle, task.meter.moved) if accepts(welcome) else None
+        compressor = Compressor(connection.stream, self._throttle, task.meter.moved)
         return Uploader(self._blobstore, allow, connection, task.meter, task.job, on_left_out, compressor)
 
     def _shared_chunks(self, task: _Task, effect: Upload) -> SharedChunks:
@@ -274,10 +273,10 @@ class Transfers:
             connection = self._connections.take(effect.peer, task.job)
             keep = False
             try:
-                head = begin_push(connection, effect.transfer, is_side=True)
+                begin_push(connection, effect.transfer, is_side=True)
                 with shared.sending() as is_needed:
                     items = effect.parcels if is_needed else ()
-                    self._uploader(task, effect, connection, head).send(items, lambda _: shared.taken())
+                    self._uploader(task, effect, connection).send(items, lambda _: shared.taken())
                     keep = end_push(connection)
             finally:
                 task.meter.leave()

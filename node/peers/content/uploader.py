@@ -10,7 +10,6 @@ from contextlib import closing
 
 from node.peers.content.client import Connection, Job
 from node.peers.content.compression import Compressor
-from node.peers.content.http1 import Head
 from node.peers.content.parallel_upload import SharedChunks
 from node.peers.content.progress import DISK, LIMIT, LINK, PEER, Meter
 from node.peers.content.store import BulkBlobStore, read_checked
@@ -33,17 +32,13 @@ class UploadRejectedError(StreamBrokenError):
     code = Code.PEER_REJECTED
 
 
-def begin_push(connection: Connection, transfer: int, is_side: bool = False) -> Head:
-    """Ask the receiver to accept the upload before sending it. Return its answer, which says what it supports.
-
-    Raises UploadRejectedError and StreamBrokenError.
-    """
+def begin_push(connection: Connection, transfer: int, is_side: bool = False) -> None:
+    """Ask the receiver to accept the upload before sending it. Raises UploadRejectedError and StreamBrokenError."""
     headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue", "Content-Type": "application/x-spore-parcels"}
     head = connection.ask("POST", f"/v1/push/{transfer}{'/side' if is_side else ''}", headers)
     if head.status != 100:
         message = connection.read_error(head)
         raise StreamBrokenError(message) if head.closes else UploadRejectedError(message)
-    return head
 
 
 def end_push(connection: Connection) -> bool:
@@ -77,7 +72,7 @@ class Uploader:
         meter: Meter,
         job: Job,
         on_left_out: Callable[[OfferItem, str], None],
-        compressor: Compressor | None,
+        compressor: Compressor,
     ) -> None:
         self._blobstore = blobstore
         self._allow = allow

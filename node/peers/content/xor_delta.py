@@ -105,7 +105,7 @@ class XorDeltaWriter:
 
 class Refusal(enum.Enum):
     TEMPORARY = enum.auto()  # the peer has not received the chunks or the directory's listing yet
-    PERMANENT = enum.auto()  # it lacks the older version, or delta support
+    PERMANENT = enum.auto()  # it lacks the older version
 
 
 def request_xor_delta(

@@ -2,7 +2,7 @@
 
 Ephemeral nodes relay gossip, so they must be able to pass such records on. A persistent node therefore signs each one
 and attaches its certificate. A receiver drops unsigned ones that come over a session with an ephemeral certificate.
-Those of older releases still spread through persistent nodes.
+Unsigned ones, which older releases have stored, still spread through persistent nodes.
 """
 
 from __future__ import annotations

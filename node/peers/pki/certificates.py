@@ -10,7 +10,7 @@ certificate and ignores those in the request:
 - The node id is also a DNS name if it is valid as one, for tools such as curl.
 
 A guest's certificate has `spore-guest://<cluster>/<node>` instead, and its scope in the URI `spore-scope:<scope>`.
-Releases that cannot enforce a scope find no `spore://` name and reject it. It is not valid for a server.
+It is not valid for a server.
 """
 
 from __future__ import annotations

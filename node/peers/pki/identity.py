@@ -255,7 +255,7 @@ def _split_returned(pem: bytes, count_max: int = AUTHORITIES_MAX) -> tuple[bytes
 
 
 def _split_answer(identity: Identity, answer_pem: bytes) -> tuple[bytes, tuple[bytes, ...]]:
-    """Split a renewal response into the certificate and the CAs. Older issuers send no CAs."""
+    """Split a renewal response into the certificate and the CAs. An issuer that renews its own passes no CAs."""
     first, *others = _split_returned(answer_pem, 1 + AUTHORITIES_MAX)
     authorities = tuple(others) or identity.authorities
     known = {ca_pin(trusted) for trusted in identity.authorities}

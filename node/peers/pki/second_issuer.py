@@ -11,7 +11,7 @@ from collections.abc import Callable
 from node.base.host.atomic_files import replace_file
 from node.peers.pki.certificates import CertificateError, key_matches
 from node.peers.pki.identity import CA_KEY, Identity, IdentityError
-from node.peers.pki.issuer_client import IssuerRequestError, post_to_node
+from node.peers.pki.issuer_client import post_to_node
 from node.peers.pki.tls import IdentityContexts
 
 
@@ -23,8 +23,6 @@ def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[],
         raise IdentityError("exists", "the authority is being replaced: finish that first, see `spore rotate`")
     contexts = IdentityContexts(identity, clock=clock, revocations={})
     answered = post_to_node(contexts, node, address, "/v1/authority", (identity.folder / CA_KEY).read_bytes())
-    if answered.status == 404:
-        raise IssuerRequestError(f"{node} runs an older release, which cannot receive the key: upgrade it first")
     answered.checked_body()
 
 

@@ -53,8 +53,8 @@ class TokenEntry:
     scope: str = ""
     revoked: bool = False
     joins: tuple[Join, ...] = ()
-    download: str = ""  # `download_check` of the token's digest; an older release drops it
-    role: str = ""  # of the unlisted nodes that join with it; an older release drops it
+    download: str = ""  # `download_check` of the token's digest
+    role: str = ""  # of the unlisted nodes that join with it
 
     @property
     def uses_left(self) -> int:
@@ -111,13 +111,6 @@ class TokenEntry:
         for join in sorted(set(self.joins).difference(known.joins)):
             yield f"{join.node}-{join.key_sha256[:16]}", replace(bare, joins=(join,))
 
-    def released_fields(self) -> dict[str, object] | None:
-        """Return the entry as release 0.2.0 stores it, or None if that release would grant too much with it."""
-        if self.scope or self.revoked:
-            return None
-        shared = {name: getattr(self, name) for name in ("salt", "check", "uses_left", "expires_at", "ephemeral")}
-        return shared | {"joins": [join[:2] for join in self.joins]}
-
     def fields(self) -> dict[str, Any]:
         return asdict(replace(self, joins=())) | {"joins": self.joins}  # `asdict` would copy each join
 
@@ -127,7 +120,7 @@ def merged(entries: list[TokenEntry]) -> TokenEntry:
     if all(entry == entries[0] for entry in entries):
         return entries[0]
     joins = {join[:2]: join for join in sorted(join for entry in entries for join in entry.joins)}
-    terms = max(entries, key=lambda entry: entry.created_at)  # release 0.2.0 drops the newer fields
+    terms = max(entries, key=lambda entry: entry.created_at)  # an entry that an older release stored lacks some fields
     is_revoked = any(entry.revoked for entry in entries)
     download = max(entry.download for entry in entries)
     role = max(entry.role for entry in entries)

@@ -68,8 +68,7 @@ class TokenStoreDamagedError(SporeError):
 class Token:
     """The content of a token. `issuer` created it. `issuers` names the node at each address, unless all are its.
 
-    Older releases send the secret only to `issuer`. They ignore the cluster's name, so `issuers` is appended to that.
-    `role` follows the name after a tab, so that they can join with the token too.
+    In the encoding, `role` follows the cluster's name after a tab, and `issuers` follow in further lines.
     """
 
     addresses: tuple[str, ...]
@@ -333,10 +332,9 @@ class TokenStore:
             ) from error
 
     def _write(self, entries: dict[str, TokenEntry]) -> None:
-        """Write `entries`, and `tokens` for release 0.2.0, to which an operator may return."""
-        released = {token_id: fields for token_id, entry in entries.items() if (fields := entry.released_fields())}
+        """Write `entries`. Release 0.2.0 stored them as `tokens`, and 0.8.0 still requires that key."""
         whole = {token_id: entry.fields() for token_id, entry in entries.items()}
-        content = json.dumps({"version": 1, "tokens": released, "entries": whole}).encode()
+        content = json.dumps({"version": 1, "tokens": {}, "entries": whole}).encode()
         replace_file(self._path, content)
         self._parsed = (content, dict(entries))
 

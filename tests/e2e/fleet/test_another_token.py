@@ -14,7 +14,6 @@ from node.cli.demo.local_fleet import LocalFleet, free_ports
 from node.commands.workflows.background import agent_process
 from node.peers.pki.certificates import DAY_SECONDS, CertificateFacts, issue
 from node.peers.pki.identity import CA_KEY, Identity
-from tests.support.clusters import released
 from tests.support.clusters.agents import running, spore
 from tests.support.clusters.rented import Machine
 from tests.support.servers.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
@@ -188,37 +187,6 @@ def test_an_expired_certificate_does_not_claim_a_name_that_another_node_has(home
         home.until(lambda: home.ask("home", "peers"), "home knows the other guest")
         assert gpu.spore("join", token(home, "c-*")) == 0, gpu.said()
     assert facts(gpu) == certificate
-
-
-@pytest.mark.release("upgrades")
-@pytest.mark.soak
-def test_a_token_applies_to_a_released_guest_once_its_issuer_is_upgraded(
-    home: LocalFleet, gpu: Machine, tmp_path: Path
-) -> None:
-    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_CATALOG)
-    (code / "spore_agent-0.4.0.dist-info").mkdir()
-    home.kill("home")
-    released.keep_released(home, code, "home")
-    home.start("home")
-    gpu.env["SPORE_TOKEN"] = first = token(home, "a-*")
-    assert gpu.start("a-0", ["true"], prefix=("env", "-C", str(code), f"PYTHONPATH={code}")).wait() == 0, gpu.said()
-    waiting = f"echo began; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
-    paste(gpu, first, "a-1", first=waiting).heard("began")
-    assert "not applied" not in gpu.said()
-    second = token(home, "b-*")
-    assert gpu.spore("join", second) == 1
-    assert "same version" in gpu.said()
-
-    home.kill("home")
-    released.upgrade(home, "home")
-    home.start("home")
-    agent = agent_process(gpu.data)
-    assert gpu.spore("join", second) == 0, gpu.said()
-    assert agent_process(gpu.data) not in (None, agent)
-    (tmp_path / "end").touch()
-    assert gpu.wait() == 0, gpu.said()
-    await_result(home, "a-1")
-    assert paste(gpu, second, "b-1").wait() == 0, gpu.said()
 
 
 @pytest.mark.soak

@@ -1,4 +1,7 @@
-"""Released clients classify errors by their text. A real agent's messages must get the class that their codes name."""
+"""Clients of 0.8.0 classify an error without a code by its text.
+
+A real agent's messages must get the class that their codes name.
+"""
 
 import json
 import re

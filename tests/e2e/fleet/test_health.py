@@ -59,7 +59,7 @@ def checkouts(fleet: OperatedFleet) -> None:
 
 
 def old_release(fleet: OperatedFleet) -> None:
-    code = released.unpacked(fleet.folder / "released", commit=released.BEFORE_AGES)
+    code = released.unpacked(fleet.folder / "released")
     released.keep_released(fleet, code, *fleet.hosts)
 
 

@@ -1,6 +1,4 @@
-"""Tests snapshot sync on real agents: with kills, on a full disk, after a week of downtime, and with a released
-peer.
-"""
+"""Tests snapshot sync on real agents: with kills, on a full disk, and after a week of downtime."""
 
 from __future__ import annotations
 
@@ -19,7 +17,6 @@ from protocol.clock import COUNTER_BITS
 from storage.manifest.sketch_store import SketchStore
 from tests.benchmarks.bench_million import FIRST_MS, fill
 from tests.support.clusters.agents import GENEROUS_SECONDS
-from tests.support.clusters.released import keep_released
 from tests.support.disks.loop_disks import loop_disk
 
 pytestmark = pytest.mark.processes
@@ -90,17 +87,6 @@ def test_a_node_that_was_down_for_a_week_reads_only_newer_rows(tmp_path: Path) -
         fleet.start()
         end_equal(fleet, 12_000)
         assert set(readings(fleet, "b")) == {"for recent rows"}
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-@pytest.mark.parametrize("released", "ab")
-def test_rows_are_synced_one_by_one_with_a_released_agent(tmp_path: Path, released_code: Path, released: str) -> None:
-    with pair(tmp_path, 3_000) as fleet:
-        keep_released(fleet, released_code, released)
-        fleet.start()
-        end_equal(fleet, 3_000)
-        assert readings(fleet, "b") == []
 
 
 @pytest.mark.slow

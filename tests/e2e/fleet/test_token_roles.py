@@ -1,4 +1,4 @@
-"""Tests `spore token --role` on real agents, also beside release 0.5.0."""
+"""Tests `spore token --role` on real agents, also beside release 0.8.0."""
 
 from __future__ import annotations
 
@@ -94,8 +94,8 @@ def test_an_unusable_role_is_refused(fleet: LocalFleet, options: list[str], hint
 
 @pytest.mark.release("upgrades")
 @pytest.mark.soak
-def test_an_older_issuer_and_an_older_joiner_accept_a_token_with_a_role(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_ROLES)
+def test_a_released_issuer_and_a_released_joiner_accept_a_token_with_a_role(tmp_path: Path) -> None:
+    code = released.unpacked(tmp_path / "code")
     with LocalFleet(tmp_path / "fleet", {"a": {}, "b": {"issuer": True}}, ROUTING, KINDS, ENV) as fleet:
         released.keep_released(fleet, code, "b")
         started(fleet)

@@ -75,7 +75,7 @@ class DirectoryHandler:
             previous = next(iter(agent.directories.snapshots(name)), None)
             index = await agent.directories.put(request)
         except NeedsArchive as reason:
-            return r.Archive(why_archive=str(reason)) if explain else {}  # released clients expect no field
+            return r.Archive(why_archive=str(reason)) if explain else {}
         except (FileChangingError, FileNotFoundError, NotADirectoryError) as error:
             raise ApiError(str(changed_error(path)), code=Code.FILE_CHANGING) from error
         except SporeError as error:
@@ -92,7 +92,6 @@ class DirectoryHandler:
             elif wait_copies:
                 await wait_for_version(agent, index, wait_copies, domains, until_ms)
         except ApiError as error:
-            # The notice goes first: released clients recognize a timeout by the end of the message.
             raise ApiError(f"{replaced['message']}; {error.message}", code=error.code) if replaced else error from None
         inherited = (each for each in agent.core.streams.whole(index) or () if INHERITED_MARK in each.meta)
         is_here = not agent.core.ctx.excluded and all(agent.core.backlog.has_bytes(each.digest) for each in inherited)

@@ -162,7 +162,7 @@ class PutHandler:
         return {**response, "replaced": replaced} if replaced and record.name == name else response
 
     async def descriptors(self) -> Descriptors:
-        """Say whether a put may have `files`. Clients ask first: older agents would wait for the bytes of that put."""
+        """Say whether a put may have `files`. That needs Linux."""
         return {"usable": sys.platform == "linux"}
 
     async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> Meta:
@@ -197,7 +197,6 @@ class PutHandler:
         current = self.agent.core.ctx.current(name)
         if not replaced or current is None or current.digest != digest:
             return problem
-        # The notice goes first: released clients recognize a timeout by the end of the message.
         return ApiError(f"{replaced['message']}; {problem.message}", problem.exit_code, code=problem.code)
 
     async def _look_up_together(self, name: str, digest: Digest) -> None:

@@ -217,9 +217,8 @@ class SafetyHandler:
     ) -> r.Safe:
         """Decide whether this machine and the nodes that match the patterns in `ending` can be destroyed without loss.
 
-        Released clients derive their answer from the response fields `lost`, `unprotected`, `complete` and `outside`,
-        so every reason for a refusal must appear there. `brief` marks an automatic check, which does not suspend
-        evictions.
+        Every reason for a refusal must appear in the response fields `lost`, `unprotected`, `complete` or `outside`.
+        `brief` marks an automatic check, which does not suspend evictions.
         """
         agent, began = self.agent, time.monotonic()
         until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)

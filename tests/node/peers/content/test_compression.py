@@ -214,15 +214,13 @@ def test_deltas_use_byte_planes_and_shifted_text_is_compressed_by_itself(a: Node
 
 
 @pytest.mark.costly
-def test_a_peer_that_does_not_accept_compression_gets_raw_bytes(
+def test_a_client_that_does_not_accept_compression_gets_raw_bytes(
     a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delitem(compression.ACCEPTED, compression.ACCEPT)
     b.throttle.set_rate(SLOW)
     a.throttle.set_rate(SLOW)
     assert fetched((a, b), BF16, "model/w") == (BF16, len(BF16))
-    push(a, b, 1, parcels([a.blobs.hold(TEXT)]))
-    assert (b.heard.arrival().failed, a.throttle.sent_bytes >= len(TEXT)) == ((), True)
 
 
 @pytest.mark.costly

@@ -111,14 +111,12 @@ def test_wrong_bytes_on_a_side_connection_are_named_in_the_result(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("why", ["older release", "busy receiver", "rate limit"])
+@pytest.mark.parametrize("why", ["busy receiver", "rate limit"])
 def test_one_connection_carries_the_upload_if_more_are_refused_or_useless(
     a: Node, b: Node, record: Record, reads: Reads, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     reads.together.set()
-    if why == "older release":
-        monkeypatch.setattr(server, "SIDE_HEADER", "spore-other")
-    elif why == "busy receiver":
+    if why == "busy receiver":
         monkeypatch.setattr(server, "SIDES_UNTIL", 0)
     else:
         monkeypatch.setattr(a.throttle, "limit_to", lambda peer: 3 * MIB)

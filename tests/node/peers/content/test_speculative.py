@@ -513,19 +513,19 @@ def test_nothing_is_polled_until_a_file_is_written_or_speculative_data_arrives(
 def test_receivers_form_a_chain_that_closes_its_gaps() -> None:
     chain = Chain()
     chain.followers = ("f", "g")
-    for node in ("g", "f", "c", "old", "b", "d"):
-        chain.join(node, forwards=node != "old")
+    for node in ("g", "f", "c", "b", "d"):
+        chain.join(node, forwards=True)
 
     def routes() -> tuple[list[str], str]:
-        nodes = [node for node in ("c", "b", "d", "f", "g", "old") if not chain.has_left(node)]
+        nodes = [node for node in ("c", "b", "d", "f", "g") if not chain.has_left(node)]
         return [node for node in nodes if chain.is_direct(node)], "".join(map(chain.successor, nodes))
 
-    assert routes() == (["c", "old"], "bdfg")
+    assert routes() == (["c"], "bdfg")
     chain.leave("b")
-    assert routes() == (["c", "old"], "dfg")
+    assert routes() == (["c"], "dfg")
     chain.cut("c", "d")
     chain.cut("d", "f")
-    assert routes() == (["c", "d", "old"], "g")  # the origin does not pay for a follower
+    assert routes() == (["c", "d"], "g")  # the origin does not pay for a follower
 
 
 class Relay:

@@ -8,7 +8,7 @@ from node.peers.content.uploader import Uploader
 
 
 def test_a_finished_upload_is_freed_without_the_cycle_collector() -> None:
-    uploader = Uploader(Mock(), lambda wanted: wanted, Mock(), Mock(), Mock(), Mock(), None)
+    uploader = Uploader(Mock(), lambda wanted: wanted, Mock(), Mock(), Mock(), Mock(), Mock())
     uploader._frames.end = lambda: None
     alive = weakref.ref(uploader)
     gc.disable()

@@ -170,12 +170,21 @@ def test_a_revoked_name_needs_a_token_that_was_made_after_the_revocation(book: T
     assert redeem(book, later, "other", revoked=revoked, now=NOW + 9) == (False, False)
 
 
+def store_as_release_0_2_0(path: Path) -> None:
+    tokens = {}
+    for token_id, entry in json.loads(path.read_text())["entries"].items():
+        fields = {name: entry[name] for name in ("salt", "check", "expires_at", "ephemeral")}
+        joins = [join[:2] for join in entry["joins"]]
+        tokens[token_id] = {**fields, "uses_left": entry["uses"] - len(joins), "joins": joins}
+    path.write_text(json.dumps({"version": 1, "tokens": tokens}))
+
+
 def test_a_token_of_an_older_release_survives_a_revocation_that_must_have_preceded_it(
     tmp_path: Path, book: TokenStore
 ) -> None:
     token, path = create(book, uses=5), tmp_path / TOKENS_FILE
     redeem(book, token, "b1")
-    path.write_text(json.dumps({"version": 1, "tokens": json.loads(path.read_text())["tokens"]}))
+    store_as_release_0_2_0(path)
     assert refusal(book, token, "b2", revoked={"b1": NOW - 86_400}) == "revoked"
     assert redeem(book, token, "b2", revoked=dict.fromkeys(("b1", "b2"), NOW - 31 * 86_400)) == (False, False)
 
@@ -208,16 +217,11 @@ def test_issuers_merge_uses_and_revocations_in_any_order(tmp_path: Path, book: T
         book.revoke("")
 
 
-def test_an_older_release_shares_the_store_but_sees_no_guest_or_revoked_token(tmp_path: Path, book: TokenStore) -> None:
+def test_the_store_of_an_older_release_keeps_its_remaining_uses(tmp_path: Path, book: TokenStore) -> None:
     plain, path = create(book, uses=2), tmp_path / TOKENS_FILE
     redeem(book, plain, "b1")
-    book.revoke(create(book).token_id)
-    terms = {"ca_pin": PIN, "cluster": "c", "issuer": "a1", "addresses": ["h:1"], "scope": "a scope"}
-    book.create(ttl_seconds=60, uses=1, ephemeral=True, now=NOW, **terms)
-    released = json.loads(path.read_text())["tokens"]
-    assert list(released) == [plain.token_id]
-    assert set(released[plain.token_id]) == {"salt", "check", "uses_left", "expires_at", "ephemeral", "joins"}
-    path.write_text(json.dumps({"version": 1, "tokens": released}))
+    assert json.loads(path.read_text())["tokens"] == {}, "0.8.0 requires the key"
+    store_as_release_0_2_0(path)
     assert redeem(book, plain, "b2") == (False, False)
     assert refusal(book, plain, "b3") == "used_up"
 
