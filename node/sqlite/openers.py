@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-PROC = Path("/proc")
+from storage.processes import PROC, open_paths
+
 LOCKS_BYTES_MAX = 8 << 20  # a hundred thousand locks
 _LOCK = re.compile(r"^\d+:\s(?:-> )?\S+\s+\S+\s+\S+\s+(-?\d+)\s+([0-9a-f]+):([0-9a-f]+):(\d+)\s", re.MULTILINE)
 
@@ -65,28 +66,8 @@ def _open_files(proc: Path, name: str) -> Iterator[tuple[int, int]]:
 
     This finds a connection that holds no lock at the moment. The name is checked first, to avoid a stat of every file.
     """
-    for link, target in descriptors(proc):
+    for link, target in open_paths(proc):
         if os.path.basename(target).startswith(name):
             with suppress(OSError):  # closed in the meantime
                 status = os.stat(link)
                 yield status.st_dev, status.st_ino
-
-
-def descriptors(proc: Path = PROC) -> Iterator[tuple[str, str]]:
-    """Yield the link and the target of each descriptor of the other visible processes."""
-    for process in _entries(proc):
-        if not process.isdecimal() or int(process) == os.getpid():
-            continue
-        folder = proc / process / "fd"
-        for descriptor in _entries(folder):
-            link = f"{folder}/{descriptor}"
-            with suppress(OSError):  # closed in the meantime
-                yield link, os.readlink(link)
-
-
-def _entries(folder: Path) -> list[str]:
-    """List a directory below /proc, or return nothing if it cannot be read."""
-    try:
-        return os.listdir(folder)
-    except OSError:
-        return []  # the process belongs to another user, or has exited

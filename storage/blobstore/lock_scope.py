@@ -15,11 +15,11 @@ from enum import StrEnum, auto
 from pathlib import Path
 
 from protocol.values import NodeId
-from storage.blobstore.member_locks import try_lock_byte
 from storage.blobstore.store import Store
 from storage.portable.no_follow import FILE_FLAGS
 
 F_OFD_GETLK = 36  # from asm-generic/fcntl.h; not every build of Python has the name
+F_OFD_SETLK = 37
 _FLOCK = struct.Struct("hhqqi4x")
 _FIRST_BYTE = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
 BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
@@ -62,7 +62,9 @@ class LockTest:
     def begin(self) -> None:
         """Lock our file, and then write this kernel's boot id to it. Raises OSError."""
         self._fd = os.open(self._own_file, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
-        try_lock_byte(self._fd, 0)  # after an error, the peer finds no lock, which is the right result
+        with suppress(OSError):  # the peer then finds no lock, which is the right result
+            if sys.platform == "linux":
+                fcntl.fcntl(self._fd, F_OFD_SETLK, _FIRST_BYTE)
         os.write(self._fd, _boot_id())
         os.fsync(self._fd)
 

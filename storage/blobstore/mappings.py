@@ -21,11 +21,12 @@ import struct
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import suppress
 from pathlib import Path
 
 from storage.files import FileLayer, file_system_of, opened
+from storage.processes import descriptors, processes
 
 OVERLAY = 0x794C7630  # from linux/magic.h
 IN_MEMORY = frozenset({0x01021994, 0x858458F6, 0x958458F6})  # tmpfs, ramfs and hugetlbfs
@@ -40,7 +41,7 @@ SCAN_PAUSE_FACTOR = 10  # on a host with many descriptors, reading them takes at
 
 _WRITABLE = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+) +(.*)")  # the end of a line of /proc/PID/maps
 
-_Key = tuple[int, int] | bytes  # a file's device and inode, or its path
+_Key = tuple[int, int] | str  # a file's device and inode, or its path
 
 
 def tick_of(time_ns: int) -> int:
@@ -102,7 +103,7 @@ def is_mapped(fd: int) -> bool:
     status = os.fstat(fd)
     keys: list[_Key] = [(status.st_dev, status.st_ino)]
     with suppress(OSError):  # before Linux 6.8, /proc shows the device of the layer below, so the path must match
-        keys.append(os.readlink(b"/proc/self/fd/%d" % fd))
+        keys.append(os.readlink(f"/proc/self/fd/{fd}"))
     return bool(status.st_size) and _mappings.include(keys, status.st_ctime_ns)
 
 
@@ -110,24 +111,19 @@ def is_open_for_writing(fd: int) -> bool:
     """Return whether a process that this user may inspect has a file open for writing. It may miss a very new one."""
     cache_ns = max(DESCRIPTORS_CACHE_NS, SCAN_PAUSE_FACTOR * _descriptors.scan_ns)
     with suppress(OSError):  # the file's ctime cannot date the cache, because it comes from the server's clock
-        return _descriptors.include([os.readlink(b"/proc/self/fd/%d" % fd)], time.time_ns() - cache_ns)
+        return _descriptors.include([os.readlink(f"/proc/self/fd/{fd}")], time.time_ns() - cache_ns)
     return False
 
 
 def paths_open_for_writing() -> set[str]:
     """Return the files that the other processes which this user may inspect have open for writing."""
-    paths: set[str] = set()
-    with suppress(OSError):
-        for process in filter(str.isdigit, os.listdir("/proc")):
-            if int(process) != os.getpid():
-                paths.update(os.fsdecode(path) for path in _written_by(process) if isinstance(path, bytes))
-    return paths
+    return {path for process in processes() for path in _written_by(process)}
 
 
 class _ProcessFiles:
     """Caches the result of `files_of` for all processes, because reading it takes milliseconds. Thread-safe."""
 
-    def __init__(self, files_of: Callable[[str], set[_Key]]) -> None:
+    def __init__(self, files_of: Callable[[str], Set[_Key]]) -> None:
         self.scan_ns = 0  # the CPU time of the last scan
         self._files_of = files_of
         self._lock = threading.Lock()
@@ -149,29 +145,27 @@ class _ProcessFiles:
         began_ns = time.thread_time_ns()
         self._read_ns = time.time_ns()
         self._processes = {}
-        with suppress(OSError):
-            for process in filter(str.isdigit, os.listdir("/proc")):
-                self._processes |= dict.fromkeys(self._files_of(process), process)
+        for process in processes(with_own=True):
+            self._processes |= dict.fromkeys(self._files_of(process), process)
         self.scan_ns = time.thread_time_ns() - began_ns
 
 
 def _mapped_by(process: str) -> set[_Key]:
     keys: set[_Key] = set()
-    with suppress(OSError), open(f"/proc/{process}/maps", "rb") as maps:
+    with suppress(OSError), open(f"{process}/maps", "rb") as maps:
         for major, minor, inode, path in _WRITABLE.findall(maps.read()):
             keys.add((os.makedev(int(major, 16), int(minor, 16)), int(inode)))
-            keys.add(path)
+            keys.add(os.fsdecode(path))
     return keys
 
 
-def _written_by(process: str) -> set[_Key]:
+def _written_by(process: str) -> set[str]:
     """Return the paths of a process's writable descriptors. A stat of their files could hang on another mount."""
-    paths: set[_Key] = set()
-    with suppress(OSError), os.scandir(f"/proc/{process}/fd".encode()) as links:
-        for link in links:
-            with suppress(OSError):
-                if link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
-                    paths.add(os.readlink(link))
+    paths = set()
+    for link in descriptors(process):
+        with suppress(OSError):
+            if link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
+                paths.add(os.readlink(link))
     return paths
 
 

@@ -8,31 +8,24 @@ renews its modification time, and another node deletes it once that time has sto
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import secrets
-import struct
-import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
-
-from blake3 import blake3
 
 from protocol.names import path_key
 from protocol.values import NodeId
 from storage.errors import FileChangingError
-from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 
 WAIT_SECONDS_MAX = 2.0  # most updates take milliseconds, and a frozen node must not block the others' threads
 POLL_SECONDS = 0.02
 RENEW_SECONDS = 1.0
 ABANDONED_SECONDS = 10.0  # without a renewal; some file systems have times in steps of 2 s
-F_OFD_SETLK = 37  # from asm-generic/fcntl.h; not every build of Python has the name
 HOLDER_BYTES_MAX = 96  # a node name of at most 63 characters, and the nonce
 
 
@@ -62,30 +55,13 @@ class MemberLocks:
         released = threading.Event()
         try:
             threading.Thread(target=_renew, args=(path, released), name="lock", daemon=True).start()
-            with self._excluding_older_nodes(key):
-                yield
+            yield
         finally:
             released.set()
             with suppress(OSError):  # a lock that stays is abandoned
                 if self._is_ours(path):
                     path.unlink()
             self._held.remove(path)
-
-    @contextmanager
-    def _excluding_older_nodes(self, key: str) -> Iterator[None]:
-        """Also take the kernel lock of release 0.7.0, if its file exists. Delete the file if the lock stays busy."""
-        path = self._folder.with_name("replicas.lock")
-        offset = int.from_bytes(blake3(key.encode()).digest(4)) >> 1
-        with ExitStack() as stack:
-            with suppress(FileNotFoundError):
-                fd = stack.enter_context(opened(FileLayer(), path, os.O_RDWR | os.O_NOFOLLOW))
-                until = time.monotonic() + ABANDONED_SECONDS
-                while not try_lock_byte(fd, offset):
-                    if time.monotonic() >= until:
-                        path.unlink()
-                        break
-                    time.sleep(POLL_SECONDS)
-            yield
 
     def confirm(self, key: str) -> None:
         """Raise if another node has broken a lock of ours, as it does while this host is frozen or cut off."""
@@ -149,16 +125,6 @@ class MemberLocks:
             path.unlink(missing_ok=True)
             return True
         return False
-
-
-def try_lock_byte(fd: int, offset: int) -> bool:
-    """Lock one byte for an open file description. Return False only if another one has it; some mounts lack locks."""
-    try:
-        if sys.platform == "linux":
-            fcntl.fcntl(fd, F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0))
-    except OSError as error:
-        return not isinstance(error, BlockingIOError | PermissionError)
-    return True
 
 
 def _read(path: Path) -> _State | None:

@@ -87,7 +87,7 @@ _IS_DATABASE = (  # searches the MessagePack bytes for the fields of `lineage.is
     f"AND (instr(meta, X'{pack_value(SNAPSHOT_MARK).hex()}') OR instr(meta, X'{pack_value(NOTE).hex()}'))"
 )
 _IS_USERS = "NOT private AND NOT published"
-# These indexes leave out ordinary replicas. They are no numbered migration, so an older release still opens the file.
+# These indexes leave out ordinary replicas. They are no numbered migration, so the previous release opens the file.
 # Rename an index if you change its condition.
 PARTIAL_INDEXES = (
     f"CREATE INDEX IF NOT EXISTS records_of_databases ON records (name) WHERE {_IS_DATABASE}",

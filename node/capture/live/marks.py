@@ -12,7 +12,7 @@ __all__ = ["BYTES", "CONTENT", "LARGE_MARK", "MODE", "STORE", "is_paged", "mode_
 MODE = "mode"  # the permission bits of the assembled file
 CHECKSUM = "checksum"  # the checksum of the file's pages in hexadecimal
 AWAITED_MARK = ("awaited", 1)  # a caller waits for the copies of this snapshot
-# Only the stream is current. Kept copies lack this, as do small databases that releases up to 0.6.0 also copy whole.
+# Only the stream is current. Kept copies lack this, as do small databases that releases up to 0.6.0 also copied whole.
 LARGE_MARK = ("large", 1)
 
 

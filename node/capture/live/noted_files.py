@@ -262,8 +262,6 @@ class NotedFiles:
                 if error.found is not None and self._has_same_rows(error.found):
                     self._notes.save(error.found)
                     return NoUpdate.IN_USE  # the next update compares all pages, because the checksum is new
-                if self._blobstore.store.shared and self._notes.reload(stream) != note:
-                    return NoUpdate.IN_USE  # by a node of release 0.7.0, which takes other locks
                 self._forget(stream)
                 self.given_up.add(stream)
                 return NoUpdate.CHANGED_BY_USER

@@ -15,7 +15,6 @@ from node.capture.streams.note_files import NoteFiles
 from protocol.names import path_key
 
 NOTES_FOLDER = "live"  # below `.spore`
-_RELEASED_FIELDS = ("stream", "path", "content", "origin", "hlc", "inode", "size", "mtime_ns", "updating")
 
 
 class InUseError(Exception):
@@ -135,9 +134,10 @@ class Notes:
     def save(self, note: Note) -> None:
         """Make a note current, and store it atomically so that the file is still known as ours after a restart."""
         self._before_change(note.stream)
+        content = json.dumps(vars(note)).encode()  # `asdict` would take a tenth of an update
         with self._lock:
             self._remember(note.stream, note)
-            self._files.save(self._file(note.stream).name, _encode(note), 0o644)
+            self._files.save(self._file(note.stream).name, content, 0o644)
 
     def delete(self, stream: str) -> None:
         """Delete a note. Any file at its path then belongs to a user."""
@@ -157,24 +157,10 @@ class Notes:
             self.by_path[note.path] = note
 
 
-def _encode(note: Note) -> bytes:
-    """Return a note's JSON, from which release 0.5.0 can continue after a downgrade if the file is at rest.
-
-    That release rejects unknown fields. They are therefore nested in `counter`, which it overwrites in its next update.
-    """
-    fields = dict(vars(note))  # `asdict` would take a tenth of an update
-    if note.next_file is None:
-        del fields["next_file"]  # release 0.6.0 rejects it even there
-    if not (note.updating or note.wal_bytes):
-        released = {name: fields.pop(name) for name in _RELEASED_FIELDS}
-        fields = {**released, "counter": fields}
-    return json.dumps(fields).encode()
-
-
 def _read(file: Path) -> Note | None:
     with suppress(OSError, ValueError, TypeError):
         fields = dict(json.loads(file.read_bytes()))
-        if isinstance(fields.get("counter"), dict):
+        if isinstance(fields.get("counter"), dict):  # releases 0.6.0 to 0.8.0 nested the later fields there
             fields.update(fields.pop("counter"))
         return Note(**fields)
     return None

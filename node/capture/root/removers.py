@@ -12,7 +12,7 @@ from pathlib import Path
 
 from node.base.files.paths import parent_of, with_parents
 from node.capture.root.scan import subfolders
-from node.sqlite.openers import descriptors
+from storage.processes import open_paths
 
 FREED_INODES_MIN = 100  # between two calls; `rm` frees thousands a second
 IDLE_SECONDS = 10.0  # a program whose open directories stay unchanged for this long only reads or watches them
@@ -55,7 +55,7 @@ class Removers:
         Consumers list watched directories all the time, so those count only once it has reached the top level.
         """
         prefix = os.path.join(os.path.realpath(self._root), "")
-        for link, target in descriptors():
+        for link, target in open_paths():
             if not f"{target}/".startswith(prefix):
                 continue
             path = target[len(prefix) :]

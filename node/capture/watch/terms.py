@@ -21,5 +21,5 @@ class Choice:
     """The checkpoint that `spore run` has chosen for its command."""
 
     files: Sequence[str] = ()  # the state files of that checkpoint, and then of those that were saved with it
-    checkpoint: str | None = None  # spore 0.4.0 names only the files
+    checkpoint: str | None = None  # its path; None if there is no choice
     uses_depths: bool = False  # the hosts of a job agree by steps instead

@@ -1,7 +1,7 @@
 """The index of an SSH backup: one JSON line per artifact that was verified on the backup host.
 
 A line has the whole record, so that `spore adopt` restores the same version. Its `blake3` is the output of `b3sum`, so
-the backup can be checked without spore. A deleted name keeps its files and gets a line that older releases skip.
+the backup can be checked without spore. A deleted name keeps its files and gets a line with `removed`.
 """
 
 from __future__ import annotations

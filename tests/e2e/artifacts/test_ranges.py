@@ -16,8 +16,7 @@ from node.cli.demo.local_fleet import LocalFleet
 from spore.connection import Connection, ask
 from spore.hooks.filesystem import SporeFileSystem
 from spore.ranges import Reader
-from tests.support.clusters import released
-from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, running, started
+from tests.support.clusters.agents import GENEROUS_SECONDS, running
 from tests.support.clusters.guests import enrol, scope_of
 from tests.support.disks.folders import write_folder
 
@@ -167,21 +166,3 @@ def test_a_reader_fetches_little_and_outlives_a_holder(fleet: LocalFleet) -> Non
     reader.stream([("", 0, len(content))] * 8, deliver)  # more than the agent reads ahead
     assert pieces == [content] * 8
     assert reader.read(scattered) == expected  # from whole chunks, as no second holder confirms the spans
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_older_agents_serve_and_read_ranges(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "old", commit=released.BEFORE_STREAMS)
-    hosts, kinds = {**HOSTS, "c": {"provider": "three"}}, {"kinds": {"data": {"min_copies": 1}}}
-    with LocalFleet(tmp_path / "fleet", hosts, ROUTING, kinds) as fleet:
-        released.keep_released(fleet, code, "a", "b")
-        started(fleet, "a", "b")
-        spore.put(write_folder(tmp_path / "set", FILES), kind="data", wait=1, directory=fleet.nodes["a"].folder)
-        fleet.start("c")  # too late to become a holder
-        until_known(fleet, "c", "data/set")
-        before = sum(sent_bytes(fleet))
-        pieces = Reader("data/set/large", directory=fleet.nodes["c"].folder).read(("", *each) for each in SCATTERED)
-        assert pieces == [LARGE[at : at + size] for at, size in SCATTERED]
-        assert 0 < sum(sent_bytes(fleet)) - before < MIB
-        check_directory("data/set", fleet.nodes["a"].folder)

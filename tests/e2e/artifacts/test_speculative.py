@@ -8,7 +8,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import BinaryIO
 
 import pytest
@@ -23,7 +22,6 @@ from tests.support.clusters.agents import (
     durable,
     holders,
     holds,
-    lines,
     logged,
     running,
     signalled,
@@ -31,8 +29,6 @@ from tests.support.clusters.agents import (
     stopped,
     written,
 )
-from tests.support.clusters.released import BEFORE_STREAMS, keep_released, unpacked
-from tests.support.programs.weights import weights
 
 pytestmark = pytest.mark.system
 
@@ -243,42 +239,6 @@ def test_speculative_data_from_a_dead_origin_expires() -> None:
         grow(fleet, lambda: len(receivers(fleet)) == 2, file)
         fleet.kill("a")
         nothing_is_left(fleet)
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_a_released_agent_receives_the_file_by_a_normal_transfer(tmp_path: Path) -> None:
-    with running(HOSTS, only=("a", "b"), min_copies=2, linger_seconds=None) as fleet:
-        keep_released(fleet, unpacked(tmp_path), "c")
-        started(fleet, "c")
-        file = begun(fleet, "models/big.pth")
-        grow(fleet, lambda: receivers(fleet, SIZE_BYTES_MIN), file)
-        assert receivers(fleet) == {"b"}
-        content = closed(file)
-        for node in "bc":
-            holds(fleet, node, "models/big.pth", content)
-        assert [line for line in lines(fleet, "c") if "ERROR" in line or "bulk_closed" in line] == []
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_release_0_2_gets_raw_chunks_from_the_origin_while_new_nodes_compress_and_forward(tmp_path: Path) -> None:
-    hosts = {name: FIVE[name] for name in "abcd"}
-    with running(hosts, only=("a", "b", "c"), min_copies=3, linger_seconds=None, bandwidth_limit="40 MB/s") as fleet:
-        keep_released(fleet, unpacked(tmp_path, commit=BEFORE_STREAMS), "d")
-        started(fleet, "d")
-        fleet.until(fleet.meshed, "the agents are connected", GENEROUS_SECONDS)
-        file = begun(fleet, "training/w.npz", weights(SIZE_BYTES_MIN))
-        grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 3, file)
-        assert 1.6 * SIZE_BYTES_MIN < fleet.ask("a", "status")["sent_bytes"] < 1.9 * file.tell()
-        content = closed(file)
-        for node in "bcd":
-            holds(fleet, node, "training/w.npz", content)
-        for writer, other in ("ad", "da"):  # a small upload and a download in each direction
-            for name, text in (("small", writer.encode() * 50_000), ("large", weights(9 * MIB, ord(writer)))):
-                written(fleet, writer, f"training/{writer}-{name}.npz", text)
-                holds(fleet, other, f"training/{writer}-{name}.npz", text)
-        assert [line for node in hosts for line in lines(fleet, node) if "malformed" in line or "wrong" in line] == []
 
 
 def test_nothing_is_sent_before_the_close_when_speculative_upload_is_disabled() -> None:

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
-    HOSTS,
-    durable,
     holds,
-    lines,
-    plain,
     running,
-    started,
     written,
 )
-from tests.support.clusters.released import keep_released
 from tests.support.disks.folders import write_folder
 from tests.support.programs.checkpoints import COMPLETE
 from tests.support.programs.weights import trained, weights
@@ -93,19 +86,3 @@ def test_a_later_save_transfers_a_small_fraction_of_its_bytes(fleet: LocalFleet,
     assert 0.6 < costs[0] < 0.9  # compressed, but no delta
     # a listing is sent in full, and a slow piece is sent twice
     assert costs[-1] < (0.25 if save is as_trainer else 0.1)
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_released_agents_receive_and_send_weights_without_deltas(released_code: Path) -> None:
-    with running({node: HOSTS[node] for node in "ab"}, only=("a",), linger_seconds=None, min_copies=1) as fleet:
-        keep_released(fleet, released_code, "b")
-        started(fleet, "b")
-        for seed, (writer, other) in enumerate(("ab", "ba")):
-            content = weights(SIZE, seed)
-            for step in (1, 2):
-                content, path = trained(content, step), f"models/{writer}-{step}.pth"
-                written(fleet, writer, path, content)
-                holds(fleet, other, path, content)
-                durable(fleet, writer, f"model/{path}", plain(content))
-        assert [line for node in "ab" for line in lines(fleet, node) if "wrong" in line or "fault" in line] == []

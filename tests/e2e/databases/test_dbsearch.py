@@ -14,7 +14,6 @@ import pytest
 from node.base.ipc.client import Client
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holders, one_sentence, running, started, stopped
-from tests.support.clusters.released import keep_released
 
 pytestmark = pytest.mark.processes
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}, "desk": {"excluded": True}}
@@ -148,32 +147,6 @@ def test_a_directory_and_a_database_without_a_snapshot_are_not_reported_as_searc
         found = fleet.ask("a", "find", key="game-9")
         assert ([each["name"] for each in found["unsearched"]], found["complete"]) == (["game/a/old", LIVE], False)
         assert fleet.ask("a", "find", key="game-9", glob="*hex8*")["unsearched_count"] == 1
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_a_database_that_only_released_agents_store_is_reported_and_can_be_fetched(
-    released_code: Path, tmp_path: Path
-) -> None:
-    with running(HOSTS, only=("desk",), min_copies=1, linger_seconds=None) as fleet:
-        keep_released(fleet, released_code, "a")
-        started(fleet, "a")
-        name = put(fleet, "a", tmp_path / "old.db", "game-1", "game-2")
-        unsaid = fleet.spore("desk", "find", "game-1", check=False)
-        assert (unsaid.returncode, "rows: games.id" in one_sentence(unsaid.stderr)) == (2, True)
-        assert "upgrade it" in one_sentence(fleet.spore("a", "find", "game-1", check=False).stderr)
-
-        blind = find(fleet, "game-1", rows="games.id")
-        assert (blind["found"], blind["complete"], blind["unsearched"][0]["name"]) == ([], False, name)
-        assert "older release" in blind["not_asked"][0]["why"]
-        assert [(d["rows"], d["skipped"]) for d in fleet.rows("desk", "counts", rows="games.id")] == [(None, False)]
-
-        fetched = find(fleet, "game-1", rows="games.id", fetch=True)
-        assert ([d["rows"] for d in fetched["found"]], fetched["complete"]) == ([2], True)
-
-        started(fleet, "b")
-        known(fleet, name, "a")
-        assert find(fleet, "game-2", rows="games.id")["found_count"] == 1
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users")

@@ -14,7 +14,6 @@ import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
 from node.cli.demo.scenario import Demo, Screen
-from tests.support.clusters import released
 from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -238,32 +237,21 @@ def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -
         assert dump_of(fetched(fleet, "c", "run/runs/study")) == ours
 
 
-def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_outlives_those_copies() -> None:
+def test_a_closed_database_is_copied_whole_until_it_changes_and_its_file_outlives_that_copy() -> None:
     """The first version is the user's own file, whose stat stays the same while the commits are in the WAL."""
     name = "run/runs/study"
     with running(HOSTS, KINDS, ("a", "b"), copy_max="1 MiB") as fleet, program(fleet.folder / "study") as writer:
-        released.keep_released(fleet, released.unpacked(fleet.folder / "code", commit=released.BEFORE_STREAMS), "c")
         started(fleet, "c")
         writer.run(f"{CREATE}; {FILL}")
         writer.run("close")
         (fleet.nodes["a"].root / "runs").mkdir()
         writer.path = writer.path.rename(fleet.nodes["a"].root / "runs/study")
         fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)
-        other = fleet.nodes["a"].root / PATH
-        other.parent.mkdir()
-        with program(other) as player:
-            player.run(f"{CREATE}; {FILL}")
-            shows(fleet, "b", f"peers/a/{PATH}", player.run("dump"))
-            assert fleet.ask("b", "where", name=NAME)["blake3"], "c runs an older release, so this is a whole version"
-            fleet.terminate("c")
-            released.upgrade(fleet, "c")
-            started(fleet, "c")
-            # The closed study arrived as an ordinary file, which keeps its journal mode.
-            for each, path, mode in ((player, f"peers/a/{PATH}", "delete"), (writer, "runs/study", "wal")):
-                each.run(PLAY)
-                shows(fleet, "b", path, each.run("dump"), mode)
-            notes = fleet.nodes["b"].root / ".spore/live"
-            fleet.until(lambda: len(list(notes.glob("*.json"))) == 2, "both are streams", GENEROUS_SECONDS)
+        writer.run(PLAY)
+        # The closed study arrived as an ordinary file, which keeps its journal mode.
+        shows(fleet, "b", "runs/study", writer.run("dump"), "wal")
+        notes = fleet.nodes["b"].root / ".spore/live"
+        fleet.until(lambda: any(notes.glob("*.json")), "it is a stream", GENEROUS_SECONDS)
         acknowledged(fleet, name)  # so far, only b is known to have the last commit
         assert writer.path.exists()
         assert dump_of(fetched(fleet, "c", name)) == writer.run("dump")

@@ -6,7 +6,6 @@ import os
 from contextlib import ExitStack
 
 import pytest
-from blake3 import blake3
 
 from storage import mounts
 from storage.blobstore import lock_scope as scopes
@@ -79,19 +78,6 @@ def test_a_node_that_was_frozen_notices_its_loss_and_leaves_the_new_lock(store_o
                 first.member_locks.confirm(KEY)
             frozen.close()
             second.member_locks.confirm(KEY)
-
-
-def test_a_node_of_release_0_7_0_is_excluded_and_its_dead_lock_is_escaped(store_of, monkeypatch):
-    monkeypatch.setattr(member_locks, "ABANDONED_SECONDS", 0)
-    store = store_of("a")
-    file = store.own / "replicas.lock"
-    offset = int.from_bytes(blake3(KEY.encode()).digest(4)) >> 1
-    with file.open("wb") as older:
-        with store.locked(KEY):
-            assert not member_locks.try_lock_byte(older.fileno(), offset)
-        assert member_locks.try_lock_byte(older.fileno(), offset)
-        assert can_lock(store)
-    assert not file.exists()
 
 
 def mount_as(monkeypatch, point, description):

@@ -566,7 +566,7 @@ class SnapshotScheduler:
 
         A deleted name counts as recorded, so that an unchanged database does not undo its deletion. A version
         that a predecessor outranks does not count, so that this machine's database gets the name. Nor does one that a
-        stream has since replaced, because a node that has returned to a release without streams needs a whole version.
+        stream has since replaced, because a database whose kind no longer permits a stream needs a whole version.
         """
         name = self._name(database)
         versions = self._recorded(name)

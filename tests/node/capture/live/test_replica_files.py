@@ -367,13 +367,23 @@ def test_the_note_of_an_earlier_release_still_identifies_its_file(holder, updati
     (file,) = holder.blobstore.store.own.glob("live/*.json")
     note = json.loads(file.read_text())
     released = {key: note[key] for key in ("stream", "path", "content", "origin", "hlc", "inode", "size", "mtime_ns")}
-    assert note.keys() == {*released, "updating", "counter"}, "that release rejects other fields after a downgrade"
     counter = int.from_bytes(holder.path.read_bytes()[24:28])
     file.write_text(json.dumps({**released, "updating": updating, "counter": counter, "size_max": 0}))
     theirs = holder.commit_as_user() if edited else None
     holder.restart()
     holder.update()
     assert holder.reader.run("dump") == (theirs or holder.writer.run("dump"))
+
+
+@pytest.mark.costly
+def test_a_note_with_the_nested_fields_of_release_0_8_0_is_read_whole(holder):
+    notes = dict(holder.files.notes)
+    (file,) = holder.blobstore.store.own.glob("live/*.json")
+    nested = json.loads(file.read_text())
+    outer = ("stream", "path", "content", "origin", "hlc", "inode", "size", "mtime_ns", "updating")
+    file.write_text(json.dumps({**{key: nested.pop(key) for key in outer}, "counter": nested}))
+    holder.restart()
+    assert holder.files.notes == notes
 
 
 @pytest.mark.costly
