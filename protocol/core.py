@@ -7,7 +7,6 @@ through the references that are wired here.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, get_args
@@ -21,9 +20,9 @@ from protocol.composites import count_artifacts
 from protocol.context import Context
 from protocol.effects import DocumentChanged, Effects, Entry, Hangup, Inline, Referenced, SetTimer
 from protocol.fleet import RESERVED_KIND, Fleet
+from protocol.gossip import capabilities
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.batching import FORWARD
-from protocol.gossip.capabilities import FEATURES
 from protocol.gossip.documents import folder_of
 from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.own_row import ADVERTISE_DELAY_MS
@@ -153,22 +152,19 @@ class NodeCore:
         self._readers = self._reader_of_each_message()
 
     def _build_gossip(self) -> None:
-        self.capabilities = self.policy.capabilities
-        self.interest = RowInterest(self.inbound, self.capabilities)
+        interest = RowInterest(self.inbound)
         self.rumors = Rumors(
-            self.ctx, self.members, self.anti_entropy, self._on_rows_committed, self._is_obsolete, self.interest
+            self.ctx, self.members, self.anti_entropy, self._on_rows_committed, self._is_obsolete, interest
         )
         self.read_barrier = ReadBarrier(self.rumors)
 
     def _build_gateway(self) -> None:
         custody = Custody(self.streams, self.rumors, self.acceptance.declare)
         on_farewell = self.shutdown.on_farewell
-        self.guests = Gateway(
-            custody, self.inbound, self.capabilities, self.walks, self.read_barrier, self._on_confirm, on_farewell
-        )
+        self.guests = Gateway(custody, self.inbound, self.walks, self.read_barrier, self._on_confirm, on_farewell)
 
     def _build_maintenance(self) -> None:
-        self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)
+        self.temporary_names = TemporaryNames(self.streams, self.acceptance)
         self.deleted_replicas = DeletedReplicas(self.streams, self.inbound, self.acceptance)
         self.propagation = Propagation(self.temporary_names, self.deleted_replicas)
         self.eviction = Eviction(
@@ -176,7 +172,7 @@ class NodeCore:
         )
         self.replica_paths = ReplicaPaths(self.streams, self.inbound, self.retention, self.eviction)
         self.window_upkeep = WindowUpkeep(self.replica_paths, self.walks)
-        self.forgetting = Forgetting(self.streams, self.capabilities, self.walks, self._tell, self.acceptance.declare)
+        self.forgetting = Forgetting(self.streams, self.walks, self._tell, self.acceptance.declare)
         keeping = OwnParts(self.streams, self.eviction).keeping
         self.releases = Releases(self.publications, keeping, self.eviction.add_own)
         self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
@@ -197,7 +193,6 @@ class NodeCore:
 
     def _link_to_later_components(self) -> None:
         """Give components the callbacks into those that are built after them."""
-        self.members.live.lacks_streams = self.capabilities.lacks_streams
         self.deletions.on_dropped = self._on_dropped
         self.deletions.on_unclaimed = self.replica_paths.remove
         self.retention.review_paths = self.replica_paths.review
@@ -326,7 +321,7 @@ class NodeCore:
 
     def hello(self) -> m.Hello:
         """Return the first message of a new session."""
-        return replace(self.members.hello(self.boot), features=" ".join(FEATURES))
+        return self.members.hello(self.boot)
 
     # --- startup and timers ---
 
@@ -614,17 +609,20 @@ class NodeCore:
         if rows.holdings and len(self.inbound.wanted) <= PUMP_AT_ONCE_MAX:
             self.inbound.pump()
 
+    def _on_features(self, node: NodeId) -> None:
+        """Apply a record about a node's features. A stale one about this node would mislead its peers."""
+        if node != self.ctx.node:
+            self.members.update_liveness(node)
+        elif correction := capabilities.declaration(self.ctx):
+            self.acceptance.declare(correction)
+
     def _note_declaration(self, record: Record) -> None:
         """Apply a control record: a node's removal or return, or a pin or broadcast, which starts a fetch."""
         if self.removed_nodes.on_record(record):
             self.sweep.hurry(self.ctx.now_ms)  # a removed node's copies stop counting, so repair begins
             self._replan()
-        if node := self.capabilities.described_by(record):
-            self.interest.on_members_changed()
-            if self.members.live.on_features(node):
-                self._replan()
-        if correction := self.capabilities.on_record(record):
-            self.acceptance.declare(correction)
+        if node := capabilities.described_by(record):
+            self._on_features(node)
         for hold in input_holds.on_record(self.streams, record):
             self.acceptance.declare(hold)
         held_copies.copy_linked(self.streams, self.publications, record)
@@ -723,10 +721,6 @@ class NodeCore:
         self.ctx.report("info", "peer_up", f"{event.peer} is connected")
         self.rumors.session_up(event.peer, event.hello)
         self.root_peers.session_up(event.peer)
-        if name := self.capabilities.met(event.peer, event.hello.folders):
-            self.acceptance.declare(e.Declare(0, name))
-        if correction := self.capabilities.downgraded(event.peer, event.hello.features):
-            self.acceptance.declare(correction)
         self.outbound.on_return(event.peer)
         if lived:  # its row may have changed; `_apply_liveness_changes` handles a peer that was down
             self._replan()
@@ -754,7 +748,6 @@ class NodeCore:
             else:
                 self.outbound.on_return(node)
         if changes:
-            self.interest.on_members_changed()
             self.rumors.hurry()  # repair needs a dead writer's last rows
             self.eviction.on_topology_change()
             self._replan()
@@ -796,9 +789,10 @@ class NodeCore:
             self.eviction.on_held_checked(event)
 
     def _on_confirmed(self, peer: NodeId, message: m.Confirmed) -> None:
-        """Route a peer's confirmation of its copies. Audits get every one, as older releases omit the audit id."""
-        self.audits.on_confirmed(peer, message)
-        if not message.audit:
+        """Route a peer's confirmation of its copies."""
+        if message.audit:
+            self.audits.on_confirmed(peer, message)
+        else:
             self.eviction.on_confirmed(peer, message)
             self.rotation.on_confirmed(peer, message)
 

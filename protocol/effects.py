@@ -275,7 +275,6 @@ class Publication:
     spare: bool = False
     returns: bool = False
     source: Place | None = None
-    may_grow: bool = True  # the version may be appended to the file of an older one
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,8 +61,8 @@ class Hello:
     """Opens a session.
 
     `boot` numbers the node's runs. `fold` is the checksum of its rows, which lets equal nodes skip a comparison.
-    `incarnation` and `instance` are its SWIM identity. `folders` and `tables` say whether it supports directory
-    artifacts and snapshot sync.
+    `incarnation` and `instance` are its SWIM identity. `folders`, `tables` and `features` announce to 0.8.0 what the
+    sender supports (see gossip/capabilities.py). Their defaults describe an agent that omits them, which is refused.
     """
 
     cluster: str
@@ -73,8 +73,8 @@ class Hello:
     instance: int
     folders: bool = False
     tables: bool = False
-    release: str = ""  # the sender's version, for display only; releases before 0.2.0 omit it
-    features: str = ""  # separated by spaces (see gossip/capabilities.py); releases before 0.3.0 omit them
+    release: str = ""  # the sender's version, for display only
+    features: str = ""  # separated by spaces
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +192,7 @@ class Take:
     """Answers an offer, with one entry per item.
 
     `refused[i]` is "" to accept, else the reason. `missing[i]` lists the chunk ranges still needed (empty: all).
-    `room_bytes[i]` and `limits[i]` are that `Reason`'s fields. Both are empty if no limit is exceeded, and up to 0.6.0.
+    `room_bytes[i]` and `limits[i]` are that `Reason`'s fields. Both are empty if no limit is exceeded.
     """
 
     transfer: int
@@ -339,7 +339,7 @@ class ScopeWanted:
 
     first: bool
     follow: bool = False
-    runs: tuple[str, ...] = ()  # limits the listing to these runs and the cluster's records; 0.4.0 lists everything
+    runs: tuple[str, ...] = ()  # limits the listing to these runs and the cluster's records
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,11 +370,11 @@ BUSY = "busy"  # a temporary refusal: the receiver has too many transfers
 FETCHING = "fetching"  # an acceptance: the receiver downloads it piece by piece, and a receipt follows
 WRONG_BYTES = "wrong bytes"  # part of a receipt's failure reason if the data did not match its digest
 LEAVING = "leaving"  # the receiver is about to stop
-# Every release refuses an offer that does not fit on its disk with one of these phrases.
+# An offer that does not fit on a disk is refused with one of these phrases. Do not reword them: 0.8.0 reads them too.
 NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
-OVER_QUOTA = "the guest token's quota is"  # how every release begins its refusal of a guest's offer
+OVER_QUOTA = "the guest token's quota is"  # begins the refusal of a guest's offer
 
-# The wire format carries no error codes, so a peer's refusal is classified by the words that every release uses.
+# The wire format carries no error codes, so a peer's refusal is classified by its words.
 _REFUSAL_CODES = (
     (re.compile(f"^(?:{BUSY}|{HAVE})$"), Code.QUEUED),
     (re.compile(f"^{LEAVING}$"), Code.PEER_LEAVING),
@@ -394,7 +394,7 @@ def take_of(transfer: int, verdicts: Sequence[str], missing: Sequence[tuple[Chun
 def refusal_in(take: Take, position: int) -> Reason:
     """Return the refusal of one item. The answer's fields override its text."""
     why = refusal_reason(take.refused[position], Code.PEER_REJECTED)
-    room_bytes = take.room_bytes[position] if take.room_bytes else why.room_bytes
+    room_bytes = take.room_bytes[position] if take.room_bytes else None
     return Reason(why.code, why, room_bytes, take.limits[position] if take.limits else why.limit)
 
 
@@ -402,17 +402,9 @@ def refusal_reason(text: str, default: Code) -> Reason:
     """Classify a peer's refusal or an upload error by its text. A `Reason` keeps its code."""
     code = next((code for words, code in _REFUSAL_CODES if words.search(text)), default)
     limit = Limit.DISK if NO_SPACE.search(text) else Limit.NONE
-    return Reason(code_in(text, code), text, room_in(text), Limit.QUOTA if OVER_QUOTA in text else limit)
+    return Reason(code_in(text, code), text, limit=Limit.QUOTA if OVER_QUOTA in text else limit)
 
 
 def with_room(refusal: str, room_bytes: int) -> Reason:
-    """Add the room for replicas to a refusal for space. The text repeats it, because 0.6.0 reads it there."""
+    """Add the room for replicas to a refusal for space. The text repeats it for users."""
     return Reason(Code.DISK_FULL, f"{refusal} (room for replicas: {room_bytes} bytes)", room_bytes, Limit.DISK)
-
-
-def room_in(refusal: str) -> int | None:
-    """Return the room in the text of an older release's refusal. Up to 0.5.0, only a quota's refusal states it."""
-    if quota := re.search(rf"{OVER_QUOTA} (\d{{1,20}}) bytes, of which (\d{{1,20}}) ", refusal):
-        return int(quota[1]) - int(quota[2])
-    room = re.search(r"room for replicas: (-?\d{1,20}) ", refusal)
-    return int(room[1]) if room else None

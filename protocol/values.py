@@ -40,12 +40,12 @@ SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, whe
 SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see replication/rotation.py)
 UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so a full fleet must not delete it again
 STREAMED_MARK = ("streamed", 1)  # beside `SPACE_MARK`: the writer's stream has replaced its whole versions
-RENAMED_MARK = ("renamed", 1)  # beside both, which older releases know: see maintenance/temporary_names.py
+RENAMED_MARK = ("renamed", 1)  # beside both: see maintenance/temporary_names.py
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_PARENTS = "parents"  # likewise: see `Vacated.parents`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
 DELETED_BEFORE = "before"  # likewise: `rm --expire` meant only files written by this time, in Unix ms
-FAILED_STORE = (0, 1)  # a member's capacity and use if its store failed; older releases forward this unchanged
+FAILED_STORE = (0, 1)  # a member's capacity and use if its store failed
 NO_DIGEST = bytes(DIGEST_BYTES)  # the digest of tombstones and other records without data
 
 

@@ -429,7 +429,7 @@ class Agent(Examined):
         self.vacancies = Vacancies(self.ingestor, propagation, self.now_ms)
         self.ingestor.on_event = self.vacancies.on_event
         group = self.ingestor.group
-        group.name_in_root = partial(name_in_root, self.core.ctx, self.core.capabilities)
+        group.name_in_root = partial(name_in_root, self.core.ctx)
         group.is_alive = lambda node: self.core.members.is_alive(node) and shares_our_root(self.core.ctx, node)
         self.ingestor.propagating_folders = lambda: {folder for folder, _ in propagation.prefixes()}
         await self.ingestor.start()

@@ -185,11 +185,9 @@ class Survey:
             return
         report = self.reports.get(node, NodeReport())
         if report.root_alert:
-            has_all_data = "only copy" not in report.root_alert  # 0.6.0 reports no severity
+            has_all_data = "only copy" not in report.root_alert  # the record has no field for the severity
             cause = report.root_alert.partition("`")[0]  # any member can write this record
             self._add(Problem(Event.ROOT_CHANGED, node, cause, RISKS, is_warning=has_all_data))
-        if not row.accepting:  # an older sender calls a drained or failing holder full
-            self.undecided.add((Event.HOLDER_FULL, node))
         if not members.is_alive(node):
             self.undecided |= {(Event.HOLDER_FULL, node), (Event.DISK_FAILING, node)}
         elif row.failed:

@@ -73,7 +73,7 @@ class Monitor:
         return found
 
     def _alert_of(self, problem: Problem) -> Alert:
-        wait_ms = 0 if problem.is_overdue else self._inputs.thresholds.wait_ms(problem.code)
+        wait_ms = self._inputs.thresholds.wait_ms(problem.code)
         message = f"{problem.message}; run `{problem.remedy}` on {problem.remedy_node or problem.node or 'any node'}"
         return replace(new_alert(*problem.key, message, wait_ms=wait_ms), problem=problem)
 

@@ -22,9 +22,6 @@ from protocol.values import Hlc, NodeId, Record, State, number_in, text_in
 
 SENT, REPORTS, RENEWED = (f"{RESERVED_KIND}/{word}" for word in ("alerts", "alerting", "renewed"))
 EXPIRES = "expires"  # in Unix seconds
-LAGGING = "lagging"  # see `lag.LagReport`
-UNDELIVERED = "undelivered"  # a wanted file that is missing or behind, and why
-UNREADABLE = "unreadable"  # a file that the agent cannot read, and the remedy
 RECORDS_MAX = 50_000  # per lookup; a run has a few
 OCCURRENCES_MAX = 16  # more than an outbox keeps for one key
 _EVENTS = {str(event): event for event in Event}

@@ -1,28 +1,26 @@
 """How a node tells the others of the problems that only it can see.
 
-They are in the metadata of `spore/renewed/NODE`, because released nodes accept no other record about a guest. The field
-`problems` is a JSON list with one row of six strings per code. The texts `lagging`, `undelivered` and `unreadable` are
-all that 0.6.0 reads and writes.
+They are in the metadata of `spore/renewed/NODE`, because members accept no other record about a guest. The field
+`problems` is a JSON list with one row of six strings per code.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from protocol.alerts.records import EXPIRES, LAGGING, RECORDS_MAX, RENEWED, UNDELIVERED, UNREADABLE
-from protocol.alerts.values import Event, Problem, printable, shortened
+from protocol.alerts.records import EXPIRES, RECORDS_MAX, RENEWED
+from protocol.alerts.values import Event, Problem, printable
 from protocol.context import Context
 from protocol.values import NodeId, Record, number_in, text_in
 
 PROBLEMS = "problems"
-ROWS_BYTES_MAX, TEXT_BYTES_MAX = 1_400, 130  # a record's metadata has 2,048, and also names two authorities
+ROWS_BYTES_MAX = 1_400  # a record's metadata has 2,048, and also names two authorities
 DETAILS = "spore status"  # on the node itself, it shows whatever a report omits
 _HARMLESS = frozenset({"spore flush", "spore restart", "spore drain --undo", "spore du"})
 _CODES = frozenset(code for code in Event if not code.startswith(("run_", Event.TEST)))
-_TEXT_FIELDS = {Event.DATABASE_LAGGING: LAGGING, Event.NOT_DELIVERED: UNDELIVERED, Event.FILE_UNREADABLE: UNREADABLE}
 
 
 class Stated(NamedTuple):
@@ -31,20 +29,13 @@ class Stated(NamedTuple):
     expires_seconds: int | None  # of a certificate that is about to expire
 
 
-def encode(problems: Sequence[Problem], overdue: Collection[Event]) -> dict[str, str]:
-    """Return the meta fields for problems with different codes. If they do not fit, the last ones lose their details.
-
-    An older sender alerts on a text at once, so only the `overdue` codes get one.
-    """
+def encode(problems: Sequence[Problem]) -> dict[str, str]:
+    """Return the meta fields for problems with different codes. If they do not fit, the last lose their details."""
     rows = [[p.code, p.severity, p.subject, p.message, p.remedy, p.remedy_node] for p in problems]
     for row in reversed(rows):
         if len(json.dumps(rows)) > ROWS_BYTES_MAX:
             row[2:] = [""] * 4
-    fields = {PROBLEMS: json.dumps(rows)} if rows else {}
-    for problem in problems:
-        if problem.code in overdue and problem.code in _TEXT_FIELDS:
-            fields[_TEXT_FIELDS[problem.code]] = shortened(problem.message, TEXT_BYTES_MAX)
-    return fields
+    return {PROBLEMS: json.dumps(rows)} if rows else {}
 
 
 def all_stated(ctx: Context) -> list[Stated]:
@@ -55,9 +46,6 @@ def all_stated(ctx: Context) -> list[Stated]:
 def _stated_in(record: Record) -> Stated | None:
     node = record.origin
     problems = {}
-    for code, field in _TEXT_FIELDS.items():
-        if text := text_in(record.meta, field):
-            problems[code] = Problem(code, node, printable(f"on {node}, {text}"), DETAILS, is_overdue=True)
     try:
         for row in json.loads(text_in(record.meta, PROBLEMS) or "[]"):
             if problem := _problem_in(node, [printable(str(cell), ROWS_BYTES_MAX) for cell in row]):

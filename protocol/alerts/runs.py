@@ -90,7 +90,7 @@ def _observe_saves(run: RunHealth, thresholds: Thresholds, now_ms: int, found: O
         found.undecided.add((Event.RUN_NOT_DURABLE, name))
     attempt = next((each for each in run.attempts if each.token == run.token), None)
     if attempt is None:
-        return  # an older release runs it, or its first report has not arrived
+        return  # its first report has not arrived
     if not attempt.saves:  # the attempts of a crash loop start, but do not save
         found.undecided |= {(Event.RUN_FAILED, name), (Event.RUN_NOT_SAVING, name), (Event.RUN_UNSEEDED, name)}
     silent_ms = now_ms - (attempt.saves[-1].saved_ms if attempt.saves else attempt.started_ms)

@@ -95,7 +95,6 @@ class Problem:
     subject: str = ""  # a path, a peer, a backup or a run
     remedy_node: NodeId = ""  # where to run the command, if not on `node`
     is_warning: bool = False  # the cluster is well in spite of it
-    is_overdue: bool = False  # its node has waited for the alert's threshold already
 
     @property
     def severity(self) -> str:

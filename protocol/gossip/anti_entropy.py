@@ -14,27 +14,20 @@ much. A sketch (`protocol.sketch`) is a sequence of cells, of which a comparison
 The exchange is stateless, so either side may change, crash or serve other peers between steps. Duplicate rows are
 filtered as usual. A nearly empty node immediately asks its first peer for every row.
 
-A node that lacks very many rows uses snapshot sync instead (snapshot_sync.py); an older release streams them for
-minutes. While a node receives such a backlog, it sends no sketch and ignores large differences, because every peer
-would send it the rest of the backlog again.
+A node that lacks very many rows uses snapshot sync instead (snapshot_sync.py). While a node receives a backlog, it
+sends no sketch and ignores large differences, because every peer would send it the rest of the backlog again.
 
 If one side rejects a row, for example by a retention rule that the other does not apply yet, the row would differ
 forever. Repeated exchanges of a row therefore back off, and are logged after minutes, which no slow peer needs.
-
-An older release keeps the retired records of streams, so its manifest differs more and more. Comparisons with it are
-therefore spaced out in proportion to its surplus rows, and it begins them, because it would answer a sketch with all
-those rows. New rows still reach it at once as rumors.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
 from protocol import messages as m
-from protocol.composites import RETIRED
 from protocol.context import Context
 from protocol.effects import ComparePrints, StreamPrints, StreamRows
 from protocol.gossip.members import Membership
@@ -55,9 +48,6 @@ RELAPSE_MS = 30_000  # a backoff outlasts its wait by this long, in case the pee
 POISON_TRIES = 4  # unsuccessful exchanges of a row before a warning is logged
 BACKLOG_GAP_MS = 5_000  # the longest wait for the next page of a backlog from a busy peer
 CATCH_UP_MS = 2_000  # after `catch_up`, differences are exchanged at once, even if rows may be in flight
-PAUSE_MS_PER_ROW = 200  # between comparisons with a peer that keeps retired records, per surplus row: 1 KB/s
-PAUSE_MS_MAX = 3_600_000  # the longest such pause
-ROUNDS_MS = 3_000  # the time for all rounds of one such comparison, before the pause begins
 TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are reset
 
 
@@ -69,14 +59,6 @@ class RowRetry(NamedTuple):
 
 
 NEVER_TRIED = RowRetry(tries=0, due_ms=0)
-
-
-@dataclass(slots=True)
-class Throttle:
-    """The rate limit for comparisons with one peer that keeps retired records."""
-
-    began_ms: int  # when the last comparison began
-    pause_ms: int = 0  # the wait after that comparison
 
 
 class AntiEntropy:
@@ -95,7 +77,6 @@ class AntiEntropy:
         self._hurry_until_ms = 0  # when the latest `catch_up` ends
         self._agreed_ms: dict[NodeId, int] = {}  # when a peer last had the same rows, or else first had different ones
         self._connected_ms: dict[NodeId, int] = {}  # when a session or a poll began, until the rows first agree
-        self._throttles: dict[NodeId, Throttle] = {}  # by peer that keeps retired records
 
         # These fields prevent repeated transfers of the same rows.
         self.larger_peers: set[NodeId] = set()  # they had 20 times our rows, so no backlog is forwarded to them
@@ -172,8 +153,7 @@ class AntiEntropy:
             self.progress.stop_awaiting(peer)
             return
         # A row that is still missing after several exchanges is one that we reject, so a catch-up does not wait for it.
-        tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
-        lacking = {row for row in missing if self._tried.get((peer, row), NEVER_TRIED).tries <= tries_max}
+        lacking = {row for row in missing if self._tried.get((peer, row), NEVER_TRIED).tries <= POISON_TRIES}
         self.progress.on_catch_up_result(peer, lacking, only_ours)
 
     def _forget_delivered(self, peer: NodeId, differing: set[int]) -> None:
@@ -183,32 +163,13 @@ class AntiEntropy:
             if self.ctx.now_ms >= self._tried[key].due_ms + RELAPSE_MS:
                 del self._tried[key]
 
-    def _keeps_retired(self, peer: NodeId) -> bool:
-        """Whether a peer runs an older release, which keeps the records of streams that we have retired."""
-        return self.members.live.lacks_streams(peer) and bool(self.ctx.catalog.below(RETIRED, 1))
-
-    def _is_throttled(self, peer: NodeId, surplus_rows: int | None = None) -> bool:
-        """Whether to skip a comparison with a peer that keeps retired records. If not, a comparison counts as begun."""
-        if not self._keeps_retired(peer):
-            self._throttles.pop(peer, None)
-            return False
-        now_ms = self.ctx.now_ms
-        throttle = self._throttles.setdefault(peer, Throttle(now_ms))
-        if surplus_rows is not None:
-            throttle.pause_ms = min(PAUSE_MS_MAX, max(0, surplus_rows) * PAUSE_MS_PER_ROW)
-        if now_ms >= throttle.began_ms + ROUNDS_MS + throttle.pause_ms:
-            throttle.began_ms = now_ms
-        is_pausing = now_ms >= throttle.began_ms + ROUNDS_MS
-        return is_pausing and now_ms >= self._hurry_until_ms
-
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         """Compare metadata with a new peer. A nearly empty node requests all rows; otherwise the smaller id begins."""
         own = self.ctx.catalog.sketch().fold()
         our_rows, _ = own
         their_rows, _ = fold
         self._sent_cells_to.discard(peer)
-        self._throttles.pop(peer, None)
-        if our_rows * NEARLY_NONE < their_rows and not self._keeps_retired(peer):
+        if our_rows * NEARLY_NONE < their_rows:
             self.larger_peers.add(peer)
             self.progress.mark_behind(peer)
         if fold == own:
@@ -246,8 +207,7 @@ class AntiEntropy:
             peers.append(self.random.choice(sorted(self.members.sessions)))
             self._poll_rentals()
         for peer in dict.fromkeys(peers):
-            if not self._keeps_retired(peer):
-                self._send_cells(peer, PREFIX_CELLS)
+            self._send_cells(peer, PREFIX_CELLS)
 
     def _poll_rentals(self) -> None:
         """Compare with the new rentals. They may be replaced sooner than they choose us at random."""
@@ -260,7 +220,7 @@ class AntiEntropy:
         peers = self.members.peers
         self.progress.forget_peers(peers)
         self.tables.forget_peers(peers)
-        keep_only(peers, self._agreed_ms, self._connected_ms, self._throttles, self._streamed_ms)
+        keep_only(peers, self._agreed_ms, self._connected_ms, self._streamed_ms)
         self._sent_cells_to.intersection_update(peers)
 
     @property
@@ -277,10 +237,6 @@ class AntiEntropy:
             return
         our_rows, _ = our_checksum
         their_rows, _ = theirs.fold
-        if self._keeps_retired(peer):
-            self.larger_peers.discard(peer)
-        if self._is_throttled(peer, their_rows - our_rows):
-            return
         if self._handle_newcomer(peer, our_rows, their_rows) or self._may_differ_in_flight(peer):
             return
 
@@ -312,8 +268,6 @@ class AntiEntropy:
         to_send = self._take_due_rows(peer, only_ours)
         if to_send:
             self.ctx.emit(StreamRows(peer, to_send))
-        if self._keeps_retired(peer):  # all older peers have the same retired records, and one has just sent these
-            only_theirs = [row for row in only_theirs if row not in self.progress.obsolete]
         to_request = self._take_due_rows(peer, only_theirs)
         if to_request:
             self.ctx.send(peer, m.Lacking(to_request))
@@ -326,7 +280,7 @@ class AntiEntropy:
         """
         if self.tables.read(peer, our_rows, their_rows, differing):
             return True
-        if not self.tables.is_supported_by(peer) or min(our_rows, differing) < self.tables.many_rows:
+        if min(our_rows, differing) < self.tables.many_rows:
             return False
         if peer in self._sent_cells_to and their_rows * NEARLY_NONE >= our_rows:
             return False
@@ -338,7 +292,7 @@ class AntiEntropy:
         """If either node has almost no rows, have that node request all rows from one peer. Returns whether handled."""
         if self.is_receiving_backlog():
             return False
-        if our_rows * NEARLY_NONE < their_rows and not self._keeps_retired(peer):
+        if our_rows * NEARLY_NONE < their_rows:
             self.progress.mark_behind(peer)
             if not self.tables.read(peer, our_rows, their_rows, their_rows - our_rows):
                 self.ctx.send(peer, m.Lacking(()))
@@ -351,8 +305,7 @@ class AntiEntropy:
 
     def on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
         """Send a peer a longer sketch, again from cell 0, because our rows may have changed since the last one."""
-        if not self._is_throttled(peer):
-            self._send_cells(peer, message.count)
+        self._send_cells(peer, message.count)
 
     def on_lacking(self, peer: NodeId, message: m.Lacking) -> None:
         """Send the rows with the requested fingerprints, or all rows if none is named."""
@@ -403,7 +356,7 @@ class AntiEntropy:
             self._tried[peer, fingerprint] = RowRetry(retry.tries + 1, now_ms + wait_ms)
             if retry.tries == POISON_TRIES:
                 rejected += 1
-        if rejected and not self._keeps_retired(peer):
+        if rejected:
             why = f"{rejected} rows still differ at {peer}: check that it has the same hosts file"
             self.ctx.report("warning", "row_not_taken", why)
         return tuple(due)

@@ -4,7 +4,7 @@ A record's metadata holds 2 KiB, so a document is split into pages:
 
     FOLDER/.../PAGE    meta of=<hash of the document>, pages=<their number>, text=<this page>
 
-Every release stores and forwards such records, and anti-entropy delivers them to nodes that were away. Any member can
+Every node stores and forwards such records, and anti-entropy delivers them to nodes that were away. Any member can
 write them too, so a reader must verify the signature in a document before it uses the content.
 """
 

@@ -6,21 +6,13 @@ comes up, goes down, or changes one of its `placement_fields`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from typing import NamedTuple
+from collections.abc import Collection, Iterable
 
 from protocol.context import Context
 from protocol.placement.ranking import CandidateTable, candidate_of, candidate_table
 from protocol.values import Member, NodeId, StoreId
 
 CHANGED_STORES_MAX = 16  # above this, the candidate tables are rebuilt: 2 ms for a thousand stores
-
-
-class TableKey(NamedTuple):
-    """The properties of an artifact that determine which stores are eligible for it."""
-
-    kind: str  # empty for the kinds that every host receives, which share one table
-    parts: bool  # whether it is a part of a stream, which older releases cannot store
 
 
 class LiveMembers:
@@ -30,9 +22,8 @@ class LiveMembers:
         self.ctx = ctx
         self.own = Member(ctx.node, 0, store=ctx.store)  # our row, with the changes that are not advertised yet
         self.others: dict[NodeId, Member] = {}  # the rows of the other live members
-        self.lacks_streams: Callable[[NodeId], bool] = lambda node: False  # the core wires this to `Capabilities`
         self._restricted_kinds: frozenset[str] = frozenset()  # the kinds that some host does not receive
-        self._tables: dict[TableKey, CandidateTable] = {}  # built on first use
+        self._tables: dict[str, CandidateTable] = {}  # by restricted kind, or "" for the others; built on first use
         self._changed_stores: dict[StoreId, None] = {}  # the stores whose entries in those tables are outdated
 
         # Each of these caches is None until its next use.
@@ -58,18 +49,11 @@ class LiveMembers:
         self._tables.clear()
         self.invalidate()
 
-    def on_features(self, node: NodeId) -> bool:
-        """Note that a node's features may have changed. Returns whether the placement of any part depends on them."""
-        if node not in self.others or not any(key.parts for key in self._tables):
-            return False
-        self._changed_stores[self.others[node].store] = None
-        return True
-
-    def table(self, kind: str, parts: bool) -> CandidateTable:
+    def table(self, kind: str) -> CandidateTable:
         """Return the stores that may hold a kind now, including ours."""
         if self._changed_stores:
             self._refresh_tables()
-        key = TableKey(kind if kind in self._restricted_kinds else "", parts)
+        key = kind if kind in self._restricted_kinds else ""
         if key not in self._tables:
             self._tables[key] = self._build_table(self._rows, key)
         return self._tables[key]
@@ -110,12 +94,10 @@ class LiveMembers:
     def _rows(self) -> list[Member]:
         return [*self.others.values(), self.own]
 
-    def _build_table(self, rows: Iterable[Member], key: TableKey) -> CandidateTable:
+    def _build_table(self, rows: Iterable[Member], kind: str) -> CandidateTable:
         ctx = self.ctx
-        if key.parts:
-            rows = [row for row in rows if not self.lacks_streams(row.node)]
         guest = ctx.node if ctx.scope else ""  # if this node is a guest, it is no candidate
-        return candidate_table(rows, lambda node: node != guest and ctx.fleet.receives(node, key.kind))
+        return candidate_table(rows, lambda node: node != guest and ctx.fleet.receives(node, kind))
 
     def _refresh_tables(self) -> None:
         """Update the cached tables for the stores that changed, or clear them if many did."""

@@ -3,7 +3,7 @@
 Three sources describe a node, and each can be ahead of the others: the hosts file lists it, its member row states its
 store and role, and SWIM observes whether it runs. `Membership` combines them for the rest of the core. A node is:
 
-- *alive* if SWIM believes so and its member row is known, with or without a session;
+- *alive* if SWIM believes so and its member row is known, with or without a session, unless its release is too old;
 - *around* if it is alive or only briefly down, so that a restart causes no repairs;
 - *expected* if its absence should be reported.
 
@@ -19,12 +19,14 @@ on the rings only while it is alive. After an hour's absence it is *gone*: only 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import chain
 from random import Random
 
 from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
+from protocol.gossip.capabilities import FEATURES, is_recorded_as_too_old
 from protocol.gossip.guest_view import GuestView
 from protocol.gossip.live_members import LiveMembers, placement_fields
 from protocol.gossip.own_row import USED_SHARE, OwnRow
@@ -66,7 +68,6 @@ class Membership:
         self.own_row = OwnRow(ctx, self.live)
         self.alive = self.live.others  # the rows of the other live members
         self._rows: dict[NodeId, Member] = {}  # the latest row of every member and guest
-        self._rows_known_by_ms = 0  # when a new node should have received those rows; 0 if it had some at its start
 
         # Sessions.
         self._peer_table = PeerTable(ctx, self.removed)
@@ -107,8 +108,7 @@ class Membership:
         last_seen = [row.node for row in members if self.is_rental(row)][-LAST_SEEN_MAX:]
         for member in members:
             self._store_row(member, is_last_seen=member.node in last_seen)
-            self._update_liveness(member.node)
-        self._rows_known_by_ms = 0 if self._rows else self._first_dials_by_ms
+            self.update_liveness(member.node)
         self.own_row.boot()
         self.on_fleet_changed()
 
@@ -141,17 +141,18 @@ class Membership:
         """Return our handshake message."""
         row = self.own_row.for_handshake()
         checksum = self.ctx.catalog.sketch().fold()
-        return Hello(self.ctx.fleet.cluster, row, boot, checksum, self.swim.incarnation, self.instance, folders=True)
+        hello = Hello(self.ctx.fleet.cluster, row, boot, checksum, self.swim.incarnation, self.instance)
+        return replace(hello, folders=True, tables=True, features=" ".join(FEATURES))
 
     # --- liveness and copies ---
 
-    def candidates(self, but: StoreId, kind: str = "", parts: bool = False) -> PlacementCandidates:
+    def candidates(self, but: StoreId, kind: str = "") -> PlacementCandidates:
         """Return the stores that may hold a kind now, including ours, except the store `but` (the origin's).
 
         All nodes that see the same members get the same result. An exclusion in the hosts file applies at once, and one
-        in a member's row applies when that row arrives. For the `parts` of streams, older releases are left out.
+        in a member's row applies when that row arrives.
         """
-        return self.live.table(kind, parts).without(but)
+        return self.live.table(kind).without(but)
 
     def row(self, node: NodeId) -> Member | None:
         """Return the latest member row of a node, alive or not."""
@@ -185,6 +186,10 @@ class Membership:
         is_recent = self._age_ms(row) < GUEST_SILENT_MS
         is_after_disconnect = row.seq > self._guest_seq_at_disconnect.get(node, 0)
         return is_recent and is_after_disconnect and row.presence is Presence.IN
+
+    def is_too_old(self, node: NodeId) -> bool:
+        """Whether a member runs a release whose sessions we refuse. A session proves that its record is outdated."""
+        return node not in self.sessions and is_recorded_as_too_old(self.ctx, node)
 
     def is_connected(self, node: NodeId) -> bool:
         """Whether a member or a guest has a session with this node."""
@@ -230,7 +235,7 @@ class Membership:
         """Return a value that changes whenever the same rows may give another answer about copies or placement."""
         ctx = self.ctx
         rows = [self.own, *filter(None, map(self.row, self.peers))]
-        peers = [(node in self.alive, self.is_around(node), self.live.lacks_streams(node)) for node in self.peers]
+        peers = [(node in self.alive, self.is_around(node)) for node in self.peers]
         copies = ctx.policy_copies(None, ctx.node)
         return ctx.fleet, ctx.catalog.resets, copies, peers, [*map(placement_fields, rows)]
 
@@ -261,10 +266,6 @@ class Membership:
     def is_around(self, node: NodeId) -> bool:
         """Whether a node is alive or has been down for less than the repair grace period."""
         return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
-
-    def has_never_run(self, node: NodeId) -> bool:
-        """Whether a listed host has no member row, although this node has had time to receive its peers' rows."""
-        return node not in self._rows and bool(self._rows) and self.ctx.now_ms >= self._rows_known_by_ms
 
     def holders(self) -> Iterator[NodeId]:
         """Yield the members that can store copies, whether or not they are up. A member may appear twice.
@@ -336,7 +337,7 @@ class Membership:
         if newer(self._rows.get(peer), hello.member):
             self._store_row(hello.member)
         self._execute(self.swim.session_up(peer, hello.incarnation, hello.instance, self.ctx.now_ms))
-        self._update_liveness(peer)
+        self.update_liveness(peer)
 
     def guest_up(self, row: Member) -> None:
         self._guest_sessions[row.node] = None
@@ -408,14 +409,14 @@ class Membership:
         self.removed[node] = None
         if self.is_connected(node):
             self.ctx.emit(Hangup(node, "it was removed from the cluster"))
-        self._update_liveness(node)
+        self.update_liveness(node)
 
     def readmit(self, node: NodeId) -> None:
         """Undo the removal of a node that has rejoined."""
         del self.removed[node]
         if node in self.peers:
             self.peers[node].next_dial_ms = 0
-        self._update_liveness(node)
+        self.update_liveness(node)
 
     def down(self) -> int:
         """Return the number of expected nodes that are not alive."""
@@ -503,7 +504,7 @@ class Membership:
         before = self.alive.get(member.node)
         if newer(self._rows.get(member.node), member):
             self._store_row(member)
-        self._update_liveness(member.node)
+        self.update_liveness(member.node)
         if before is None or member.seq < before.seq:
             return False
         return placement_fields(before) != placement_fields(member)
@@ -566,16 +567,16 @@ class Membership:
             self.ctx.report("warning", "peer_down", f"{changed.node} is down: {changed.why}")
         elif changed.new is Standing.LEFT:
             self.ctx.report("info", "peer_down", f"{changed.node} said goodbye")
-        self._update_liveness(changed.node)
+        self.update_liveness(changed.node)
 
-    def _update_liveness(self, node: NodeId) -> None:
+    def update_liveness(self, node: NodeId) -> None:
         """Update `alive` for a node. It is alive if SWIM says so and its member row is known."""
         row = self._rows.get(node)
         before = self.alive.get(node)
         if row is None or node == self.ctx.node or node in self.guests:
             return
         self._update_rings(row)
-        if self.swim.is_alive(node) and node not in self.removed:
+        if self.swim.is_alive(node) and node not in self.removed and not self.is_too_old(node):
             self.alive[node] = row
             if before is None:
                 self._peer_table.add(node, "" if node in self.peers else row.address, is_needed=True)

@@ -38,8 +38,6 @@ class Peer:
 
     # These fields come from the peer's last `Hello`.
     boot: int = 0  # its boot number
-    instance: int = 0  # the id of its run, or 0 before the first session
-    supports_folders: bool = False  # whether its release accepts directory artifacts
     store: StoreId = b""  # its store; the row of a replaced machine can still name the old one
 
 
@@ -69,8 +67,6 @@ class PeerTable:
         self.add(node, hello.member.address, is_needed=True)
         peer = self.peers.setdefault(node, Peer(hello.member.address))
         peer.boot = hello.boot
-        peer.instance = hello.instance
-        peer.supports_folders = hello.folders
         peer.store = hello.member.store
         peer.used_ms = self.ctx.now_ms
         peer.failed_dials = 0

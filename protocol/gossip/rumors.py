@@ -46,9 +46,6 @@ DIRECT_MAX = 2  # an author reaches this many nodes directly: its two ring neigh
 class Interest(Protocol):
     """Says how soon the rest of the core needs a peer's routine rows."""
 
-    def may_batch(self) -> bool:
-        """Whether this node may delay any row."""
-
     def awaits(self, holding: Holding) -> bool:
         """Whether a transfer or a request is waiting for this holding."""
 
@@ -101,7 +98,7 @@ class Rumors:
         """Whether rows go into a batch. `routine` is the sender's judgement, from records that we may not have."""
         if rows.members or len(self.members.alive) + len(self.members.guests) <= DIRECT_MAX:
             return False
-        return (routine or self.routine.are_routine(rows)) and self.interest.may_batch()
+        return (routine or self.routine.are_routine(rows)) and self.ctx.scope is None
 
     def flush(self) -> None:
         """Send all rows of this event together, so that a commit of a thousand puts is one message."""
@@ -226,7 +223,7 @@ class Rumors:
         return True
 
     def _may_administer(self, record: Record) -> bool:
-        """Whether to accept a revocation or removal. An older release relays those of ephemeral nodes too."""
+        """Whether to accept a revocation or removal. That of an ephemeral node needs a signature."""
         origin = self.members.row(record.origin)
         if origin is None or not origin.ephemeral or text_in(record.meta, SIGNATURE):
             return True
@@ -297,7 +294,7 @@ class Rumors:
     def session_up(self, peer: NodeId, hello: m.Hello) -> None:
         self.subscriptions.session_up(peer, hello)
         self._member_up(peer, hello.member)
-        self.anti_entropy.tables.session_up(peer, hello)
+        self.anti_entropy.tables.session_up(peer)
         self.anti_entropy.session_up(peer, hello.fold)
 
     def _member_up(self, peer: NodeId, member: Member) -> None:

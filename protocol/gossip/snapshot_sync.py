@@ -44,7 +44,6 @@ class SnapshotReader:
         self.members = members
         self.many_rows = many_rows  # the smallest difference for which snapshot sync is used
         self.peer: NodeId = ""  # the peer being read, or empty
-        self._serving: set[NodeId] = set()  # peers that support snapshot sync
         self._skipped_until_ms: dict[NodeId, int] = {}  # peers that were read in full or timed out
         # The request for the next page; None unless a read is unfinished.
         self._next_request: m.TableWanted | None = None
@@ -58,19 +57,11 @@ class SnapshotReader:
         self._in_sync_ms = stamp_ms(last_hlc)
 
     def forget_peers(self, kept: Collection[NodeId]) -> None:
-        self._serving.intersection_update(kept)
         keep_only(kept, self._skipped_until_ms)
 
-    def session_up(self, peer: NodeId, hello: m.Hello) -> None:
-        if hello.tables:
-            self._serving.add(peer)
-        else:
-            self._serving.discard(peer)
+    def session_up(self, peer: NodeId) -> None:
         if peer == self.peer:  # requests of the previous session are lost
             self.peer = ""
-
-    def is_supported_by(self, peer: NodeId) -> bool:
-        return peer in self._serving
 
     def is_reading(self) -> bool:
         return bool(self.peer or self._committing)
@@ -87,7 +78,7 @@ class SnapshotReader:
     def read(self, peer: NodeId, our_rows: int, their_rows: int, differing: int) -> bool:
         """Start or resume a bulk read of a peer's tables if we lack enough rows. Returns whether one is used."""
         is_skipped = self.ctx.now_ms < self._skipped_until_ms.get(peer, 0)
-        if peer not in self._serving or is_skipped or min(their_rows, differing) < self.many_rows:
+        if is_skipped or min(their_rows, differing) < self.many_rows:
             return False
         if self.is_reading() or self.is_paused():
             return True
@@ -164,6 +155,6 @@ class SnapshotReader:
         self._next_request = self._committing[0]
         self._committing = []
         self._skipped_until_ms.pop(peer, None)
-        self.peer = peer if peer in self._serving else ""
+        self.peer = peer
         self._requested_ms = None
         self._paused_until_ms = self.ctx.now_ms + PAUSE_MS

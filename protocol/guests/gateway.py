@@ -20,11 +20,9 @@ from typing import Any
 
 from protocol import effects as f
 from protocol import messages as m
-from protocol import shell
 from protocol.clock import COUNTER_BITS, stamp_ms
 from protocol.errors import NO_REASON, Code, Limit, Reason
 from protocol.events import GuestUp
-from protocol.gossip.capabilities import GUESTS, Capabilities
 from protocol.gossip.read_barrier import ReadBarrier
 from protocol.gossip.removed_nodes import is_administrative
 from protocol.gossip.rumors import pages
@@ -116,7 +114,6 @@ class Gateway:
         self,
         custody: Custody,
         inbound: Inbound,
-        capabilities: Capabilities,
         walks: Walks,
         read_barrier: ReadBarrier,
         on_confirm: Callable[[NodeId, m.Confirm], None],
@@ -124,7 +121,8 @@ class Gateway:
     ) -> None:
         self.custody, self.rumors = custody, custody.rumors
         self.ctx, self.members = self.rumors.ctx, self.rumors.members
-        self.inbound, self.capabilities, self.walks = inbound, capabilities, walks
+        self.inbound = inbound
+        self.walks = walks
         self.read_barrier = read_barrier
         self.quotas = Quotas(self.ctx, self.members, walks)
         self.sessions: dict[NodeId, Guest] = {}
@@ -148,28 +146,16 @@ class Gateway:
 
     # --- admission ---
 
-    def refusal(self, node: NodeId = "", *token_ids: str) -> Reason:
-        """Return why an issuer may not admit guests now, or not this one of these tokens, or `NO_REASON`."""
-        if older := self.capabilities.lacking(GUESTS):
-            why = f"guests need every member to enforce scopes, and {', '.join(older[:10])} may not"
-            return Reason(Code.PEER_TOO_OLD, f"{why}: {self._remedy(older[0])}")
+    def refusal(self, node: NodeId, *token_ids: str) -> Reason:
+        """Return why an issuer may not admit a guest of these tokens under this name, or `NO_REASON`."""
         known = self.members.guests.get(node)
         taken = known is not None and token_of(known) not in token_ids and node not in self.members.removed
-        if node and taken:
+        if taken:
             why = f"the name {node} belongs to a guest of another token"
             return Reason(Code.CONFLICT, f"{why}: choose another, or join on that guest without --anew")
-        if node and self.is_member(node):
+        if self.is_member(node):
             return Reason(Code.CONFLICT, f"the name {node} belongs to a member: choose another")
         return NO_REASON
-
-    def _remedy(self, node: NodeId) -> str:
-        if self.members.row(node) is None:
-            remedy = shell.command("spore", "remove", node)
-            return f"{node} has never connected; start its agent, or run `{remedy}`"
-        if self.members.is_alive(node):
-            return f"upgrade spore on {node}"
-        remove = shell.command("spore", "remove", node)
-        return f"{node} is down; upgrade and start it, or run `{remove}` if it is lost"
 
     def is_member(self, node: NodeId) -> bool:
         """Whether a name is or was a full member's. A guest with that name could pose as the origin of its records."""

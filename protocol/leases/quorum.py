@@ -2,7 +2,7 @@
 
 A replaced machine may have forgotten a run that only an absent node still knows. `spore/folders/NODE/voter` therefore
 names the store with which a node votes, and a node with another store abstains until it has caught up. A node without
-that record is new or runs an older release, and votes.
+that record is new, and votes.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def register_vote(view: StreamView) -> Declare | CatchUp | None:
 
 
 def _voter_name(node: NodeId) -> str:
-    return f"{folders_name(node)}/voter"  # members of all releases send this prefix to guests
+    return f"{folders_name(node)}/voter"  # members send this prefix to guests
 
 
 def _voting_store(view: StreamView, node: NodeId) -> str:

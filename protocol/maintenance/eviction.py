@@ -12,8 +12,8 @@ If two nodes want to evict the same digest, the first in name order may; the oth
 Nothing is evicted while config hashes differ, because the other hosts file may want the copy. The last copies are
 therefore never evicted: the remaining ones were just checked, and are promised for longer than the eviction takes.
 
-For a series the origin is asked too, and every node asked must promise not to make a new copy. An older release, a node
-that knows fewer newer checkpoints, or an origin where the version is still at risk does not, and then all copies stay.
+For a series the origin is asked too, and every node asked must promise not to make a new copy. A node that knows fewer
+newer checkpoints does not, nor does an origin where the version is still at risk. All copies then stay.
 The origin evicts its own copy in this way only if the put asked for that (`ROTATED_MARK`).
 
 An origin's surplus copy (see transfers/release.py) skips step 1, whatever the config hashes are, because a trainer may

@@ -19,7 +19,6 @@ from protocol.clock import COUNTER_BITS, stamp_ms
 from protocol.effects import Scan
 from protocol.events import Declare, Scanned
 from protocol.fleet import RESERVED_KIND
-from protocol.gossip.capabilities import FORGETTING, Capabilities
 from protocol.gossip.documents import TOKENS
 from protocol.streams.view import StreamView
 from protocol.values import Batch, Holding, Member, NodeId, Record, RecordKey, Rows, number_in
@@ -62,7 +61,6 @@ class Forgetting:
     def __init__(
         self,
         view: StreamView,
-        capabilities: Capabilities,
         walks: Walks,
         tell: Callable[[Rows], None],
         declare: Callable[[Declare], None],
@@ -70,7 +68,6 @@ class Forgetting:
         self._view = view
         self._ctx = view.ctx
         self._members = view.members
-        self._capabilities = capabilities
         self._walks = walks
         self._tell = tell
         self._declare = declare
@@ -83,7 +80,7 @@ class Forgetting:
         stated = self._ctx.current(HORIZON)
         horizon_ms = (number_in(stated.meta, "before") or 0) if stated else 0
         is_plausible = 0 < horizon_ms <= now_ms - FORGOTTEN_MS + DAY_MS
-        if not is_plausible or self._has_older_peer():
+        if not is_plausible:
             horizon_ms = 0
         if horizon_ms != self._members.horizon_ms or now_ms >= self._drop_due_ms:
             self._members.horizon_ms = horizon_ms
@@ -96,10 +93,6 @@ class Forgetting:
         if self._survey and self._survey.after:
             self._ctx.emit(Scan(SURVEY_OP, self._survey.after, PAGE))
             self._survey.after = None
-
-    def _has_older_peer(self) -> bool:
-        """Whether a live member keeps all rows. It would send them forever if we refused them."""
-        return any(self._capabilities.lacks(node, FORGETTING) for node in self._members.alive)
 
     # --- on every node ---
 
@@ -132,7 +125,7 @@ class Forgetting:
         members = self._members
         own = self._ctx.node
         persistent = [node for node in (own, *members.alive) if not members.is_ephemeral(node)]
-        if self._ctx.scope or min(persistent, default="") != own or self._has_older_peer():
+        if self._ctx.scope or min(persistent, default="") != own:
             return None
         others = [row for row in members.rows() if row.node != own]
         time_ms = min(self._ctx.now_ms, max((stamp_ms(row.seq) for row in others), default=0))

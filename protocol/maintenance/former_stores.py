@@ -1,8 +1,8 @@
 """Withdrawing the holdings of a store that this node no longer has.
 
 A node whose root was removed or replaced starts with a new store id, but its manifest and its peers still list what the
-old store held. Only the node itself can withdraw those holdings. It does so as the sweep reads them; every node,
-including one of an older release, then counts fewer copies and begins repair.
+old store held. Only the node itself can withdraw those holdings. It does so as the sweep reads them; every node
+then counts fewer copies and begins repair.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ publish the kind, and if one of these holds for the name's newest version or sna
 - It only repeats the bytes of this root's original, or adds files to that directory, and this node is persistent.
 - It was at that path, this node is persistent, and its role wants the kind. If the file was moved within the root, it
   must have a new name: the user may only have set a replica aside. A kind with `newest` is left out, because spore
-  itself empties such paths. So is a root that also has an agent of release 0.6.0 or earlier.
+  itself empties such paths.
 
 A copy that is kept only for durability therefore deletes nothing. After a move, the old name stays until the new one
 is durable. A new file at the path, or a newer version, cancels the deletion.
@@ -188,7 +188,7 @@ class Propagation:
                 return self.ctx.now_ms - removal.reported_ms > CLEANUP_MS_MAX
         if is_rental and not all(map(self.policy.was_written_here, self.names.streams.snapshots(name))):
             return True
-        if not self.names.acceptance.healthy or self.names.would_be_refused():
+        if not self.names.acceptance.healthy:
             return False
         if removal.event.moved and self._awaits_new_name(removal, unsent_ms):
             return False
@@ -212,7 +212,7 @@ class Propagation:
                 continue
             is_ours = former.origin == self.ctx.node or not self.policy.members.is_alive(former.origin)
             is_replaced = place is not None and place.digest == newest.digest and self.names.is_durable(newest)
-            if is_ours and is_replaced and self.names.acceptance.healthy and not self.names.would_be_refused():
+            if is_ours and is_replaced and self.names.acceptance.healthy:
                 self.names.delete(former.name, SPACE_MARK, STREAMED_MARK, RENAMED_MARK)
             else:
                 self._renamed[path] = None
@@ -256,7 +256,7 @@ class Propagation:
 
     def _wants(self, state: Record) -> bool:
         kind = self.ctx.kind(state.name)
-        if kind is None or kind.newest or self.policy.capabilities.has_older_root_peer():
+        if kind is None or kind.newest:
             return False
         return wanted_by_role(kind, self.ctx.host.role) and self.policy.receives(kind.name)
 

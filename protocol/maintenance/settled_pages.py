@@ -183,7 +183,7 @@ class SettledPages:
     def _stores(self, with_ephemeral: bool) -> object:
         rows = (self.members.own, *self.members.alive.values())
         eligible = (row for row in rows if not row.excluded and (with_ephemeral or not row.ephemeral))
-        return frozenset((placement_fields(row), self.members.live.lacks_streams(row.node)) for row in eligible)
+        return frozenset(map(placement_fields, eligible))
 
     def _row(self, node: NodeId) -> Member | None:
         return self.members.own if node == self.ctx.node else self.members.row(node)

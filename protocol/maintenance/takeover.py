@@ -92,7 +92,7 @@ class Takeover:
     def _is_successor(self) -> bool:
         members = self.members
         rows = [members.own, *(members.alive[node] for node in members.root_peers())]
-        able = (row.node for row in rows if not (row.excluded or row.failed or members.live.lacks_streams(row.node)))
+        able = (row.node for row in rows if not (row.excluded or row.failed))
         return self.ctx.scope is None and min(able, default="") == self.ctx.node
 
     # --- private files ---

@@ -23,7 +23,6 @@ from protocol.clock import COUNTER_BITS, SCANNED_MAX, age_ms
 from protocol.composites import artifact_name, is_index, parent_of, position_of
 from protocol.effects import CompareRows
 from protocol.events import Acknowledged, Boot, Renamed, RowsContained
-from protocol.gossip.capabilities import STREAMS, Capabilities
 from protocol.names import is_composite, kind_in, publishable
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.lineage import is_per_node_file
@@ -66,11 +65,10 @@ class Rename:
 class TemporaryNames:
     """Tracks this node's new names and renames."""
 
-    def __init__(self, streams: StreamView, acceptance: Acceptance, capabilities: Capabilities) -> None:
+    def __init__(self, streams: StreamView, acceptance: Acceptance) -> None:
         self.ctx = streams.ctx
         self.streams = streams
         self.acceptance = acceptance
-        self.capabilities = capabilities
         self._created: OrderedDict[str, Creation] = OrderedDict()  # the oldest first
         self._renames: OrderedDict[str, Rename] = OrderedDict()  # by the old name, in the order of their next check
         self._inherited: OrderedDict[str, Record] = OrderedDict()  # recent first versions from before the start
@@ -200,20 +198,11 @@ class TemporaryNames:
         return sorted(states, key=lambda state: state.order, reverse=True)
 
     def _is_disposable(self, name: str, states: list[Record], creation: Creation) -> bool:
-        """Whether a name has no earlier history, nobody relies on it, and all peers would accept its tombstone."""
+        """Whether a name has no earlier history, and nobody relies on it."""
         if self.streams.is_declared(name) or self.streams.retirements.holds(name):
-            return False
-        if self.would_be_refused():
             return False
         are_new = all(state.origin == self.ctx.node and state.hlc >= creation.hlc for state in states)
         return are_new and not any(is_held_version(self.ctx, state) for state in states)
-
-    def would_be_refused(self) -> bool:
-        """Whether a member may not know `STREAMED_MARK`, which lets an ephemeral node delete its own versions."""
-        members = self.streams.members
-        if self.ctx.scope is not None or not members.is_ephemeral(self.ctx.node):
-            return False
-        return any(map(members.is_around, self.capabilities.lacking(STREAMS)))
 
     def _durable_successors(self, rename: Rename, first: Record) -> list[Record]:
         """Return the durable states of the final names, without those that were superseded before the file existed."""

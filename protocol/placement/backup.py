@@ -11,8 +11,8 @@ For a `live` bucket, each version has a few uploaders (`Uploaders.of`). The firs
 bucket later (`step`). No row lists a bucket's contents. Each node's control record says whether it can reach the bucket
 and which large versions it is uploading.
 
-A bucket is not a holder, because older releases would count it and try to fetch from it. A row per object would double
-the manifest.
+A bucket is not a holder, because nodes would count it and try to fetch from it. A row per object would double the
+manifest.
 """
 
 from __future__ import annotations
@@ -235,7 +235,7 @@ def stream_uploaders(
 
 
 def can_upload(attempt: Attempt | None) -> bool:
-    """Whether a node reports that it can reach a continuous-backup bucket. Older releases never report that."""
+    """Whether a node reports that it can reach a continuous-backup bucket."""
     return attempt is not None and attempt.occurrence == AT_ONCE and attempt.state != FAILED
 
 

@@ -17,7 +17,7 @@ def role_patterns(fleet: Fleet, role: str) -> tuple[list[str], list[str]]:
     """Return the patterns that a guest of this role reads and writes.
 
     It writes only per-node kinds, in which it cannot replace another node's file. The patterns go into the token, so
-    members of older releases enforce them, and a change of the kinds gives a stranger no further kind.
+    a change of the kinds gives a stranger no further kind.
     """
     reads = [f"{kind.name}/*" for kind in fleet.kinds if wanted_by_role(kind, role)]
     per_node = [kind for kind in fleet.kinds if kind.namespace == "node"]

@@ -620,7 +620,7 @@ class Acceptance:
         def done() -> None:
             self.tell(rows)
             if record.digest != NO_DIGEST and self.ctx.holds(record.digest):
-                self.enqueue(record, True)  # an older release publishes the data at its path only when offered it
+                self.enqueue(record, True)  # the offers make the holders publish the data at its path
             if request:
                 self.ctx.emit(Answer(request, NO_REASON, record, durable=True))
 

@@ -3,8 +3,7 @@
 Timestamps order a name's records, but a host that deletes an outdated file gives its tombstone the present time. The
 *causal order* instead ranks a tombstone directly above the version that it names, so no clock decides whether a
 deletion covers a write. If the two orders disagree about a name's last deletion or a write after it, that change is
-*misplaced*, and any node records it again with a later timestamp. Older releases know only timestamps, and so reach the
-same result.
+*misplaced*, and any node records it again with a later timestamp. The two orders then agree.
 
 A version also lists the other writers' versions that its own host had at the path, as a version vector does. Those need
 no conflict copy. That applies to a directory that only gained files, and to all writes under `delete: propagate`. In

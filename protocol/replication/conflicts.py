@@ -3,13 +3,13 @@
 `NAME` is the newest version of all. When a writer saves over another writer's version, that version is also recorded as
 `NAME~<its writer>`, with the same data, timestamp and origin, in the same commit and message and before the new one.
 
-That is impossible if the writers were partitioned or one runs an older release. The outranked writer then creates the
-conflict copy when it learns of the newer version. After a delay any holder does, or any node if all holders are down.
+That is impossible if the writers were partitioned. The outranked writer then creates the conflict copy when it learns
+of the newer version. After a delay any holder does, or any node if all holders are down.
 All create the identical record, and `retention` keeps the version until it exists.
 
 A writer is a node, or all nodes that share a store (see writers.py). A replacement machine with the same node name
 is a different writer (see lineage.py). A conflict copy has a path only in a per-node kind. Retention, repair and
-deletes treat it like any other name, so older releases keep it too.
+deletes treat it like any other name.
 
 A version that its successor's host had at the path may need no conflict copy (see causality.py).
 """

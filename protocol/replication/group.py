@@ -8,31 +8,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from protocol.clock import modified_ns
 from protocol.composites import RETIRED
 from protocol.context import Context
 from protocol.fleet import Kind
-from protocol.gossip.capabilities import GROUPS, Capabilities
 from protocol.gossip.members import Membership
 from protocol.names import INDEX_KIND, folder_name, is_folder_path, name_of, node_in
-from protocol.placement.ranking import wanted_by_role
 from protocol.replication.lineage import is_from_store, states_of
 from protocol.values import Hlc, NodeId, Record
 
 GROUP_MARK = ("group", 1)  # in a record's meta: its origin and the node in its name were in one group
 TAKEOVER_SECONDS = 3.0  # the host that writes a database takes the turn, and a reader notices a change, within this
-SECOND_NAME_SECONDS = 600.0  # longer than a member is down for its upgrade
 
 # --- names ---
 
 
-def name_in_root(ctx: Context, capabilities: Capabilities, kind: Kind, path: str) -> str:
+def name_in_root(ctx: Context, kind: Kind, path: str) -> str:
     """Return the name under which this node records a path of its root. A directory's path ends in "/".
 
     In a group, a per-node file keeps the name that it has, also after that member has left. A new one is named after
-    the first member. Older releases refuse a record whose origin is not the node in its name. While one runs, a member
-    therefore begins to use no other name than its own, and returns to its own if that node wants the kind.
-    Raises InvalidNameError.
+    the first member. Raises InvalidNameError.
     """
     own = name_under(ctx.node, kind, path)
     if kind.namespace != "node" or ctx.node not in ctx.fleet.hosts:
@@ -41,13 +35,10 @@ def name_in_root(ctx: Context, capabilities: Capabilities, kind: Kind, path: str
     nodes = dict.fromkeys([*members, *ctx.writers.nodes_on(ctx.store)])
     if not nodes.keys() - {ctx.node}:
         return own
-    older = capabilities.known_to_lack(GROUPS)
-    if any(wanted_by_role(kind, _role_of(capabilities.members, node)) for node in older):
-        return own
     names = [name_under(node, kind, path) for node in nodes]
     used = [name for name in names if _has_records(ctx, name)]
     newest = {name: state for name in used for state in states_of(ctx, name)[:1]}
-    if older or not members:  # without a declared group, another node with our store may have a copy of the root
+    if not members:  # without a declared group, another node with our store may have a copy of the root
         ours = [name for name, state in newest.items() if name == own or _is_ours_to_continue(ctx, state)]
         return max(ours, key=lambda name: newest[name].order, default=own)
     ours = [name for name, state in newest.items() if _is_from_our_root(ctx, state)]
@@ -55,11 +46,6 @@ def name_in_root(ctx: Context, capabilities: Capabilities, kind: Kind, path: str
         return max(ours, key=lambda name: newest[name].order)
     deleted = [name for name in used if name not in newest]  # under another name, the file would escape its deletion
     return next(name for name in (*deleted, *names) if shares_our_root(ctx, node_in(name)))
-
-
-def _role_of(members: Membership, node: NodeId) -> str:
-    row = members.row(node)
-    return row.role if row else members.ctx.fleet.host(node).role
 
 
 def _is_ours_to_continue(ctx: Context, state: Record) -> bool:
@@ -152,24 +138,18 @@ def _is_reached(turn: Turn, newest: Record | None) -> bool:
     return newest.hlc == turn.hlc or (newest.hlc > turn.hlc and newest.origin == turn.reader)
 
 
-def covers_without_turn(asked_ns: int, present_ns: int, newest: Record) -> bool:
-    """Like `covers`, for the state of an older release, which states only the modification time."""
-    return asked_ns <= modified_ns(newest) <= present_ns
-
-
 @dataclass(frozen=True, slots=True)
 class Vacancy:
     """The facts from which a member decides whether to take a database's turn."""
 
     turn: Turn | None
     stamp_ns: int
-    is_reader_up: bool  # it is alive, in the group and on this root; an older release is a reader without a turn
+    is_reader_up: bool  # it is alive, in the group and on this root
     is_writer: bool  # this member's programs have just written the database
     is_snapshot_host: bool  # and no other member is known to write it
     is_covered: bool
     is_next: bool  # this member takes a vacant turn; if all did, each would begin a copy
     is_requested: bool  # a safety check waits
-    gets_second_name: bool  # because of an older release, this member cannot continue the database's name
     behind_seconds: float  # since a stamp that the records have not reached
     quiet_seconds: float  # since the stamp has changed
 
@@ -179,9 +159,6 @@ def should_take_turn(facts: Vacancy) -> bool:
     is_readers_file = facts.is_reader_up and turn is not None and turn.is_writing
     if facts.is_writer:
         return not is_readers_file
-    if facts.gets_second_name:  # consumers would get each game twice, which only losing games is worse than
-        has_waited = facts.is_snapshot_host or (facts.is_next and facts.quiet_seconds >= SECOND_NAME_SECONDS)
-        return has_waited and not (facts.is_reader_up or facts.is_covered)
     if facts.is_snapshot_host:
         return not is_readers_file
     if facts.is_covered:

@@ -318,7 +318,7 @@ class ReplicationBacklog:
 
     def candidates_of(self, record: Record) -> PlacementCandidates:
         """Return the stores whose receipts count for a record: all eligible ones except the origin's."""
-        eligible = self.members.candidates(self.origin_store(record), record.kind, is_composite(record.name))
+        eligible = self.members.candidates(self.origin_store(record), record.kind)
         if not is_shared(record):
             return eligible
         job_nodes, copies = text_in(record.meta, JOB_NODES), self.ctx.min_copies(record)

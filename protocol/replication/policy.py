@@ -14,7 +14,6 @@ from protocol.context import Context
 from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND, Kind
-from protocol.gossip.capabilities import Capabilities
 from protocol.gossip.members import Membership
 from protocol.names import PEERS_FOLDER, is_composite, plain_name, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
@@ -48,7 +47,6 @@ class Policy:
         self.series = Series(ctx, backlog, declarations)
         self.retirements = Retirements(ctx)
         self.cleanups = Cleanups(ctx)
-        self.capabilities = Capabilities(ctx, members)
         self.lineages = Lineages(ctx)
         self.windows = Windows(ctx, declarations)
         self.has_left_to_rentals = False  # since the start, we have evicted a copy that only ephemeral nodes confirmed
@@ -254,15 +252,11 @@ class Policy:
         """Whether a whole version is stored privately, while the agent keeps a separate plain file of it up to date.
 
         That holds for another writer's database, because even a program that only reads one may write to its file.
-        A cluster-wide name stays an ordinary file if it was stored as one, or if a root peer would ingest the file.
+        A cluster-wide name stays an ordinary file if it was stored as one.
         """
         if not is_database(record) or self.was_written_here(record):
             return False
-        if is_per_node_file(self.ctx, record.name):
-            return True
-        if self.ctx.host.nfs_group and self.capabilities.has_older_root_peer():
-            return False
-        return SNAPSHOT_MARK in record.meta
+        return is_per_node_file(self.ctx, record.name) or SNAPSHOT_MARK in record.meta
 
     def plain_path(self, record: Record) -> str:
         """Return the path at which programs on this node expect the file of a version or a snapshot.

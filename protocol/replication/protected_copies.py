@@ -1,7 +1,7 @@
 """Keeps the whole version that preceded the loss of half of a directory artifact or a database.
 
 The writer records that version again as `NAME~shrank/DIGEST~TIME`, in the same commit as the smaller one. That is a
-conflict copy, so older releases keep it too. Streams use holds instead (see `protocol.retention.shrinking`).
+conflict copy. Streams use holds instead (see `protocol.retention.shrinking`).
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 A tombstone would delete every version below it. Instead, the remaining versions are recorded again with newer
 timestamps, and name the removed digest in a meta field. Every node drops that version, so a node that was down cannot
-bring it back. An older release ignores the field, but drops the version too, because there are as many newer ones as
-its kind keeps. All nodes therefore end with the same rows.
+bring it back.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from protocol.clock import modified_ns
 from protocol.values import DELETED_BYTES, MODIFIED, Digest, Hlc, Record, State
 
 NAMED_MAX = 8  # removed versions that one record names; earlier ones have exceeded the version limit
-AGAIN_MAX = 32  # records per removal; if a kind keeps more, older releases still list the removed version
+AGAIN_MAX = 32  # records per removal; if a kind keeps more, only the newest survivor is recorded again
 
 
 def recorded_again(others: Sequence[Record], removed: Digest, above: Hlc, versions: int) -> tuple[Record, ...]:

@@ -30,7 +30,6 @@ from protocol.clock import COUNTER_BITS, first_stamp, stamp_ms
 from protocol.context import Context
 from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
-from protocol.gossip.capabilities import REWRITES, Capabilities
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.names import is_composite
 from protocol.replication import causality
@@ -88,7 +87,6 @@ class Retention:
         self.review_paths: Callable[[str], None] = lambda name: None  # see `ReplicaPaths.review`
         self.keeps_path: Callable[[Record, Record], bool] = lambda version, newest: False  # likewise
         self.record_survivor: Callable[[list[Record], list[Record]], bool] = lambda *_: False  # see `Acceptance`
-        self.capabilities = Capabilities(ctx, members)
         self.conflict_copies = ConflictCopies(ctx, members, announce)
         self.withdrawals = Withdrawals(ctx, members)
         self.expiry = Expiry(ctx)
@@ -321,8 +319,6 @@ class Retention:
         if is_passed_over(newest, ranked):
             return []
         repeated = causality.rewritten(self.ctx, ranked)
-        if repeated and self.capabilities.known_to_lack(REWRITES):
-            repeated = []  # all nodes must keep the same rows
         kept = [version for version in ranked if version not in repeated][:keep]
         beyond = [rank for rank, version in enumerate(ranked) if version not in kept]
         surplus = [rank for rank in beyond if not is_held_version(self.ctx, ranked[rank])]
@@ -350,7 +346,7 @@ class Retention:
         return self._has_no_holder(version)
 
     def _has_no_holder(self, version: Record) -> bool:
-        """Whether no node holds a version and our WAL does not protect it, as after an older release dropped it.
+        """Whether no node holds a version and our WAL does not protect it.
 
         A very recent version is exempt, because its holding may not have arrived. One with a future timestamp is not.
         """

@@ -9,8 +9,7 @@ checkpoint of the same series only if all of these hold:
 - The pending checkpoint fits once all such checkpoints are deleted.
 
 The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is a tombstone with
-`SPACE_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
-applies such a tombstone only from a persistent node, and otherwise keeps its copy until it is upgraded.
+`SPACE_MARK`. The origin then waits until the holders have freed the space before it deletes more.
 """
 
 from __future__ import annotations

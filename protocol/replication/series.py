@@ -357,7 +357,7 @@ def _series_as_saved(name: str, rotated: bool = False) -> tuple[str, int] | None
 def _masked(name: str) -> str:
     """Hide each `~` in the file name of a user's save from `series_of`, which takes it for a conflict copy's label.
 
-    Such a series only keeps its newest member. Eviction and rotation skip it, as released nodes do.
+    Such a series only keeps its newest member. Eviction and rotation skip it.
     """
     if is_incomplete(name):
         return name

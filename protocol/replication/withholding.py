@@ -6,7 +6,7 @@
 | is cut off, and the name has a whole version | the conflict copy `NAME~<writer>~incomplete` |
 | is a symlink to a replica, or to a version that another writer has replaced | none: its content has one |
 
-The origin decides, so older releases see only ordinary conflict copies. A cut-off file has its own label, because it
+The origin decides, so other nodes see only ordinary conflict copies. A cut-off file has its own label, because it
 must not succeed its writer's last whole version either.
 
 If the origin knows no whole version, its cut-off file gets the name, with `CUT_MARK`. If one exists after all, the

@@ -253,7 +253,7 @@ class Predecessors:
             if may_wait and conflicts.awaits_next_state(view.members, state):
                 continue
             is_ours = state.origin == self._ctx.node or self._ctx.holds(state.digest)
-            is_overdue = check.pause_ms > conflicts.WRITER_MS  # its holders may run an older release
+            is_overdue = check.pause_ms > conflicts.WRITER_MS  # its holders have not recorded the copy in time
             if (is_ours or is_overdue) and _is_stored(view, state):
                 self._keep(state)
         if missing:

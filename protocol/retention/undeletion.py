@@ -2,8 +2,7 @@
 
 A name that has no live version is restored under that name, with a timestamp above its tombstone. Otherwise the version
 becomes the conflict copy `NAME~restored-<digest>`, unless the user asks to replace the live one. A snapshot becomes the
-only one of a new epoch. The driver submits the records like adopted ones (see transfers/adoption.py), so older releases
-see nothing new.
+only one of a new epoch. The driver submits the records like adopted ones (see transfers/adoption.py).
 """
 
 from __future__ import annotations

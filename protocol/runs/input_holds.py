@@ -1,6 +1,6 @@
 """Holds the inputs of unfinished runs. Members place and release these holds, because a guest may only read an input.
 
-They are users' holds with a reserved label, so every release keeps their snapshots. A version has one hold, however
+They are users' holds with a reserved label, so every node keeps their snapshots. A version has one hold, however
 many runs use it. A user's own hold replaces it, and it returns when the user releases theirs.
 """
 

@@ -45,9 +45,9 @@ class Confirmations:
                 self.ctx.send(node, Confirm(batch, self.number, self.ending))
 
     def accept(self, node: NodeId, answer: Confirmed) -> bool:
-        """Match a peer's answer to an open request; False if none matches. Older releases omit the audit number."""
+        """Match a peer's answer to an open request; False if none matches."""
         peer = self._peers.get(node)
-        if peer is None or answer.audit not in (0, self.number) or answer.asked not in peer.in_flight:
+        if peer is None or answer.audit != self.number or answer.asked not in peer.in_flight:
             return False
         peer.in_flight.remove(answer.asked)
         peer.waiting_since_ms = self.ctx.now_ms if peer.queued or peer.in_flight else 0

@@ -22,7 +22,7 @@ from protocol.effects import SetTimer
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import PRIORITIES, WATCH_KIND
 from protocol.gossip.members import Membership
-from protocol.messages import BUSY, Farewell, Receipt, RowsMessage, Saved, Unsafe
+from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
 from protocol.names import called, is_composite
 from protocol.placement.lanes import JOB_DOMAIN
 from protocol.placement.ranking import PlacementCandidate
@@ -361,9 +361,7 @@ class Evacuation:
             self._requeue([heappop(self._late)[1]])
 
     def _offer(self, peer: NodeId, records: list[Record], is_first: bool) -> None:
-        _, refusal = self.backlog.open[records[0].key].refused.get(peer, (0, ""))
-        must_pull = refusal == BUSY  # the answer of a release up to 0.6.0 that is downloading it
-        offer = self.outbound.offer_now(peer, records, "critical" if is_first else "normal", must_pull)
+        offer = self.outbound.offer_now(peer, records, "critical" if is_first else "normal")
         offer.left_bytes -= self.downloaded(records[0].digest, peer, records[0].size)
         self._requeue(self._track(offer, is_first).keys)  # for the next copy
 

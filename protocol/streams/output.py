@@ -57,7 +57,7 @@ class Facts:
         return Facts(text_in(meta, "line"), text_in(meta, "attempt"), began_ms, end, kept_bytes, user)
 
     def meta(self) -> Meta:
-        """`spore rm` deletes by `line`. `keep_last` keeps an older release from applying the age rule of watches."""
+        """`spore rm` deletes by `line`. `keep_last` exempts the snapshots from the age rule of watches."""
         return (
             ("line", self.session),
             ("attempt", self.attempt),

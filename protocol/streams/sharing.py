@@ -212,8 +212,7 @@ class ShareWriter:
         """Return the time that orders a share in its generation: this host's, plus the lead of the clocks it has seen.
 
         A known share that is dated in the future was saved earlier, by a faster clock, so this one must rank above it.
-        The host keeps that lead for the job's other saves, which may be recorded in any order. Older releases order
-        all saves by this time.
+        The host keeps that lead for the job's other saves, which may be recorded in any order.
         """
         ctx, saved_ms = self.view.ctx, min(saved_ms, self.view.ctx.now_ms)
         leads, dates = [], []

@@ -53,7 +53,7 @@ class Summary:
         return Summary(**known)  # type: ignore[arg-type]  # each value has its field's type
 
     def meta(self) -> Meta:
-        """Return the fields that differ from their defaults, and those that released nodes read directly."""
+        """Return the fields that differ from their defaults, and those in `_ALWAYS`."""
         default = asdict(Summary())
         return tuple((key, value) for key, value in asdict(self).items() if value != default[key] or key in _ALWAYS)
 

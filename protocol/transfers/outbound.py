@@ -94,7 +94,7 @@ class Outgoing:
 
     @property
     def is_counted(self) -> bool:
-        """Whether the limits for offers apply. A member of an older release answers a forwarded one with a `Take`."""
+        """Whether the limits for offers apply. A member may answer a forwarded one by asking for an upload."""
         return not self.overtakes and (self.uploading or not self.forwarded)
 
     @property
@@ -251,12 +251,12 @@ class Outbound:
         self.held = False
         self.replan_all()
 
-    def offer_now(self, peer: NodeId, records: list[Record], priority: Priority, must_pull: bool) -> Outgoing:
-        """Offer pending records at once, bypassing the queues. With `must_pull`, the peer downloads a large one."""
+    def offer_now(self, peer: NodeId, records: list[Record], priority: Priority) -> Outgoing:
+        """Offer pending records at once, bypassing the queues."""
         for record in records:
             self.backlog.open[record.key].ask(peer)
         lane = self.lanes.setdefault(peer, PeerQueue())
-        self._offer(peer, lane, records, large=records[0].size > SMALL_BYTES, must_pull=must_pull)
+        self._offer(peer, lane, records, large=records[0].size > SMALL_BYTES)
         lane.offers[self._transfer].priority = priority
         return lane.offers[self._transfer]
 
@@ -463,7 +463,6 @@ class Outbound:
         large: bool,
         answers: int = 0,
         forwarded: bool = False,
-        must_pull: bool = False,
     ) -> None:
         if not records:
             return
@@ -475,7 +474,7 @@ class Outbound:
         outgoing.left_bytes = sum(record.size for record in records)
         lane.offers[self._transfer] = outgoing
         parcels = tuple(OfferItem(record) for record in records)
-        is_upload = bool(answers) or (self.held and not must_pull)
+        is_upload = bool(answers) or self.held
         pull = large and not is_upload and self._can_be_pulled(records[0])
         self.ctx.send(node, Offer(self._transfer, parcels, answers, pull or forwarded))
 

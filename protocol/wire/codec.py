@@ -126,12 +126,11 @@ RELEASE_CHARACTERS_MAX = 64  # a version and a build hash
 
 def _pack_hello(x: m.Hello) -> Packed:
     fields = [x.cluster, pack_member(x.member), x.boot, _pack_fold(x.fold), x.incarnation, x.instance]
-    if x.release or x.features:
-        return [*fields, x.folders, x.tables, x.release, *([x.features] if x.features else [])]
-    return [*fields, *([x.folders, True] if x.tables else [True] if x.folders else [])]
+    return [*fields, x.folders, x.tables, x.release, x.features]
 
 
 def _unpack_hello(f: Packed) -> m.Hello:
+    """Also decode the shorter `Hello` of a release before 0.8.0, so that its refusal can name the upgrade."""
     return m.Hello(
         cluster=as_text(f[0], 64, "cluster"),
         member=unpack_member(f[1]),
@@ -155,7 +154,7 @@ def _unpack_prints(f: Packed) -> m.Prints:
 
 def _unpack_offer(f: Packed) -> m.Offer:
     parcels = _unpack_offer_items(f[1])
-    pull = _has_flag(f, 3)  # older releases omit it, and always upload
+    pull = _has_flag(f, 3)
     return m.Offer(as_int(f[0], SEQ_MAX, "transfer"), parcels, as_int(f[2], SEQ_MAX, "answers"), pull)
 
 
@@ -199,12 +198,12 @@ def _key(f: Packed) -> RecordKey:
 
 
 def _has_flag(f: Packed, index: int) -> bool:
-    """Whether an optional flag is set. Older releases omit it."""
+    """Whether an optional flag is set. A sender may omit one that is not."""
     return len(f) > index and f[index] is True
 
 
 def _has_list(f: Packed, index: int) -> bool:
-    """Whether an optional list field is present. Older releases omit it."""
+    """Whether an optional list field is present. A sender may omit an empty one."""
     return len(f) > index and type(f[index]) is list
 
 

@@ -305,8 +305,7 @@ class SimNode:
     # --- the core ---
 
     def hello(self) -> Hello:
-        hello: Hello = self.core.hello()
-        return replace(hello, tables=True) if self.env.many_rows else hello
+        return self.core.hello()
 
     def handle(self, event: Event) -> None:
         """Pass an event to the core and execute its effects, unless the process crashes in between."""

@@ -226,7 +226,7 @@ class SimWatcher:
         return kind is not None and kind.snapshot is None and not is_reserved(path)
 
     def _name(self, path: str, kind: Kind) -> str:
-        return name_in_root(self.node.core.ctx, self.node.core.capabilities, kind, path)
+        return name_in_root(self.node.core.ctx, kind, path)
 
     def found(self, path: str, kind: Kind | None) -> None:
         file = self.node.store.files.get(path)

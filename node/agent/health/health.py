@@ -129,8 +129,7 @@ class Health(Readings):
         if not (has_same_codes and is_accurate) and now >= self._report_due:
             self._reported = [*first.values()]
             self._report_due = max(self._report_due, now - REPORT_BURST * REPORT_SECONDS) + REPORT_SECONDS
-        overdue = [code for code in self._since_ms if self._has_lasted(code, self.inputs.thresholds.wait_ms(code))]
-        return reports.encode(self._reported, overdue)
+        return reports.encode(self._reported)
 
 
 def _identity(problem: Problem) -> tuple[Event, str, str]:

@@ -43,8 +43,8 @@ class SnapshotSyncDriver:
         self._gathered = asyncio.Event()
 
     def hello(self) -> Hello:
-        """Build the handshake message, adding this agent's release and its support for bulk manifest sync."""
-        return replace(self.context.core.hello(), tables=True, release=release_name())
+        """Build the handshake message, adding this agent's release."""
+        return replace(self.context.core.hello(), release=release_name())
 
     def serve(self, effect: ServeTable) -> None:
         if effect.peer not in self._wanted:

@@ -19,7 +19,7 @@ from node.base.host import tcp
 from node.base.host.http_request import http_request
 from protocol.values import NodeId
 
-PADDING_HEADER = "Spore-Padding"  # `/v1/healthz` returns as many bytes, except in 0.6.0 and earlier
+PADDING_HEADER = "Spore-Padding"  # `/v1/healthz` returns as many bytes
 PADDING_BYTES = 3_000  # two full Ethernet packets
 STEP_SECONDS = 4.0  # for each round trip of a probe; TCP retransmits several times meanwhile
 TROUBLED_SECONDS = 15.0  # between the probes of a link that fails

@@ -18,6 +18,7 @@ from node.peers.pki.tokens import TokenError, check_address
 from node.peers.sessions.session import CODE_REFUSED, SessionLimits, close_socket
 from protocol.effects import Report
 from protocol.errors import Code, Reason, SporeError
+from protocol.gossip.capabilities import too_old_reason
 from protocol.values import NodeId
 from protocol.wire.codec import MESSAGE_BYTES_MAX
 
@@ -44,18 +45,33 @@ class Unreached:
     def __init__(self, report: Callable[[Report], None]) -> None:
         self._report = report
         self.why: dict[NodeId, Reason] = {}
+        self._logged: dict[NodeId, Reason] = {}  # the last failure of a dial
+        self._too_old: set[NodeId] = set()  # logged separately, because their dials may alternate with our failing ones
 
     def failed(self, peer: NodeId, address: str, why: str, reason: str) -> None:
         """Record a failed connection to a peer, and log it if it is new. `reason` classifies a TLS failure, or is
         empty.
         """
         code = Code.PEER_REJECTED if reason in ("closed", "foreign") else Code.PEER_UNREACHABLE
-        before, self.why[peer] = self.why.get(peer), Reason(code, why if address in why else f"{address}: {why}")
-        if before != self.why[peer]:
-            self._report(Report("warning", "unreachable", f"{peer} cannot be reached: {self.why[peer]}"))
+        self.why[peer] = Reason(code, why if address in why else f"{address}: {why}")
+        if self._logged.get(peer) != self.why[peer]:
+            self._log(peer)
+        self._logged[peer] = self.why[peer]
+
+    def too_old(self, peer: NodeId) -> None:
+        """Record that a peer runs a release before 0.8.0, and log that once."""
+        self.why[peer] = too_old_reason("its agent")
+        if peer not in self._too_old:
+            self._log(peer)
+        self._too_old.add(peer)
+
+    def _log(self, peer: NodeId) -> None:
+        self._report(Report("warning", "unreachable", f"{peer} cannot be reached: {self.why[peer]}"))
 
     def reached(self, peer: NodeId) -> None:
         self.why.pop(peer, None)
+        self._logged.pop(peer, None)
+        self._too_old.discard(peer)
 
     def refusing(self) -> list[NodeId]:
         """Return the peers that respond but reject our certificate, or have one from an unknown CA."""

@@ -25,7 +25,7 @@ from protocol.values import NodeId
 WebSocket = web.WebSocketResponse[Any] | aiohttp.ClientWebSocketResponse[Any]
 
 PING = struct.Struct(">Q")  # the ping's sequence number
-CLOCK = struct.Struct(">8sq")  # a ping and the Unix milliseconds of its answer; releases up to 0.7.0 ignore it
+CLOCK = struct.Struct(">8sq")  # a ping and the Unix milliseconds of its answer
 CODE_STOPPING = 1001  # RFC 6455 section 7.4: going away
 CODE_HANGUP = 4000  # 4000 and up are for applications
 CODE_REFUSED = 4001

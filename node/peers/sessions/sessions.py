@@ -51,6 +51,7 @@ from node.peers.sessions.session import (
 )
 from protocol.effects import Report
 from protocol.events import Challenged, DialFailed, Event, GuestUp, Received, SessionDown, SessionUp
+from protocol.gossip.capabilities import is_too_old, too_old_reason
 from protocol.messages import Hello, Message
 from protocol.swim.incarnation import CLONE_ADVICE
 from protocol.values import NodeId
@@ -66,6 +67,13 @@ class _RejectedError(Exception):
     def __init__(self, code: int, why: str) -> None:
         super().__init__(why)
         self.close_code = code
+
+
+class _TooOldError(_RejectedError):
+    """A peer runs a release before 0.8.0. Such a release logs the reason of a close frame."""
+
+    def __init__(self) -> None:
+        super().__init__(CODE_REFUSED, too_old_reason("your agent"))
 
 
 def keeps_current(current: Session, hello: Hello, *, dialled: bool, own: NodeId, now: float, contest: float) -> bool:
@@ -104,7 +112,7 @@ class Sessions:
         self.unreached = Unreached(report)
         self.hangups: dict[NodeId, str] = {}  # why each peer has ended its last session before its first message
         self.black_holes = BlackHoles()
-        self.releases: dict[NodeId, str] = {}  # the version that each peer reported in its last session
+        self.releases: dict[NodeId, str] = {}  # the version that each peer reported in its last Hello
         self._limits = limits or SessionLimits()
         self._client: aiohttp.ClientSession | None = None
         self._beating: asyncio.Task[None] | None = None
@@ -213,6 +221,9 @@ class Sessions:
         why = reason = ""
         try:
             await self._try_dial(peer, address)
+        except _TooOldError:
+            del self._dials[peer]
+            self._on_event(DialFailed(peer, too_old_reason("its agent")))
         except (DialError, _RejectedError) as error:
             why, reason = str(error), getattr(error, "reason", "")
         except Exception as error:
@@ -278,7 +289,8 @@ class Sessions:
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=False)
         except _RejectedError as error:
-            self._refusals.refused("session", peer, f"no session: {error}")
+            if not isinstance(error, _TooOldError):
+                self._refusals.refused("session", peer, f"no session: {error}")
             await close_socket(connection, error.close_code, str(error), self._limits.close_seconds)
             return connection
         session = Session(connection, peer, hello, request.remote or "", certificate, self._limits, dialled=False)
@@ -305,7 +317,7 @@ class Sessions:
             self._greeting.discard(connection)
 
     async def _read_hello(self, connection: WebSocket, peer: NodeId) -> Hello:
-        """Read the first frame. Raises _RejectedError unless it is a Hello from `peer` in this cluster."""
+        """Read the first frame. Raises _RejectedError unless it is a Hello from `peer` that we can serve."""
         message = await connection.receive()
         while message.type in (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):  # pings overtake messages
             message = await connection.receive()
@@ -323,6 +335,12 @@ class Sessions:
             raise _RejectedError(CODE_REFUSED, f"the hello is from the foreign cluster {hello.cluster!r}")
         if hello.member.node != peer:
             raise _RejectedError(CODE_REFUSED, f"the hello names {hello.member.node!r}, the certificate {peer!r}")
+        if len(self.releases) >= RELEASES_MAX:
+            del self.releases[next(iter(self.releases))]
+        self.releases[peer] = hello.release
+        if is_too_old(hello.features):
+            self.unreached.too_old(peer)
+            raise _TooOldError
         return hello
 
     def _refusal(self, peer: NodeId) -> str:
@@ -377,9 +395,6 @@ class Sessions:
         self._sessions[session.peer] = session
         self.unreached.reached(session.peer)
         self._open_sessions.add(session)
-        if len(self.releases) >= RELEASES_MAX:
-            del self.releases[next(iter(self.releases))]
-        self.releases[session.peer] = session.hello.release
         session.ping()
         try:
             peer, hello, scope = session.peer, session.hello, describe(session.certificate or b"").scope

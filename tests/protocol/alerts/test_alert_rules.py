@@ -3,9 +3,12 @@
 import json
 from dataclasses import dataclass, field, replace
 
+import pytest
+
+from protocol.alerts import reports
 from protocol.alerts.lag import DatabaseLag, LagReport
 from protocol.alerts.monitor import Monitor
-from protocol.alerts.records import LAGGING, RENEWED, UNDELIVERED, Role, own_report
+from protocol.alerts.records import RENEWED, Role, own_report
 from protocol.alerts.sender import Sender
 from protocol.alerts.values import Event, Inputs, Notice, Problem, Thresholds
 from protocol.errors import NO_REASON
@@ -166,20 +169,14 @@ def test_the_certificate_authority_is_watched_and_no_guest_may_read_or_write_the
     assert not any(guest.may_read(name) or guest.may_write(name) for name in names)
 
 
-def test_a_reported_missing_file_is_sent_once_and_recovers() -> None:
+@pytest.mark.parametrize("code", [Event.NOT_DELIVERED, Event.DATABASE_LAGGING])
+def test_a_reported_problem_is_sent_once_and_recovers(code: Event) -> None:
     node = Lone()
-    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((UNDELIVERED, "models/{best}.pth"),)))
-    assert node.sends() == [(Event.NOT_DELIVERED, False)]
-    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((UNDELIVERED, ""),)))
-    assert node.sends(60) == [(Event.NOT_DELIVERED, True)]
-
-
-def test_a_reported_lag_is_sent_once_and_recovers() -> None:
-    node = Lone()
-    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((LAGGING, "game/alpha/play.db"),)))
-    assert node.sends() == [(Event.DATABASE_LAGGING, False)]
-    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((LAGGING, ""),)))
-    assert node.sends(60) == [(Event.DATABASE_LAGGING, True)]
+    fields = reports.encode([Problem(code, "alpha", "models/{best}.pth", "spore status")])
+    node.bench.done(Declare(0, f"{RENEWED}/alpha", tuple(fields.items())))
+    assert node.sends(node.inputs.thresholds.wait_ms(code) // 1000 + 10) == [(code, False)]
+    node.bench.done(Declare(0, f"{RENEWED}/alpha"))
+    assert node.sends(60) == [(code, True)]
 
 
 def test_a_lag_is_reported_only_if_it_is_unexpected_and_the_cluster_can_have_the_copies() -> None:

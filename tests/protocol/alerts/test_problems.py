@@ -4,7 +4,7 @@ import pytest
 
 from protocol.alerts import reports
 from protocol.alerts.cluster import Survey
-from protocol.alerts.records import RENEWED, UNDELIVERED
+from protocol.alerts.records import RENEWED
 from protocol.alerts.values import Event, Inputs, Problem, shortened
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, Bench, member, record
@@ -27,7 +27,7 @@ def states(alpha, node, fields):
 
 def test_a_node_lists_what_another_reports_until_that_one_is_down(alpha):
     assert survey(alpha).listed() == []
-    states(alpha, "beta", reports.encode([BACKUP], ()))
+    states(alpha, "beta", reports.encode([BACKUP]))
     assert survey(alpha).listed() == [BACKUP]
     alpha.loses("beta")
     assert [problem.key for problem in survey(alpha).listed()] == [(Event.NODE_DOWN, "beta")]
@@ -37,7 +37,7 @@ def test_a_node_lists_what_another_reports_until_that_one_is_down(alpha):
 @pytest.mark.parametrize(("code", "missing"), [(Event.FILES_UNPROTECTED, set()), (Event.AT_RISK, {"pod"})])
 def test_a_killed_guest_is_missed_only_if_its_data_was_overdue(alpha, code, missing):
     alpha.told("beta", member("pod", role="guest:aa", ephemeral=True, at_risk_count=2))
-    states(alpha, "pod", reports.encode([Problem(code, "pod", "run `one`", "two", remedy_node="alpha")], ()))
+    states(alpha, "pod", reports.encode([Problem(code, "pod", "run `one`", "two", remedy_node="alpha")]))
     (shown,) = survey(alpha).listed()
     assert (shown.remedy, shown.remedy_node, "one" in shown.message) == ("spore status", "", False)
     alpha.core.members.guest_down("pod")
@@ -60,13 +60,12 @@ def test_a_malformed_or_later_report_is_ignored(alpha, text):
     assert survey(alpha).listed() == []
 
 
-def test_every_code_fits_into_one_record_and_an_older_sender_gets_its_text(alpha):
+def test_every_code_fits_into_one_record(alpha):
     codes = [code for code in Event if not code.startswith(("run_", "test", "no_live_copy"))]
-    fields = reports.encode([Problem(code, "beta", "é" * 500, "rm " + "x" * 900) for code in codes], codes)
+    fields = reports.encode([Problem(code, "beta", "é" * 500, "rm " + "x" * 900) for code in codes])
     as_meta([["authorities", "0" * 130], ["expires", 2**32], *map(list, fields.items())])
     states(alpha, "beta", fields)
     assert {(each.code, each.remedy) for each in survey(alpha).listed()} == {(code, "spore status") for code in codes}
-    assert fields[UNDELIVERED]
 
 
 def test_a_message_is_not_cut_inside_a_command():
@@ -75,13 +74,13 @@ def test_a_message_is_not_cut_inside_a_command():
 
 def test_a_rented_member_chooses_no_command_and_is_missed_with_a_large_upload(alpha):
     alpha.connect("spot", ephemeral=True, at_risk_count=1, at_risk_bytes=1 << 30)
-    states(alpha, "spot", reports.encode([Problem(Event.HOLDER_FULL, "spot", "full", "anything")], ()))
+    states(alpha, "spot", reports.encode([Problem(Event.HOLDER_FULL, "spot", "full", "anything")]))
     assert [problem.remedy for problem in survey(alpha).listed()] == ["spore status"]
     alpha.loses("spot")
     assert survey(alpha).missing() == {"spot"}
 
 
 def test_a_node_that_does_not_search_lists_the_loss_that_an_issuer_has_found(alpha):
-    states(alpha, "beta", reports.encode([Problem(Event.NO_LIVE_COPY, "beta", "lost", "spore rm x", "spot")], ()))
+    states(alpha, "beta", reports.encode([Problem(Event.NO_LIVE_COPY, "beta", "lost", "spore rm x", "spot")]))
     assert [problem.key for problem in survey(alpha).listed()] == [(Event.NO_LIVE_COPY, "spot")]
     assert survey(alpha, suspects=()).listed() == []

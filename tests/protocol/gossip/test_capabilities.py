@@ -1,134 +1,93 @@
-"""Which members would reject a directory artifact."""
+"""The features that a node announces to 0.8.0, and the members that run an earlier release."""
 
 from dataclasses import replace
 
 import pytest
 
-from protocol.clock import COUNTER_BITS
-from protocol.gossip.capabilities import PATIENCE_MS, folders_name, older_name
+from protocol.gossip.capabilities import declaration, declared, folders_name, is_too_old, older_name
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.gossip.removed_nodes import removed_name
-from protocol.values import Member
-from tests.support.core.cores import NOW, Bench, member, record
+from protocol.swim.claims import Claim, Claims, Standing, first_incarnation
+from protocol.values import Record, text_in
+from tests.support.core.cores import NOW, Bench, member, record, store_of
+
+OF_0_8_0 = "batches forgetting groups guests replicas rewrites streams subscriptions"
+OF_0_7_0 = "batches forgetting guests replicas streams subscriptions"
 
 
-def without_folders(alpha: Bench) -> list[str]:
-    return alpha.core.capabilities.without_folders()
+def features_record(node: str, features: str, origin: str = "", at_ms: int = NOW) -> Record:
+    return record(folders_name(node), 0, origin or node, at_ms, meta=(("features", features),))
 
 
-def long_there(node: str) -> Member:
-    """Return a member that an earlier run of this node knew for a long time."""
-    return replace(member(node), seq=NOW - PATIENCE_MS << COUNTER_BITS)
+def recorded_features(alpha: Bench) -> str:
+    current = alpha.core.ctx.current(folders_name("alpha"))
+    return text_in(current.meta, "features") if current else ""
 
 
-def test_a_members_hello_counts_at_once() -> None:
-    alpha = Bench().boot().connect("beta", folders=True).connect("gamma", folders=False)
-    assert without_folders(alpha) == ["gamma"]
-    alpha.tick(PATIENCE_MS)
-    assert without_folders(alpha) == ["gamma"]
+def hears_of_gamma(*rows: Record) -> Bench:
+    """Return a node that has no session with gamma, which beta reports as alive."""
+    alpha = Bench().boot().connect("beta")
+    alpha.told("beta", member("gamma"))
+    alpha.hears("beta", Claims((Claim("gamma", Standing.ALIVE, first_incarnation(1), 1),)))
+    assert alpha.core.members.is_alive("gamma")
+    alpha.told("beta", *rows)
+    return alpha
 
 
-def test_a_member_that_keeps_restarting_does_not_disable_directory_artifacts() -> None:
-    """Its agent is killed before each new run can send anything."""
-    alpha = Bench().has(record(folders_name("beta"), 0, "beta")).boot()
-    for _ in range(3):
-        alpha.connect("beta")
-        alpha.loses("beta")
-        assert without_folders(alpha) == []
-
-
-def test_a_downgrade_is_detected_at_the_members_next_session() -> None:
-    alpha = Bench().has(record(folders_name("beta"), 0, "beta")).boot().connect("beta")
-    assert without_folders(alpha) == []
-    alpha.loses("beta")
-    alpha.connect("beta", folders=False)
-    assert without_folders(alpha) == ["beta"]
-    alpha.loses("beta")
-    alpha.connect("beta")
-    assert without_folders(alpha) == []
-
-
-def test_an_unconnected_member_has_time_to_announce_its_support() -> None:
-    alpha = Bench().boot().connect("gamma")
-    alpha.told("gamma", member("beta"))
-    assert without_folders(alpha) == []
-    alpha.tick(PATIENCE_MS)
-    assert without_folders(alpha) == ["beta"]
-    alpha.told("gamma", record(folders_name("beta"), 0, "beta"))
-    assert without_folders(alpha) == []
-
-
-def test_a_member_known_before_the_start_without_a_record_counts_as_older() -> None:
-    alpha = Bench().has(long_there("beta"), member("gamma"), record(folders_name("gamma"), 0, "gamma")).boot()
-    assert without_folders(alpha) == ["beta"]
-
-
-def test_a_restart_in_a_brand_new_fleet_counts_no_member_as_older() -> None:
-    young = replace(member("beta"), seq=NOW - 2_000 << COUNTER_BITS)
-    alpha = Bench().has(young).boot()
-    assert without_folders(alpha) == []
-    alpha.connect("gamma").told("gamma", young)
-    alpha.tick(PATIENCE_MS)
-    assert without_folders(alpha) == ["beta"]
-
-
-def test_a_restart_before_the_records_arrived_counts_no_member_as_older_without_evidence() -> None:
-    """Both nodes may have been killed right after the cluster was created."""
-    alpha = Bench().has(long_there("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
-    assert without_folders(alpha) == []
-    alpha.tick(PATIENCE_MS)
-    assert without_folders(alpha) == []
-    alpha.connect("gamma", folders=False)
-    assert without_folders(alpha) == ["beta", "gamma"]
-
-
-def restarted(alpha: Bench) -> Bench:
-    """Restart alpha with all its rows, including the record of its own support."""
-    tables = alpha.catalog.tables
-    return Bench(boot=2).has(*tables.records.values(), member("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
-
-
-def test_an_older_member_is_remembered_through_a_restart_until_it_is_upgraded() -> None:
-    alpha = restarted(Bench().boot().connect("beta", folders=False))
-    assert without_folders(alpha) == ["beta"]
-    alpha.connect("gamma").told("gamma", record(folders_name("beta"), 0, "beta"))
-    assert without_folders(alpha) == []
-
-
-def test_an_older_member_is_recorded_once() -> None:
-    alpha = Bench().boot().connect("beta", folders=False)
-    alpha.loses("beta")
-    alpha.connect("beta", folders=False).connect("gamma")
-    assert [key.name for key in alpha.catalog.tables.records] == [older_name("beta")]
-
-
-@pytest.mark.parametrize(("node", "waited_for"), [("beta", ["beta"]), ("spot-7", [])])
-def test_an_older_member_that_is_down_counts_while_the_hosts_file_lists_it(node: str, waited_for: list[str]) -> None:
-    """It will return, and a directory ingested meanwhile may have too few eligible holders."""
-    alpha = Bench().boot().connect("gamma").connect(node, folders=False)
-    alpha.loses(node)
-    alpha.tick(REPAIR_GRACE_MS)
-    assert without_folders(alpha) == waited_for
-    alpha.told("gamma", record(removed_name(node), 0, "gamma", meta=(("removed", 1),)))
-    assert without_folders(alpha) == []
-
-
-def test_a_node_records_its_support_only_once() -> None:
-    said = record(folders_name("alpha"), 0, "alpha")
-    assert Bench().boot().core.capabilities.declaration().name == folders_name("alpha")
-    assert Bench().has(said).boot().core.capabilities.declaration() is not None  # it lists no features
+def test_a_node_announces_what_0_8_0_looks_for() -> None:
     alpha = Bench().boot()
-    alpha.done(alpha.core.capabilities.declaration())
-    assert alpha.core.capabilities.declaration() is None
+    hello = alpha.core.hello()
+    assert (hello.folders, hello.tables, hello.features) == (True, True, OF_0_8_0)
+    event = declaration(alpha.core.ctx)
+    assert (event.name, event.meta) == ("spore/folders/alpha", (("features", OF_0_8_0),))
+    alpha.done(event)
+    assert declaration(alpha.core.ctx) is None
 
 
-def test_a_silent_newcomer_counts_as_older_only_in_a_fleet_that_has_an_older_member() -> None:
-    """A new node may be paused before its record has spread. Checkpoints must not be split into files for that."""
-    alpha = Bench().boot().connect("gamma")
-    assert without_folders(alpha) == []
-    alpha.told("gamma", member("beta"))
-    assert without_folders(alpha) == []
-    alpha.tick(PATIENCE_MS)
-    assert without_folders(alpha) == []
-    alpha.connect("delta", folders=False)
-    assert without_folders(alpha) == ["beta", "delta"]
+def test_a_start_replaces_the_record_of_an_earlier_release() -> None:
+    alpha = Bench().has(features_record("alpha", OF_0_7_0)).boot()
+    assert declaration(alpha.core.ctx) == declared("alpha", tuple(OF_0_8_0.split()))
+
+
+@pytest.mark.parametrize("origin", ["alpha", "beta"])
+def test_a_stale_record_that_arrives_after_the_start_is_corrected(origin: str) -> None:
+    alpha = Bench().boot().connect("beta")
+    alpha.done(declaration(alpha.core.ctx))
+    alpha.told("beta", features_record("alpha", OF_0_7_0, origin, NOW + 5_000))
+    assert recorded_features(alpha) == OF_0_8_0
+
+
+def test_a_node_that_is_marked_as_older_declares_its_features() -> None:
+    alpha = Bench().boot().connect("beta")
+    alpha.told("beta", record(older_name("alpha"), 0, "beta"))
+    assert recorded_features(alpha) == OF_0_8_0
+
+
+def test_only_releases_before_0_8_0_are_too_old() -> None:
+    stated = ["", OF_0_7_0, OF_0_8_0, f"{OF_0_8_0} later"]
+    assert list(map(is_too_old, stated)) == [True, True, False, False]
+
+
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        features_record("gamma", OF_0_7_0),
+        replace(features_record("gamma", ""), meta=()),
+        record(older_name("gamma"), 0, "beta"),
+    ],
+    ids=["0.7.0", "0.2.0", "0.1.0"],
+)
+def test_a_refused_member_is_no_holder_until_its_upgrade_although_0_8_0_reports_it_alive(evidence: Record) -> None:
+    alpha = hears_of_gamma(evidence)
+    members = alpha.core.members
+    assert not members.is_alive("gamma")
+    assert "gamma" not in [candidate.node for candidate in members.candidates(alpha.store)]
+    alpha.tick(REPAIR_GRACE_MS)
+    assert not members.counts("gamma", store_of("gamma"))
+
+    alpha.told("beta", features_record("gamma", OF_0_8_0, at_ms=alpha.now_ms))
+    assert members.is_alive("gamma")
+
+
+def test_a_session_outweighs_a_stale_record() -> None:
+    alpha = hears_of_gamma(features_record("gamma", OF_0_7_0)).connect("gamma")
+    assert alpha.core.members.is_alive("gamma")

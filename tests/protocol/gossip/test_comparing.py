@@ -86,6 +86,8 @@ def test_both_nodes_converge_for_any_difference(ours: int, theirs: int) -> None:
     shared = records(0, 30)
     alpha = ready(*shared, *records(100, ours))
     beta = ready(*shared, *records(100_000, theirs), node="beta")
+    for bench in (alpha, beta):
+        bench.core.anti_entropy.tables.many_rows = 1_000_000  # snapshot sync has its own tests
     converse(alpha, beta, cells(alpha))
     assert same(alpha, beta)
 

@@ -265,7 +265,6 @@ def test_snapshot_sync_is_used_if_many_rows_are_missing(
     ours: int, theirs: int, away_ms: int, expected: list[Any]
 ) -> None:
     assert asked(meets(having(ours, away_ms), fold=(theirs, 1))) == expected
-    assert asked(meets(having(ours, away_ms), fold=(theirs, 1), tables=False)) == []
 
 
 def test_only_one_peer_is_read_and_no_sketch_is_sent_meanwhile() -> None:

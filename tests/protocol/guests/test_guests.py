@@ -14,23 +14,22 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import INHERITED_MARK, Retirement
-from protocol.errors import Code
 from protocol.gossip.members import GUEST_SILENT_MS
 from protocol.guests.quotas import STAGED_MS
 from protocol.values import NO_DIGEST, Batch, State
-from tests.support.core.cores import NAMES, NOW, Bench, holding, member, only, record, sent
+from tests.support.core.cores import NOW, Bench, holding, member, only, record, sent
 from tests.support.core.guests import MB, SCOPE, scanned, sized, verdict, visit
 
 
-def test_guests_are_admitted_only_if_every_member_enforces_scopes_and_only_under_a_free_name() -> None:
-    alpha = Bench().boot()
-    features = [
-        record(f"spore/folders/{node}", 0, node, meta=(("features", "guests"),)) for node in ("spot", *NAMES[1:])
-    ]
-    alpha.connect("beta").told("beta", *features[:-1])
-    assert alpha.core.guests.refusal().code is Code.PEER_TOO_OLD
-    assert "`spore remove zeta`" in alpha.core.guests.refusal()
-    alpha.told("beta", features[-1], member("spot"))
+def test_a_listed_host_that_has_never_started_does_not_block_guests() -> None:
+    alpha = Bench().boot().connect("beta")
+    assert alpha.core.members.row("zeta") is None
+    assert not alpha.core.guests.refusal("gpu1", "aa")
+
+
+def test_guests_are_admitted_only_under_a_free_name() -> None:
+    alpha = Bench().boot().connect("beta")
+    alpha.told("beta", member("spot"))
     visit(alpha, "gpu1")
     asked = [("gpu1", "aa"), ("gpu2", "bb"), ("gpu1", "bb"), ("zeta", "aa"), ("spot", "aa"), ("alpha", "aa")]
     assert [bool(alpha.core.guests.refusal(*each)) for each in asked] == [False, False, True, True, True, True]

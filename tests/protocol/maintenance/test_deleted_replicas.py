@@ -7,11 +7,10 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol.fleet import Host, Kind
-from protocol.gossip.capabilities import FEATURES, folders_name
 from protocol.names import folder_name
 from protocol.replication.cleanups import NOTHING
 from protocol.values import Hlc, Place, Record, State
-from tests.support.core.cores import NAMES, NOW, Bench, fleet, holding, only, place, record, store_of
+from tests.support.core.cores import NOW, Bench, fleet, holding, only, place, record, store_of
 
 ROOT = store_of("alpha")
 KINDS = (Kind("net", roles=("training",), delete="propagate"),)
@@ -24,8 +23,6 @@ def root_member(node: str, other: str) -> Bench:
     group = [Host(each, address=f"{each}:7946", role="training", nfs_group="alpha") for each in ("alpha", "beta")]
     bench = Bench(node, of=fleet(*group, kinds=KINDS), store=ROOT).boot()
     bench.connect(other, store=ROOT).connect("gamma", "delta")
-    features = (("features", " ".join(FEATURES)),)
-    bench.told("gamma", *(record(folders_name(peer), 0, peer, meta=features) for peer in NAMES if peer != node))
     return bench
 
 

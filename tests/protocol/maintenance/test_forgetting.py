@@ -132,16 +132,6 @@ def test_one_wrong_clock_forgets_nothing(is_ours: bool) -> None:
     assert known(alpha, *rows) == list(rows)
 
 
-def test_the_rows_are_accepted_while_an_older_release_runs() -> None:
-    alpha = run(started(*FORGOTTEN)).connect("gamma")
-    alpha.told("gamma", control("folders/gamma", "gamma", NOW, features="guests streams"))
-    alpha.tick()
-    alpha.told("gamma", *FORGOTTEN)
-    assert known(run(alpha), *FORGOTTEN) == list(FORGOTTEN)
-    alpha.loses("gamma")
-    assert not known(run(alpha, DAY_MS), *FORGOTTEN)
-
-
 def test_an_idle_rental_refreshes_its_row() -> None:
     spot = run(Bench("spot").boot().connect("beta"), REFRESH_MS)
     assert stamp_ms(spot.core.members.own.seq) > NOW + REFRESH_MS

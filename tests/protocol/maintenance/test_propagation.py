@@ -8,10 +8,10 @@ import pytest
 from protocol import events as e
 from protocol.catalog import SHARERS_MAX
 from protocol.fleet import Host, Kind
-from protocol.gossip.capabilities import FEATURES, folders_name
+from protocol.gossip.batching import PAUSE_MS
 from protocol.replication.user_files import IN_ROOT_MARK
-from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Batch, State
-from tests.support.core.cores import NAMES, NOW, Bench, fleet, holding, member, place, record, store_of
+from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, State
+from tests.support.core.cores import NOW, Bench, fleet, holding, place, record, store_of
 
 PEERS = ("beta", "gamma")
 KINDS = (
@@ -24,8 +24,6 @@ KINDS = (
 def ready(**host: Any) -> Bench:
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", **host), kinds=KINDS))
     alpha.boot().connect(*PEERS)
-    features = (("features", " ".join(FEATURES)),)
-    alpha.told("beta", *(record(folders_name(peer), 0, peer, meta=features) for peer in NAMES[1:]))
     return alpha
 
 
@@ -206,6 +204,7 @@ def test_a_per_node_file_of_a_shared_root_keeps_only_its_newest_durable_name() -
     alpha.tick()
     assert not is_deleted(alpha, "game/alpha/x")
     alpha.told("gamma", holding("gamma", 6), holding("delta", 6))
+    alpha.tick(PAUSE_MS)  # these holdings wait in a batch
     alpha.tick()
     assert is_deleted(alpha, "game/alpha/x")
     assert not is_deleted(alpha, "game/beta/x")
@@ -231,32 +230,11 @@ def test_a_later_whole_version_cancels_a_databases_deletion(is_noticed_first: bo
     assert not is_deleted(alpha)
 
 
-@pytest.mark.parametrize("is_down", [False, True])
-@pytest.mark.parametrize(("features", "spreads"), [(" ".join(FEATURES), True), ("batches guests streams", False)])
-def test_no_removal_of_a_replica_spreads_from_a_root_with_an_older_agent(features, spreads, is_down) -> None:
-    alpha = holder(role="training").connect("delta", store=store_of("alpha"))
-    alpha.told("delta", record(folders_name("delta"), 0, "delta", NOW + 5, meta=(("features", features),)))
-    if is_down:
-        alpha.loses("delta")
-    remove(alpha)
-    assert is_deleted(alpha) is spreads
-
-
 def test_a_database_that_a_root_peer_may_have_removed_itself_deletes_nothing() -> None:
     database = record("chunk/x", 5, meta=(SNAPSHOT_MARK,))
     alpha = ready(role="training").has(database, holding("gamma", 5, store=store_of("alpha")))
     alpha.done(e.Vacated("x", NOW))
     assert not is_deleted(alpha)
-
-
-def test_a_root_peer_whose_release_is_not_known_yet_does_not_count_as_older() -> None:
-    alpha = holder(role="training")
-    alpha.told("beta", member("delta", store=store_of("alpha")))
-    alpha.catalog.apply(
-        [Batch(forget_records=tuple(each.key for each in alpha.catalog.versions(folders_name("delta"))))]
-    )
-    alpha.core.ctx.catalog.forget()
-    assert not alpha.core.capabilities.has_older_root_peer()
 
 
 def test_a_deletion_spreads_although_the_first_commit_of_its_tombstone_fails() -> None:

@@ -7,7 +7,6 @@ from protocol import events as e
 from protocol.alerts import records
 from protocol.alerts.values import Alert, Event
 from protocol.composites import Position, part_name
-from protocol.gossip.capabilities import FEATURES, declared
 from protocol.maintenance import sweep
 from protocol.maintenance.settled_pages import REST_SWEEPS
 from tests.support.core.cores import Bench, holding, only, record
@@ -94,13 +93,6 @@ def test_a_pin_has_the_parts_of_its_stream_read(alpha):
     read = swept(alpha)
     assert MIDDLE in read
     assert len(read) <= 4 * PAGE
-
-
-def test_a_member_that_can_store_parts_after_its_upgrade_has_everything_read(alpha):
-    alpha.done(declared("beta", ()))
-    swept(alpha)
-    alpha.done(declared("beta", FEATURES))
-    assert swept(alpha) >= {*PARTS}
 
 
 def test_everything_is_read_again_after_an_hour(alpha):

@@ -10,7 +10,6 @@ from protocol import events as e
 from protocol.clock import FUTURE_MS_MAX, first_stamp
 from protocol.effects import CheckFiles, Index, PrivateCopy, Publish, Referenced, Unlink
 from protocol.fleet import Host, Kind
-from protocol.gossip.capabilities import FEATURES, REWRITES, folders_name
 from protocol.names import rescued_path
 from protocol.replication.causality import extension_of, has_seen, is_rewrite, recorded_above
 from protocol.replication.lineage import descends
@@ -29,7 +28,7 @@ from protocol.values import (
     State,
 )
 from protocol.wire.fields import as_meta
-from tests.support.core.cores import NAMES, NOW, Bench, digest, fleet, holding, only, place, private, record
+from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, private, record
 from tests.support.core.guests import sized, verdict, visit
 from tests.support.known_faults import known_fault
 
@@ -40,11 +39,9 @@ NEW = record(NAME, 2, "gamma", NOW - 5_000)
 LATEST = record(NAME, 3, "gamma", NOW - 500)
 
 
-def ready(features: tuple[str, ...] = FEATURES, **host: Any) -> Bench:
+def ready(**host: Any) -> Bench:
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", **host), kinds=KINDS))
     alpha.boot().connect("beta", "gamma")
-    meta = (("features", " ".join(features)),)
-    alpha.told("beta", *(record(folders_name(peer), 0, peer, meta=meta) for peer in NAMES[1:]))
     return alpha
 
 
@@ -354,13 +351,12 @@ def test_equal_bytes_make_no_version_in_other_kinds() -> None:
     assert list(alpha.catalog.versions("plain/x")) == [first]
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
-def test_rewrites_displace_no_history_once_all_nodes_know_them(is_upgraded: bool) -> None:
-    alpha = ready(tuple(each for each in FEATURES if is_upgraded or each != REWRITES))
+def test_rewrites_displace_no_history() -> None:
+    alpha = ready()
     saves(alpha, NAME, 1)
     for second in range(4):
         saves(alpha, NAME, 2, mtime_s=1_750_000_000 + second)
-    assert contents(alpha) == [digest(2), digest(1 if is_upgraded else 2)]
+    assert contents(alpha) == [digest(2), digest(1)]
 
 
 @pytest.mark.parametrize(

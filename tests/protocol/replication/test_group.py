@@ -6,8 +6,7 @@ import pytest
 
 from protocol import effects as f
 from protocol.fleet import Host, Kind
-from protocol.gossip.capabilities import FEATURES, GROUPS, folders_name
-from protocol.replication.group import GROUP_MARK, Turn, Vacancy, covers, name_in_root, should_take_turn
+from protocol.replication.group import GROUP_MARK, Turn, covers, name_in_root
 from protocol.replication.lineage import UNSEEN, descends
 from protocol.values import SNAPSHOT_MARK, State
 from tests.support.core.cores import NOW, Bench, fleet, member, only, record, store_of
@@ -22,7 +21,7 @@ def in_group(node: str = "beta") -> Bench:
 
 
 def name_on(bench: Bench, path: str = "a.log") -> str:
-    return name_in_root(bench.core.ctx, bench.core.capabilities, LOG, path)
+    return name_in_root(bench.core.ctx, LOG, path)
 
 
 @pytest.mark.parametrize("node", ["alpha", "beta", "delta"])
@@ -67,13 +66,6 @@ def test_a_member_whose_mount_has_failed_uses_its_own_name() -> None:
     assert name_on(bench) == "log/beta/a.log"
 
 
-def test_members_use_their_own_names_while_any_node_runs_an_older_release() -> None:
-    bench = in_group()
-    older = " ".join(feature for feature in FEATURES if feature != GROUPS)
-    bench.told("gamma", record(folders_name("gamma"), 0, "gamma", meta=(("features", older),)))
-    assert name_on(bench) == "log/beta/a.log"
-
-
 def test_a_consumer_puts_another_members_version_at_the_path_of_the_name() -> None:
     gamma = Bench("gamma", FLEET).boot().connect("beta")
     (publish,) = only(gamma.arrives("beta", record("log/alpha/a.log", 5, "beta")), f.Publish)
@@ -100,15 +92,6 @@ def test_a_file_keeps_its_name_after_the_first_member_has_left() -> None:
     beta = Bench("beta", fleet(kinds=(LOG,)), store_of("alpha")).has(made, member("alpha")).boot()
     assert (name_on(beta), name_on(beta, "new.log")) == ("log/alpha/a.log", "log/beta/new.log")
     assert GROUP_MARK in beta.accepted("log/alpha/a.log", 6).meta
-
-
-def test_an_older_node_that_does_not_want_the_kind_renames_no_file() -> None:
-    bench = in_group()
-    bench.accepted("log/alpha/a.log", 5)
-    bench.told("gamma", record(folders_name("gamma"), 0, "gamma", meta=(("features", "streams"),)))
-    unwanted = replace(LOG, roles=("training",))
-    names = [name_in_root(bench.core.ctx, bench.core.capabilities, unwanted, path) for path in ("a.log", "new.log")]
-    assert names == ["log/alpha/a.log", "log/beta/new.log"]
 
 
 NEWEST = replace(record("game/alpha/x.db", 5, "alpha"), hlc=7)
@@ -138,25 +121,3 @@ def test_a_turn_covers_only_the_commits_that_its_record_has(
 def test_a_late_copy_by_a_former_reader_does_not_count() -> None:
     assert covers(SETTLED, 20, 20, replace(NEWEST, hlc=8))
     assert not covers(SETTLED, 20, 20, replace(NEWEST, hlc=8, origin="beta"))
-
-
-@pytest.mark.parametrize(
-    ("is_reader_up", "quiet_seconds", "is_taken"), [(True, 900, False), (False, 60, False), (False, 900, True)]
-)
-def test_only_a_reader_that_stays_down_justifies_a_second_name(
-    is_reader_up: bool, quiet_seconds: float, is_taken: bool
-) -> None:
-    facts = Vacancy(
-        turn=None,
-        stamp_ns=20,
-        is_reader_up=is_reader_up,
-        is_writer=False,
-        is_snapshot_host=False,
-        is_covered=False,
-        is_next=True,
-        is_requested=True,
-        gets_second_name=True,
-        behind_seconds=quiet_seconds,
-        quiet_seconds=quiet_seconds,
-    )
-    assert should_take_turn(facts) is is_taken

@@ -11,7 +11,6 @@ from protocol.effects import Answer
 from protocol.events import Remove
 from protocol.values import Digest, Record, State
 from simulations.checks.oracle import Request
-from simulations.compat.released import ReleasedCore
 from simulations.fakes.node import SimNode
 from simulations.scenarios import Case, build_case
 from simulations.workloads.clients import Clients
@@ -25,8 +24,8 @@ NAME = f"checkpoint/{PATH}"
 OLD, GOOD, TORN, NEXT = (bytes([number]) * 32 for number in (1, 2, 3, 4))
 
 
-def started(released: float = 0.0) -> World:
-    world = World(Options(nodes=4, operations=0, released=released), generate_fleet(Random(1), 4, Shape()), 1)
+def started() -> World:
+    world = World(Options(nodes=4, operations=0), generate_fleet(Random(1), 4, Shape()), 1)
     for node in world.nodes.values():
         node.start()
     after(world, 20)
@@ -35,10 +34,6 @@ def started(released: float = 0.0) -> World:
 
 def after(world: World, seconds: int) -> None:
     world.schedule.run_until(world.schedule.now_ms + seconds * 1_000)
-
-
-def today(world: World) -> list[SimNode]:
-    return [node for node in world.nodes.values() if not isinstance(node.core, ReleasedCore)]
 
 
 def saved(world: World, node: SimNode, *contents: Digest) -> None:
@@ -75,7 +70,7 @@ def at_path(node: SimNode) -> Digest | None:
 @pytest.mark.parametrize("writer", [0, 1])
 def test_when_the_newest_version_is_removed_the_next_one_has_its_path_on_every_node(writer: int) -> None:
     world = started()
-    nodes = today(world)
+    nodes = list(world.nodes.values())
     saved(world, nodes[writer], OLD, GOOD, TORN)
     had_it = [node for node in nodes if at_path(node) == TORN]
     assert nodes[writer] in had_it
@@ -92,7 +87,7 @@ def test_when_the_newest_version_is_removed_the_next_one_has_its_path_on_every_n
 @pytest.mark.costly
 def test_removing_an_older_version_spares_the_others() -> None:
     world = started()
-    nodes = today(world)
+    nodes = list(world.nodes.values())
     saved(world, nodes[0], OLD, TORN, GOOD)
     remove(world, nodes[1], TORN)
     assert [digests(node) for node in nodes] == [[GOOD, OLD]] * 4
@@ -114,7 +109,7 @@ def test_the_only_version_and_one_that_is_not_there_are_refused() -> None:
 @pytest.mark.costly
 def test_a_removed_version_does_not_return_with_a_node_that_was_down() -> None:
     world = started()
-    nodes = today(world)
+    nodes = list(world.nodes.values())
     saved(world, nodes[0], OLD, GOOD, TORN)
     nodes[3].crash(power=False)
     remove(world, nodes[1], TORN)
@@ -129,7 +124,7 @@ def test_a_removed_version_does_not_return_with_a_node_that_was_down() -> None:
 @pytest.mark.costly
 def test_a_remaining_version_without_a_copy_is_kept_by_its_writer_until_it_has_one() -> None:
     world = started()
-    nodes = today(world)
+    nodes = list(world.nodes.values())
     world.env.network.partition({node.name: int(node is nodes[0]) for node in nodes})
     saved(world, nodes[0], GOOD, TORN)
     remove(world, nodes[0], TORN)
@@ -147,7 +142,7 @@ def test_a_remaining_version_without_a_copy_is_kept_by_its_writer_until_it_has_o
 @pytest.mark.costly
 def test_a_removed_version_becomes_no_conflict_copy_for_either_writer() -> None:
     world = started()
-    nodes = today(world)
+    nodes = list(world.nodes.values())
     saved(world, nodes[0], GOOD)
     saved(world, nodes[1], TORN)
     remove(world, nodes[2], TORN)
@@ -157,26 +152,9 @@ def test_a_removed_version_becomes_no_conflict_copy_for_either_writer() -> None:
     assert names == set()
 
 
-@pytest.mark.costly
-def test_released_agents_converge_on_the_remaining_version_and_restore_nothing() -> None:
-    world = started(released=0.5)
-    ours = today(world)
-    theirs = [node for node in world.nodes.values() if node not in ours]
-    assert (len(ours), len(theirs)) == (2, 2)
-    saved(world, theirs[0], OLD, GOOD, TORN)
-    remove(world, ours[0], TORN)
-    after(world, 120)
-    assert [digests(node) for node in ours] == [[GOOD, OLD]] * 2
-    assert [digests(node)[0] for node in theirs] == [GOOD] * 2
-    assert at_path(theirs[1]) == GOOD
-    saved(world, theirs[0], NEXT, bytes(31) + b"5", bytes(31) + b"6")
-    assert [TORN in digests(node) for node in world.nodes.values()] == [False] * 4
-    assert len({tuple(digests(node)) for node in world.nodes.values()}) == 1
-
-
 def remove_some_version(users: Clients) -> None:
-    """Remove one version instead of the whole name, if the name has two and the node supports that."""
-    nodes = [node for node in users.nodes.values() if node.up and not isinstance(node.core, ReleasedCore)]
+    """Remove one version instead of the whole name, if the name has two."""
+    nodes = [node for node in users.nodes.values() if node.up]
     known = [(node, node.core.ctx.versions(name)) for node in nodes for name in sorted(users.env.oracle.by_name)]
     several = [(node, versions) for node, versions in known if len(versions) > 1 and versions[0].state is State.LIVE]
     if several:
@@ -187,12 +165,9 @@ def remove_some_version(users: Clients) -> None:
 
 @pytest.mark.slow
 @pytest.mark.system
-@pytest.mark.parametrize(("scenario", "seed"), [("first-light", 4), ("half-upgraded", 13)])
-def test_removing_versions_breaks_no_promise_whatever_fails(
-    scenario: str, seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_removing_versions_breaks_no_promise_whatever_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Clients, "_remove", remove_some_version)
-    world = build_case(Case(scenario, seed))
+    world = build_case(Case("first-light", 4))
     world.run()
     assert world.env.bites["version_removed"] > 0
     assert world.oracle.violations == []

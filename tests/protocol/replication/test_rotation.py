@@ -1,6 +1,5 @@
 """A full fleet deletes checkpoints that the trainer has rotated out, and no others, to store a new one."""
 
-import random
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +10,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.messages import room_in, with_room
+from protocol.messages import with_room
 from protocol.replication.lineage import Lineages
 from protocol.retention.undeletion import restored_record
 from protocol.values import COPIES_ASKED, SPACE_MARK, Record, State
@@ -63,11 +62,11 @@ def trainer(
     return bench.boot().connect(*PEERS, **facts)
 
 
-def save(alpha: Bench, step: int, why: str = FULL, room_bytes: tuple[int, ...] = (), **facts: Any) -> Record:
+def save(alpha: Bench, step: int, why: str = FULL, **facts: Any) -> Record:
     """Save a checkpoint, which both peers refuse."""
     made = alpha.accepted(name(step), step, mtime_s=NOW // 1000 + step, **facts)
     for peer in offered_to(alpha, made):
-        alpha.hears(peer, decode(encode(m.Take(transfer_to(alpha, peer), (why,), ((),), room_bytes))))
+        alpha.hears(peer, decode(encode(m.take_of(transfer_to(alpha, peer), [why]))))
     return made
 
 
@@ -172,28 +171,13 @@ def test_checkpoints_are_deleted_only_if_the_new_one_then_fits(room_bytes: int, 
     assert deleted(alpha) == expected
 
 
-@pytest.mark.parametrize(("room_bytes", "in_text", "expected"), [(0, -8_000, [1]), (-8_000, 0, [])])
-def test_the_field_of_a_refusal_overrides_its_text(room_bytes: int, in_text: int, expected: list[int]) -> None:
-    alpha = trainer()
-    save(alpha, 7, why=with_room(FULL, in_text), room_bytes=(room_bytes,))
-    assert deleted(alpha) == expected
-
-
-def test_a_full_receiver_states_its_room_in_the_field_and_for_older_senders_in_the_text() -> None:
+def test_a_full_receiver_states_its_room_in_the_field_and_in_the_text() -> None:
     alpha = trainer()
     alpha.offer("beta", saved(7, "beta"), saved(8, "beta"))
     (take,) = takes(alpha.handle(e.Reserved("beta", 7, ((), ()), ("", with_room(FULL, -5)))))
     assert decode(encode(take)) == take
     assert take.room_bytes == (None, -5)
     assert take.refused[1].endswith("(room for replicas: -5 bytes)")
-
-
-def test_a_truncated_refusal_states_its_room_or_none() -> None:
-    chance = random.Random(1)
-    for _ in range(200):
-        room_bytes = chance.randrange(-(2**62), 2**62) >> chance.randrange(62)
-        text = with_room(FULL, room_bytes)
-        assert {room_in(text[:end]) for end in range(len(text))} == {None, room_bytes}
 
 
 @pytest.mark.parametrize(

@@ -83,9 +83,9 @@ def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: 
 
 
 @pytest.mark.ci
-@pytest.mark.slow(cases=["half-upgraded", "nfs-fleet", "swarm"])
+@pytest.mark.slow(cases=["nfs-fleet", "swarm"])
 @pytest.mark.system
-@pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes", "half-upgraded"])
+@pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes"])
 def test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once(
     scenario: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -178,14 +178,6 @@ def test_an_answer_to_an_earlier_audit_does_not_count():
     assert len(reasons(auditing.run())) == 1
 
 
-def test_an_older_release_confirms_without_the_number_of_the_audit():
-    alpha, _ = holding_node(THREE, holders=("beta",))
-    auditing = Auditing(alpha, silent=["beta", "gamma"])
-    auditing.run(steps=2)
-    alpha.hears("beta", m.Confirmed((digest(1),), (digest(1),)))
-    assert reasons(auditing.run()) == []
-
-
 def test_a_holder_that_gets_a_notice_during_a_long_audit_stops_counting():
     alpha, made = holding_node(THREE, holders=("beta",))
     alpha.has(record("model/models/b.pth", 2), holding("alpha", 2), holding("gamma", 2), places=[place("b", 2)])

@@ -59,7 +59,7 @@ def send_without_receipts(alpha, number):
     index = alpha.commit(number)
     outbound = alpha.bench.core.outbound
     for peer in ("gamma", "delta"):
-        offer = outbound.offer_now(peer, [index], "normal", must_pull=False)
+        offer = outbound.offer_now(peer, [index], "normal")
         alpha.bench.hears(peer, m.Take(offer.transfer, ("",), ((),)))
         outbound.abandon(peer, offer.transfer, "")
     return index

@@ -23,7 +23,6 @@ from protocol.composites import (
     retirement_name,
 )
 from protocol.fleet import ExternalStorage, Host, Routing
-from protocol.gossip.capabilities import GUESTS, STREAMS, folders_name
 from protocol.holds import hold_of
 from protocol.names import held_path
 from protocol.replication.retention import TOMBSTONE_MS
@@ -575,28 +574,6 @@ def test_after_a_deletion_the_writer_starts_a_new_epoch():
     assert alpha.view.snapshots(STREAM) == [after]
 
 
-def test_streams_wait_for_an_older_member_that_is_down_but_not_for_a_listed_host_that_has_never_run():
-    alpha = Bench().boot().connect("gamma")  # its hello lists no features
-    assert "beta" in alpha.core.capabilities.lacking(STREAMS)  # its row may still arrive
-    alpha.loses("gamma")
-    for _ in range(30):
-        alpha.tick()
-    assert alpha.core.capabilities.lacking(STREAMS) == ["gamma"]
-    assert "beta" in alpha.core.capabilities.lacking(GUESTS)
-
-
-def test_a_member_lacks_a_feature_until_it_declares_it_and_again_after_a_downgrade():
-    alpha = Bench().boot()
-    assert "beta" in alpha.core.capabilities.lacking(STREAMS)
-    alpha.connect("gamma").told("gamma", record(folders_name("beta"), 0, meta=(("features", STREAMS),)))
-    assert "beta" not in alpha.core.capabilities.lacking(STREAMS)
-    alpha.connect("beta")  # its hello lists no features
-    assert "beta" in alpha.core.capabilities.lacking(STREAMS)
-    assert any(
-        folders_name("beta") in [r.name for r in told.rows.records] for _, told in sent(alpha.effects, m.RowsMessage)
-    )
-
-
 def test_the_final_flush_reports_a_stream_as_one_artifact():
     alpha = Writing()
     records = [alpha.add(1), alpha.add(2)]
@@ -619,22 +596,6 @@ def test_an_old_retirement_stays_while_it_links_a_writer_to_a_snapshot():
         alpha = Bench().has(*links, record(index_name(STREAM, Position(first, number)), 5)).boot()
         alpha.tick(KEPT_MS + 1_000)
         assert [alpha.core.streams.retirements.covers(link) for link in links] == [not is_ancestor] * 2
-
-
-def test_a_node_asks_only_one_of_its_older_peers_for_the_retired_records_that_they_keep():
-    bench, _ = after_beta()
-    bench.core.members.live.lacks_streams = lambda node: True
-    retired = their_part(0, 1)
-    bench.told("gamma", retirement(Retirement(4, through=3), "gamma"))
-    bench.tick()
-    bench.told("gamma", retired)
-    bench.effects.clear()
-    bench.tick(60_000)
-    assert sent(bench.effects, m.CellsMessage) == []
-    bench.compares("delta", rows=[retired])
-    assert sent(bench.effects, m.Lacking) == []
-    bench.compares("gamma", rows=[retired, record("file/new", 7)])
-    assert [len(message.fingerprints) for _, message in sent(bench.effects, m.Lacking)] == [1]
 
 
 @pytest.mark.parametrize("are_ephemeral", [False, True])

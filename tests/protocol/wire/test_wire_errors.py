@@ -81,7 +81,7 @@ def test_bytes_after_the_message_are_refused(kind: str) -> None:
     refused(encode(MESSAGES[kind]) + b"\xc0")
 
 
-@pytest.mark.parametrize("kind", sorted(MESSAGES.keys() - {"hello, with folders", "hello, with tables"}))  # optional
+@pytest.mark.parametrize("kind", sorted(MESSAGES.keys() - {"hello"}))  # that of an old agent is shorter
 def test_missing_fields_are_refused(kind: str) -> None:
     fields = packed(MESSAGES[kind])
     for count in range(len(fields)):

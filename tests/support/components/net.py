@@ -28,6 +28,7 @@ from node.peers.sessions.web import Pace, Web
 from protocol.chunks import Hasher
 from protocol.effects import Report
 from protocol.events import Challenged, Event
+from protocol.gossip.capabilities import FEATURES
 from protocol.messages import Hello
 from protocol.values import Digest, Member
 from storage.errors import BlobChangedError
@@ -131,6 +132,7 @@ class Node:
         self.events: list[Event] = []
         self.store = MemoryStore()
         self.hello_cluster = identity.cluster
+        self.hello_features = " ".join(FEATURES)
         self.hello_node = identity.node
         self.contexts = IdentityContexts(identity, clock=lambda: self.now, revocations=self.revocations)
         self.refusals = RefusalLog(self.reports.append, clock=time.monotonic)
@@ -138,7 +140,13 @@ class Node:
             identity.node,
             self.contexts,
             hello=lambda: Hello(
-                self.hello_cluster, Member(self.hello_node, 1), self.boot, (0, 0), self.boot << 20, self.boot
+                self.hello_cluster,
+                Member(self.hello_node, 1),
+                self.boot,
+                (0, 0),
+                self.boot << 20,
+                self.boot,
+                features=self.hello_features,
             ),
             on_event=self._challenged(on_event or self.events.append),
             report=self.reports.append,

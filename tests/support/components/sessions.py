@@ -13,6 +13,7 @@ from node.peers.pki.tls import WEB_ALPN
 from node.peers.sessions.dialer import FRAME_BYTES_MAX, new_client
 from node.peers.sessions.session import SessionLimits
 from protocol.events import Event, Received, SessionDown, SessionUp
+from protocol.gossip.capabilities import FEATURES
 from protocol.messages import Goodbye, Hello
 from protocol.values import Member
 from protocol.wire import codec as wire
@@ -62,4 +63,4 @@ async def raw_session(node: Node, identity: Identity) -> AsyncIterator[aiohttp.C
 
 
 def hello_frame(node: str = "b", *, cluster: str = CLUSTER, boot: int = 1) -> bytes:
-    return wire.encode(Hello(cluster, Member(node, 1), boot, (0, 0), boot << 20, boot))
+    return wire.encode(Hello(cluster, Member(node, 1), boot, (0, 0), boot << 20, boot, features=" ".join(FEATURES)))

@@ -17,6 +17,7 @@ from protocol import messages as m
 from protocol.clock import COUNTER_BITS
 from protocol.core import NodeCore
 from protocol.fleet import Fleet, Host
+from protocol.gossip.capabilities import FEATURES
 from protocol.gossip.members import WAKE
 from protocol.replication.pending import PendingReplication
 from protocol.sketch.cells import PREFIX_CELLS
@@ -71,8 +72,9 @@ def fleet(*hosts: Host, **settings: Any) -> Fleet:
     return Fleet("test", hosts=known, **settings)
 
 
-def hello(node: str, fold: tuple[int, int], boot: int = 1, folders: bool = True, **facts: Any) -> m.Hello:
-    return m.Hello("test", member(node, **facts), boot, fold, claims.first_incarnation(boot), boot, folders)
+def hello(node: str, fold: tuple[int, int], boot: int = 1, **facts: Any) -> m.Hello:
+    incarnation = claims.first_incarnation(boot)
+    return m.Hello("test", member(node, **facts), boot, fold, incarnation, boot, True, True, "", " ".join(FEATURES))
 
 
 class Bench:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -67,7 +67,9 @@ def bench_on(manifest: AtOnce, of: Fleet | None = None) -> Bench:
 
 
 def meets(alpha: Bench, peer: str = "beta", fold: tuple[int, int] = MILLION, tables: bool = True) -> list[f.Effect]:
-    return alpha.done(e.SessionUp(peer, replace(hello(peer, fold), tables=tables)))
+    if not tables:
+        alpha.core.anti_entropy.tables.many_rows = sys.maxsize
+    return alpha.done(e.SessionUp(peer, hello(peer, fold)))
 
 
 def by_table(alpha: Bench, ours: AtOnce, theirs: AtOnce, out: list[f.Effect], group: int = 3) -> None:

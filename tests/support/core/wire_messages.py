@@ -35,14 +35,12 @@ SKETCH.apply([1 << 40, 2 << 40, 3])
 
 # One of each type, with no field at its default.
 MESSAGES: dict[str, m.Message] = {
-    "hello": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9),
-    "hello, with folders": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9, folders=True),
+    "hello": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9, True, True, "0.8.0", "groups rewrites"),
     "rows": m.RowsMessage(Rows((RECORD,), (HOLDING,), (MEMBER,))),
     "cells": m.CellsMessage(SKETCH.cells(0, 3)),
     "cells wanted": m.CellsWanted(900),
     "lacking": m.Lacking((1 << 63, 5)),
     "prints": m.Prints(3, 900, (3 << 40, 7 << 40)),
-    "hello, with tables": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9, folders=True, tables=True),
     "table wanted": m.TableWanted(RECORD.key, 5 << 16),
     "table page": m.TablePage(m.BEFORE_HOLDINGS, [[D1], ["beta"], [S1], [456 << 16], [1]]),
     "ping": c.Ping(5, (CLAIM,)),

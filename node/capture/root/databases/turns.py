@@ -251,7 +251,6 @@ class Turns:
             is_covered=is_covered,
             is_next=self._next_reader(history) == self._node,
             is_requested=_is_requested(database),
-            gets_second_name=False,
             behind_seconds=seen.began - pending.began,
             quiet_seconds=seen.began - seen.unchanged_since,
         )

@@ -17,7 +17,7 @@ from node.peers.pki.identity import Identity
 from node.peers.sessions.session import SessionLimits
 from protocol.events import DialFailed, Event, Received, SessionDown
 from protocol.messages import Hello, RowsMessage, UploadRequest
-from protocol.values import Member, Record, Rows
+from protocol.values import Record, Rows
 from protocol.wire import codec as wire
 from tests.support.components.net import CLUSTER, NOW, Node, a_fixture, b_fixture, run, until  # noqa: F401 - fixtures
 from tests.support.components.sessions import QUICK, check_order, goodbye, hello_frame, is_up, kinds, raw_session
@@ -419,7 +419,7 @@ def test_a_peer_killed_after_its_hello_is_not_logged_as_an_internal_error(
 
             node_a.sessions._welcome = slowly  # type: ignore[method-assign]
             async with raw_session(node_a, b) as connection:
-                await connection.send_bytes(wire.encode(Hello(CLUSTER, Member("b", 1), 1, (0, 0), 1, 1)))
+                await connection.send_bytes(hello_frame())
                 await read.wait()
                 await connection.close()
             await until(lambda: "SessionDown" in kinds(node_a.events), "the session to be over")
