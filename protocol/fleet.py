@@ -183,7 +183,7 @@ class Kind:
     send_to: tuple[str, ...] = ()  # targets that receive each artifact of this kind
     rows: str | None = None  # the `table.column` by which rows of its databases are looked up
     expire_newest: bool = False  # whether expiry also deletes the newest checkpoint of a series
-    keep_wal: bool = False  # has no effect; release 0.5.0 hashes it
+    keep_wal: bool = False  # has no effect; it is part of the config hash
     replicas: str | None = None  # spore's directory below the root for other nodes' files; None: `peers`
     publishers: tuple[str, ...] = ()  # the roles whose files can become a name's newest version; empty: any role
     newest: int | None = None  # consumers want only this many of its artifacts (replication/windows.py); None: all

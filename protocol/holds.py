@@ -40,7 +40,7 @@ class Cause(StrEnum):
     DELETED = "deleted"
 
 
-# Correct runs cause these too, so the snapshot is protected without a warning. Only 0.4.0 writes the last two.
+# Correct runs cause these too, so the snapshot is protected without a warning. Only 0.4.0 wrote the last two.
 PRECAUTIONS = (Cause.NEWEST_DELETED, "unobserved", "name_taken")
 
 _EXPLANATIONS: dict[str, str] = {

@@ -21,12 +21,12 @@ class Chain:
 
     def __init__(self) -> None:
         self.followers: Sequence[NodeId] = ()
-        self._joined: dict[NodeId, bool] = {}  # in order of arrival; whether the receiver's release forwards
+        self._joined: dict[NodeId, None] = {}  # in order of arrival
         self._left: set[NodeId] = set()
         self._broken: set[tuple[NodeId, NodeId]] = set()
 
-    def join(self, node: NodeId, forwards: bool) -> None:
-        self._joined[node] = forwards
+    def join(self, node: NodeId) -> None:
+        self._joined[node] = None
 
     def leave(self, node: NodeId) -> None:
         """Record that a receiver has rejected, dropped or used the upload. It never joins again."""
@@ -52,4 +52,4 @@ class Chain:
     def _links(self) -> list[NodeId]:
         joined, followers = dict(self._joined), self.followers
         ordered = [*(node for node in joined if node not in followers), *followers]
-        return [node for node in ordered if joined.get(node) and node not in self._left]
+        return [node for node in ordered if node in joined and node not in self._left]

@@ -225,7 +225,7 @@ class Inbound:
         return ""
 
     def _disk_failure(self) -> str:
-        return f"the disk of {self.ctx.node} does not take writes"  # released peers recognize these words
+        return f"the disk of {self.ctx.node} does not take writes"  # peers recognize these words
 
     def _restate(self, peer: NodeId, have: list[Digest]) -> None:
         """Tell a peer that our store already has these digests, since its offer shows that it does not know."""

@@ -199,7 +199,7 @@ class SpeculativeSender:
         if number not in answer.reached:  # rejected, discarded, or completed as an artifact by the receiver
             chain.leave(self._peer)
             return
-        chain.join(self._peer, forwards=True)
+        chain.join(self._peer)
         if number in answer.cut:
             chain.cut(self._peer, successor)
         sent.next_index = max(sent.next_index, answer.reached[number])

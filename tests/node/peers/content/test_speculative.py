@@ -514,7 +514,7 @@ def test_receivers_form_a_chain_that_closes_its_gaps() -> None:
     chain = Chain()
     chain.followers = ("f", "g")
     for node in ("g", "f", "c", "b", "d"):
-        chain.join(node, forwards=True)
+        chain.join(node)
 
     def routes() -> tuple[list[str], str]:
         nodes = [node for node in ("c", "b", "d", "f", "g") if not chain.has_left(node)]
