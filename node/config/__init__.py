@@ -130,12 +130,12 @@ def foreign_documents(file: FilePath) -> list[object]:
     if len(content) > FILE_BYTES_MAX:
         raise ValueError(f"it is larger than {FILE_BYTES_MAX:,} bytes")
     try:
-        text = content.decode(json.detect_encoding(content)).replace(":\xa0", ": ")  # no-break spaces from a web page
+        text = content.decode("utf-8-sig").replace(":\xa0", ": ")  # no-break spaces from a web page
         with suppress(ValueError):  # JSON may be indented with tabs, YAML may not
             return [json.loads(text)]
         return [document for document in yaml.safe_load_all(text) if document is not None]
     except UnicodeError:
-        raise ValueError("it is neither UTF-8 nor UTF-16; save it as UTF-8") from None
+        raise ValueError("it is not UTF-8 text; save it as UTF-8") from None
     except yaml.MarkedYAMLError as error:
         raise ValueError(f"line {error.problem_mark.line + 1 if error.problem_mark else 1}: {error.problem}") from None
     except (yaml.YAMLError, OverflowError, RecursionError):

@@ -69,7 +69,7 @@ def test_a_source_keeps_its_slash(home: Path) -> None:
     ]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home: Path, encoding: str) -> None:
     write(home, {"task.yaml": TASK.replace("\n", " \r\n").encode(encoding)})
     buckets: list[tuple[str, str]] = []

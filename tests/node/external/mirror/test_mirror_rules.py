@@ -170,8 +170,8 @@ def test_rules_from_above_never_empty_a_named_source_silently(
     assert files(data, "!*") == {"a.csv", "raw/b.bin", "a.pyc"}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_an_ignore_file_means_the_same_in_every_encoding(tmp_path: Path, encoding: str) -> None:
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_an_ignore_file_means_the_same_with_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     write(tmp_path, {**dict.fromkeys("aéc", b""), ".gitignore": "a  \r\n\r\né\r\n".encode(encoding)})
     assert files(tmp_path) == {"c"}
 

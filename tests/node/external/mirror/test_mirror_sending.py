@@ -105,7 +105,7 @@ def test_the_config_of_hpc_sweep_manager_works_unchanged(project: Path) -> None:
     entry = f"{{host: 127.0.0.1, user: {getpass.getuser()}, paths: {{sweeps: {laptop}/sweeps, wandb: {laptop}/wandb}}}}"
     write(
         project,
-        {".hsm/sync_config.yaml": f"default_target: Laptop\r\nsync_targets:\r\n  Laptop: {entry}".encode("utf-16")},
+        {".hsm/sync_config.yaml": f"default_target: Laptop\r\nsync_targets:\r\n  Laptop: {entry}".encode("utf-8-sig")},
     )
     with sshd_in(project.parent / "sshd") as sshd:
         assert sent("sweep_1", "--ssh", ssh_command(sshd), "--dir", project / "no-node")[0] == 0
