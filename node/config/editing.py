@@ -1,7 +1,8 @@
 """Sets or deletes one setting in the text of a hosts file, and keeps its comments and layout.
 
-PyYAML cannot write comments, so this module replaces the span between the marks of the composed nodes. Every result is
-parsed again and compared with the intended tree, so an unusual layout causes an error and never a wrong file.
+PyYAML cannot write comments, and ruamel.yaml deletes the comments that follow a deleted setting. So this module
+replaces the span between the marks of the composed nodes. Every result is parsed again and compared with the intended
+tree, so an unusual layout causes an error and never a wrong file.
 """
 
 from __future__ import annotations

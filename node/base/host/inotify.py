@@ -1,7 +1,7 @@
 """The only binding to inotify(7).
 
 It calls libc directly and returns plain tuples, because a save causes thousands of events per second. The library
-asyncinotify builds an object for each event, which takes about six times the CPU time.
+inotify-simple takes a third more CPU time for each event, and asyncinotify six times as much.
 """
 
 from __future__ import annotations

@@ -56,6 +56,12 @@ def test_a_new_host_follows_the_commented_settings_of_the_last_one() -> None:
     assert text.index("\n  b: {}\n") > text.index("    # Settings from sync_routing")
 
 
+def test_a_change_keeps_the_comments_and_the_alignment_of_other_settings() -> None:
+    head = "# ours\n---\ncluster:  fleet\nhosts:\n"
+    tail = "  # rented until May\n  b:     {issuer: True}\n\n# the limits\nsync_routing: {}\n"
+    assert without_value(f"{head}  a:\n    role: worker\n{tail}", ("hosts", "a")) == head + tail
+
+
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [("a..b", "1", "is not a key"), ("cluster.x", "1", "not a section"), ("kinds.x", "{paths: [", "not valid YAML")],
