@@ -271,7 +271,7 @@ class _Attempt:
 
     def _add_place(self, folder: Path, name: str = "") -> None:
         """Have `spore safe` walk a directory that this attempt does not watch, and compare it with a stream."""
-        with suppress(CommandError):  # an older agent, or a directory that it cannot read
+        with suppress(CommandError):  # the agent may be unable to read the directory
             answer = self._held.agent.ask("place", path=str(folder), name=name)
             if "warning" in answer:
                 say(f"warning: {answer['warning']}")

@@ -11,11 +11,9 @@ from pathlib import Path
 
 from node.agent.safety.earlier_runs import note_run
 from node.base.ipc import runs
-from node.base.ipc.errors import CommandError
 from node.commands.workflows.errors import usage_errors
 from node.run.command.observer import Observer
 from node.run.hosts.agreement import Agreement, Start, watch_name
-from node.run.hosts.launcher import ALONE
 from node.run.hosts.rendezvous import RegroupError, Rendezvous, StopRequestedError
 from node.run.hosts.shared_disk import all_hosts_share, host_marker, remove_stale_markers
 from node.run.messages import say
@@ -31,7 +29,6 @@ from node.run.writer.prefetch import prefetching
 from node.saves.private_directory import make_private_directory
 from node.saves.unclosed import search_data_directory
 from protocol import shell
-from protocol.errors import Code
 from protocol.shares.records import Job
 
 
@@ -90,7 +87,7 @@ class Preparation:
         observer = Observer(self._options, is_first_host, say, self._held.events)
         self._held.observer = observer
         with self._held.watches.ending_on_error():
-            observer.choose(start.checkpoint, self._held.agent.ask_if_supported)
+            observer.choose(start.checkpoint, self._held.agent.ask)
         return observer
 
     def _prepare_as_only_writer(self) -> Start:
@@ -141,9 +138,6 @@ class Preparation:
         """
         options = self._options
         here = self._held.agent.ask("share_host")
-        if not here["usable"]:
-            message = "a run on several hosts needs spore 0.3.0 on every node; upgrade those that `spore peers` shows"
-            raise CommandError(f"{message}, or {ALONE}", code=Code.UNSUPPORTED_REQUEST)
         if options.launch.host is None:
             seat = sha256(os.fsencode(f"{here['node']} {options.folder}")).hexdigest()[:16]
         else:

@@ -21,11 +21,11 @@ from node.saves.formats import DamagedError, opened
 from node.saves.names import may_be_save
 from node.saves.private_directory import private_directory
 from protocol.steps import step_of
-from storage.checkouts import hide_in_checkout, remove_hidden
+from storage.checkouts import remove_hidden
 from storage.snapshots.entries import ASIDE, path_problem
 
 NAME = "unclosed.jsonl"  # in the private directory
-RECORD = f"{ASIDE}/{NAME}"  # in the run's directory, for an agent of 0.4.0
+RECORD = f"{ASIDE}/{NAME}"  # in the run's directory, where release 0.4.0 kept it
 READ_BYTES_MAX = 1 << 20  # the last 10,000 lines or so; earlier ones are about attempts long past
 NOTICE_SECONDS = 0.15  # the time that `spore run` gets to record a file after the kernel has closed it
 PAUSE_SECONDS = 10.0  # between two files of one save, or between an exception and the command's exit
@@ -37,14 +37,6 @@ _data_directories: set[Path] = set()  # a process has only one, except in tests
 def search_data_directory(data: Path) -> None:
     """Let this process find the records in a data directory, which has those of mount points."""
     _data_directories.add(data)
-
-
-def use_former_location(root: str) -> None:
-    """Keep this attempt's record in the run's directory, because its agent reads no other."""
-    with suppress(OSError):
-        Path(root, ASIDE).mkdir(exist_ok=True)
-        hide_in_checkout(Path(root, ASIDE))
-        Path(root, RECORD).touch()
 
 
 def _record_of(root: str) -> Path:
@@ -59,7 +51,7 @@ def _record_of(root: str) -> Path:
 class Mark(StrEnum):
     """The statement of one line. CONTINUOUS lasts as long as the inode, and the others until the next write."""
 
-    UNCLOSED = ""  # it belongs to an interrupted save; release 0.4.0 writes and reads only these lines
+    UNCLOSED = ""  # it belongs to an interrupted save; such a line has no mark
     CONTINUOUS = "continuous"  # the command appends to it, maps it or keeps it open, so each of its states counts
     ORDINARY = "ordinary"  # revokes an earlier line
     LAST = "last"  # the command was aborted soon after it wrote this path, so more files may have been due

@@ -22,7 +22,7 @@ PRAGMA synchronous = OFF;
 CREATE TABLE IF NOT EXISTS verified (
     place TEXT, name TEXT, hlc INTEGER, origin TEXT, PRIMARY KEY (place, name, hlc, origin)
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS etags ( -- not a column of `verified`, into which 0.6.0 inserts four values
+CREATE TABLE IF NOT EXISTS etags (
     place TEXT, name TEXT, hlc INTEGER, origin TEXT, etag TEXT, PRIMARY KEY (place, name, hlc, origin)
 ) WITHOUT ROWID;
 CREATE TRIGGER IF NOT EXISTS forget_etag AFTER DELETE ON verified BEGIN

@@ -34,7 +34,7 @@ class Direction(ABC):
     view = ""  # identifies the local data; nodes with the same value share the work
     may_replace = True
     staging = ""  # see `State.staging`
-    assembles_beside = False  # a node of an older release or another user would not find the parts in `staging`
+    assembles_beside = False  # another user would not find the parts in `staging`
 
     def __init__(self, order: TransferJob, bucket: Bucket) -> None:
         self.order, self.bucket = order, bucket

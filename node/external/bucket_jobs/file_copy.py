@@ -189,7 +189,7 @@ class Download:
 
     def find(self) -> bool:
         self._leave()
-        is_beside = os.access(self._beside, os.F_OK, dir_fd=self._target.folder)  # an older release may have begun it
+        is_beside = os.access(self._beside, os.F_OK, dir_fd=self._target.folder)  # another node may have begun it
         self._partial = self._beside if is_beside else self._locate(self._beside)
         try:
             self._folder = os.open(self._partial, LISTING, dir_fd=self._target.folder)

@@ -24,7 +24,7 @@ from node.external.bucket_jobs.jobs import (
 from node.external.mirror.endpoint.channel import Head
 from protocol.errors import Code, Reason
 
-ANSWER_SECONDS = 20.0  # for a live node to publish its first state; an older release never does
+ANSWER_SECONDS = 20.0  # for a live node to publish its first state
 RETURN_SECONDS = 30.0  # for the only node that sees a directory to come back
 
 
@@ -98,9 +98,7 @@ class JobStatus:
             elif node not in self.alive and not (last and node in last.team):
                 found[node] = Reason(Code.PEER_UNREACHABLE, "the node is down")
             elif state is None:
-                found[node] = Reason(
-                    Code.PEER_TOO_OLD, "the node did not answer; it may run a release without transfers"
-                )
+                found[node] = Reason(Code.PEER_UNREACHABLE, "the node did not answer")
         return found
 
     def failures(self) -> list[Failure]:

@@ -69,8 +69,6 @@ def _through_agent(node: str, directory: Path, pace: Pace) -> Iterator[Channel]:
             client.ask("tunnel", node=node)
             sock = client.sock.dup()
     except CommandError as error:
-        if error.code is Code.UNSUPPORTED_REQUEST:
-            raise MirrorError("the local agent is a release without mirrors; upgrade it", error.code) from None
         usage = error.exit_code == EXIT_USAGE
         raise (MirrorError(error.message, error.code) if usage else ChannelBrokenError(error.message)) from None
     with sock:

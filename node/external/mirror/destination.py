@@ -49,7 +49,7 @@ class DestinationSync:
         self.tree, self.address = tree, address
         self._typed, self._options, self._connect = typed, options, connect
         self.path = address.path  # replaced by the real path once the remote endpoint has resolved it
-        self.state_directory = ""  # an older release does not report it
+        self.state_directory = ""
         self.state, self.why = "connecting", NO_REASON
         self.outcome = Outcome({}, {}, {})  # accumulated over all batches; a live mirror keeps no `changes`
         self.sender: Sender | None = None
@@ -120,8 +120,8 @@ class DestinationSync:
             with self._connect(self.address) as channel:
                 opened = channel.open(request | self._options._asdict())
                 self.path = opened["path"]
-                self.state_directory = opened.get("state", "")
-                self._remote_warnings |= opened.get("warnings", {})
+                self.state_directory = opened["state"]
+                self._remote_warnings |= opened["warnings"]
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
                     raise MirrorError(f"the destination {self.path} is the source itself, or is inside it")
                 # otherwise two mirrors would keep taking over from each other

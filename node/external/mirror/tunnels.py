@@ -97,8 +97,6 @@ class Tunnels:
         try:
             connection.send_request("POST", MIRROR_PATH, headers)
             head = connection.read_response(connection.stream.timeouts.stall_seconds)
-            if head.status == 404:
-                raise ApiError(f"{node} runs a release without mirrors; upgrade it", EXIT_USAGE, code=Code.PEER_TOO_OLD)
             if head.status != 200:
                 raise ApiError(connection.read_error(head), code=Code.PEER_REJECTED)
         except BaseException:
@@ -119,7 +117,7 @@ class Tunnels:
         try:
             await asyncio.wait_for(asyncio.wrap_future(answered), CALL_SECONDS)
         except TimeoutError:
-            message = f"{node} did not connect back: it is down, or runs a release without mirrors"
+            message = f"{node} did not connect back: it may be down"
             raise ApiError(message, code=Code.PEER_UNREACHABLE) from None
         finally:
             if unanswered := self._calls.pop((node, word), None):

@@ -94,7 +94,7 @@ class AgentLink:
             return
         with Client(self.directory) as client:
             for name in watch_names:
-                damage = client.ask("adopt_stream", name=f"watch/{name}").get("damage")  # an older agent states none
+                damage = client.ask("adopt_stream", name=f"watch/{name}")["damage"]
                 if not damage or damage in self._reported:
                     continue
                 if not (self._force or client.ask("snapshots", name=name)[0]["checkpoint"]):
@@ -111,18 +111,6 @@ class AgentLink:
     def watches(self, only: str) -> Any:
         with Client(self.directory, ANSWER_SECONDS) as client:
             return client.watches(only)
-
-    def ask_if_supported(self, request: str, **arguments: Any) -> Any:
-        """Send an optional request. Returns None if the agent runs an older release that does not know it.
-
-        An agent may have been running since before an upgrade, and that must not keep the command from starting.
-        """
-        try:
-            return self.ask(request, **arguments)
-        except CommandError as error:
-            if error.code is not Code.UNSUPPORTED_REQUEST:
-                raise
-        return None
 
     def stop(self) -> None:
         """Shut the agent down. A failure is ignored, because the attempt's result is decided by now."""

@@ -154,6 +154,7 @@ class BucketLease:
         self._key = location.key(f"{LEASES}{run}.json")
         self._run = run
         self._say = say
+        # Release 0.8.0 refuses to hold a snapshot of a live run whose lease lacks `holds`.
         self._own = {"token": secrets.token_hex(8), "node": socket.gethostname(), "beat": 0, "holds": 1}
         self._ended = threading.Event()
         self._writing = threading.Lock()
@@ -219,13 +220,6 @@ class BucketLease:
             if current != lease:
                 return True
         return False
-
-    def require_writer_honors_holds(self) -> None:
-        """Raise CommandError if the run may have a live writer whose release would prune a held snapshot."""
-        _, lease = self.read()
-        if _may_be_live(lease) and not lease.get("holds"):
-            message = f"the run {self._run} is live on {lease.get('node')}, whose spore ignores holds; upgrade it there"
-            raise CommandError(message, code=Code.UNSUPPORTED_REQUEST)
 
     @contextmanager
     def held_for_rollback(self) -> Iterator[None]:

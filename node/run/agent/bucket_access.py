@@ -85,8 +85,6 @@ def node_for_run(
         lease = BucketLease(location, run, say)
         with suppress(DamagedLeaseError):  # a change reads it again
             lease.read()  # fail now if the bucket or the credentials are wrong
-        if holds:
-            lease.require_writer_honors_holds()
         if rolls_back:
             stack.enter_context(lease.held_for_rollback())
         directory = stack.enter_context(_temporary_node(data, location, run))

@@ -154,11 +154,11 @@ class Execution:
         if watch_names:  # only now, because this process has read the checkpoints too
             observer.expect_read(agent.ask)
         for name in watch_names:
-            agent.ask_if_supported("run_started", name=name)
+            agent.ask("run_started", name=name)
         lease = self.held.ownership.lease_named(options.name)
         if lease is None:
             return
-        observer.report.send = partial(agent.ask_if_supported, "run_resumption", run=lease.run, token=lease.token)
+        observer.report.send = partial(agent.ask, "run_resumption", run=lease.run, token=lease.token)
         shown = command_line(options.command) if options.keeps_output else ""
         checkpoint = observer.restored.path if observer.restored else ""
         with suppress(CommandError, TimeoutError):  # it only informs `spore runs` and the alerts

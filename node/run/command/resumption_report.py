@@ -43,7 +43,5 @@ class ResumptionReport:
         unseeded = auto_resume.is_unseeded(command_files)
         if (edited, started_over, unseeded) != self._sent:
             with suppress(CommandError, TimeoutError):
-                self.send(edited=edited, started_over=started_over)
-                if unseeded:  # in a second request, because an older agent refuses one with this argument
-                    self.send(edited=edited, started_over=started_over, unseeded=True)
+                self.send(edited=edited, started_over=started_over, unseeded=unseeded)
                 self._sent = (edited, started_over, unseeded)

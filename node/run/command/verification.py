@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ from node.run.checkpoint.inventory import Checkpoint, state_files
 from node.run.command.supervisor import StopRequest
 from node.run.events import Events
 from node.run.options import ResumeOptions
-from protocol.errors import Code
 from protocol.runs.resuming import ANY_SERIES
 from protocol.steps import is_behind
 
@@ -83,8 +81,8 @@ class Verification:
             files = []
             for checkpoint in equivalents:
                 files += state_files(checkpoint)[: runs.READ_FILES_MAX // 2]
-            expect = partial(self._ask, "run_expect", files=files[: runs.READ_FILES_MAX])
-            _with_new_arguments(expect, checkpoint=self._checkpoint.path, depths=uses_depths)
+            observed = files[: runs.READ_FILES_MAX]
+            self._ask("run_expect", files=observed, checkpoint=self._checkpoint.path, depths=uses_depths)
 
     def check(self, saves: Sequence[Checkpoint], is_last: bool) -> None:
         """Ask the agent whether the checkpoint was read, and report each new verdict once.
@@ -116,18 +114,13 @@ class Verification:
         has_declined = auto_resume.has_declined(self._command_files)
         is_automatic = auto_resume.is_resuming(self._command_files)
         try:
-            ask = partial(self._ask, "run_read")
-            verdict = dict(_with_new_arguments(ask, saved=saved, automatic=is_automatic, declined=has_declined))
-        except CommandError as error:
-            return {"state": runs.UNOBSERVED if error.code is Code.UNSUPPORTED_REQUEST else runs.SCANNING}
-        except TimeoutError:
+            verdict = dict(self._ask("run_read", saved=saved, automatic=is_automatic, declined=has_declined))
+        except (CommandError, TimeoutError):
             return {"state": runs.SCANNING}
         if auto_resume.is_unchecked(self._command_files):  # so a read proves nothing
             verdict.update(state=runs.UNREAD, checkpoint=None, started_over_with=saved if has_declined else None)
         if verdict["state"] == runs.DOUBTFUL and saved is not None:  # the agent's own scan may have hidden the read
             verdict["state"] = runs.UNOBSERVED
-        if verdict["state"] == runs.UNREAD and not is_automatic:
-            verdict.setdefault("started_over_with", saved)  # an agent of 0.4.0 reports only the reads
         return verdict
 
     def _report(self, verdict: dict[str, Any], is_last: bool) -> None:
@@ -175,13 +168,3 @@ class Verification:
     def _stop_if_required(self) -> None:
         if self._options.required and self.stop is None:
             self.stop = StopRequest(time.time() + STOP_SECONDS, "--require-resume stops the run", at_once=True)
-
-
-def _with_new_arguments(ask: Callable[..., Any], **arguments: object) -> Any:
-    """Send a request with some more arguments, or without them if the agent's release rejects them."""
-    try:
-        return ask(**arguments)
-    except CommandError as error:
-        if error.code is not Code.UNSUPPORTED_REQUEST:
-            raise
-    return ask()

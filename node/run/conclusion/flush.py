@@ -76,11 +76,11 @@ class Flush:
             pending = [row["path"] for row in snapshot["pending"]]
             why = _why_unsafe(snapshot, self.ending, UnclosedFiles.read(str(folder)))
             interrupted = [row["path"] for row in snapshot["pending"] if _is_incomplete(row)]
-            if not why and snapshot.get("cut_off"):
+            if not why and snapshot["cut_off"]:
                 self._cut_off[folder] = interrupted
                 return why
             if not why:
-                self._leave_out(folder, interrupted, _unfinished(snapshot))
+                self._leave_out(folder, interrupted, snapshot["unfinished"])
                 return why
             if why.code is Code.CONFLICT:
                 return why
@@ -126,19 +126,13 @@ class Flush:
         """Have the agent take the final snapshot, and wait for its copies for one step of the flush."""
         seconds = max(SECONDS_MIN, min(STEP_SECONDS, seconds_left, self.notice_seconds_left() / 2))
         arguments = {"name": name, "timeout_seconds": seconds, "ended": True, "succeeded": self.ending.succeeded}
-        snapshot = self.agent.ask_if_supported("snapshot", **arguments, skip_cut_off=True) if skip_cut_off else None
-        return dict(snapshot or self.agent.ask("snapshot", **arguments))
+        return dict(self.agent.ask("snapshot", **arguments, skip_cut_off=skip_cut_off))
 
 
 def _with_paths(why: Reason, folder: Path, pending: list[str]) -> Reason:
     """Add the pending paths to the reason for which a flush gives up."""
     paths = ", ".join(str(folder / path) for path in pending)
     return Reason(why.code, f"{why}; not stored: {paths}") if paths else why
-
-
-def _unfinished(snapshot: dict[str, Any]) -> list[str]:
-    """Return the pending paths that the verifier has found as `NAME~incomplete`. An agent of 0.5.0 states none."""
-    return list(snapshot.get("unfinished", ()))
 
 
 def _is_incomplete(row: dict[str, Any]) -> bool:
@@ -160,7 +154,5 @@ def _why_unsafe(snapshot: dict[str, Any], ending: Ending, unclosed: UnclosedFile
         text = snapshot["why"] or "its last snapshot has too few copies"
         why_not_durable = Reason(row_code(snapshot, Code.UNDER_REPLICATED), text)
     torn = [path for path in pending if ending.code or unclosed.was_aborted_in(path)]
-    verdict = decide(
-        evidence_of_run(pending, why_not_durable, torn + _unfinished(snapshot) + snapshot.get("cut_off", []))
-    )
+    verdict = decide(evidence_of_run(pending, why_not_durable, torn + snapshot["unfinished"] + snapshot["cut_off"]))
     return verdict.why

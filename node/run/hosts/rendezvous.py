@@ -45,7 +45,7 @@ class Note:
     disk: str = ""  # from the first host: "shared" or "own"
     offered: bool = False  # it has restored its own snapshot, and `steps` describes that
     steps: list[int] = field(default_factory=list)
-    step_ids: list[str] = field(default_factory=list)  # see `own_steps`; a release before 0.4.0 offers only `steps`
+    step_ids: list[str] = field(default_factory=list)  # see `own_steps`
     earlier: bool = False  # it has a snapshot from an earlier attempt
     choice: dict[str, Any] = field(default_factory=dict)  # from the first host: a resume point, with an `id`
     failed: str = ""  # the id of a choice that this host could not restore, and why

@@ -48,10 +48,10 @@ class RunSaves:
         is_run = "/" not in self._name  # and not one host or one further directory of a run
         self._known = Saves(directory, self._name, Path()).rows() if is_run else []
         # A save that was damaged after its upload is restored in part, and not skipped.
-        self._rows = [row | {"available": row["available"] or row.get("was_stored", False)} for row in self._known]
+        self._rows = [row | {"available": row["available"] or row["was_stored"]} for row in self._known]
 
     def listed(self) -> list[Row]:
-        """Return the whole saves with the fields of a snapshot's row. An older agent states no id, and lists none."""
+        """Return the whole saves with the fields of a snapshot's row."""
         return [_as_snapshot(row) for row in self._known if row["whole"] and "snapshot" in row]
 
     def _kept(self) -> list[Row]:
@@ -81,7 +81,7 @@ class RunSaves:
 
     def current(self) -> list[Row]:
         """Return the saves from which the next attempt would resume, or [] if a snapshot has a newer checkpoint."""
-        saves = newest_step([row for row in self._rows if not row.get("abandoned")])
+        saves = newest_step([row for row in self._rows if not row["abandoned"]])
         if saves and saves[0].get("replaced"):
             return []
         return saves
@@ -189,7 +189,7 @@ class RunSaves:
             try:
                 yield
             except READ_ERRORS as error:
-                if error.code in LOCAL_CODES or "shares" not in saves[0]:  # an older agent does not state them
+                if error.code in LOCAL_CODES:
                     raise
                 for save in saves:
                     salvage_save(self._directory, save, folder, only, aside, restored)
@@ -211,7 +211,7 @@ class RunSaves:
         from_node = [row for row in whole if not node or node in row["nodes"]]
         if at is not None:
             return [row for row in from_node if row["time"] <= at]
-        return [row for row in from_node if not (row.get("replaced") or row.get("abandoned"))]
+        return [row for row in from_node if not (row.get("replaced") or row["abandoned"])]
 
     def _restore_selection(
         self,

@@ -111,7 +111,7 @@ class Chooser:
             return LOCAL_FILES
         if step_id := common_step_id([offer.step_ids for offer in counted]):
             return ResumePoint(step_id=step_id)
-        if common := set.intersection(*numbered):  # the hosts name their files differently, or run an older release
+        if common := set.intersection(*numbered):  # the hosts name their files differently
             return ResumePoint(step=max(common))
         if len(set.union(*numbered)) > 1 and not self.resumption.force:
             why = "its hosts have no step in common; let the script keep at least two checkpoints"
@@ -128,7 +128,7 @@ class Chooser:
         until = time.monotonic() + resumption.seconds
         has_announced_wait = False
         while True:
-            rows = [row for row in self.saves.rows() if not row.get("abandoned")]
+            rows = [row for row in self.saves.rows() if not row["abandoned"]]
             if not rows:
                 return []
             saves = newest_step(rows, self._given_up)
@@ -158,7 +158,7 @@ class Chooser:
 
         Resuming from the save would then discard that progress. A mere copy of the save in a snapshot does not count.
         """
-        if not save.get("continued", True):  # an older agent does not state it
+        if not save["continued"]:
             return False
         plain = (*listing.index.checkpoints, *local)
         advanced = {path for path in plain if has_advanced(path, save["path"])}

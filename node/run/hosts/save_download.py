@@ -22,7 +22,6 @@ from node.commands.restore.shares import listing_of_shares
 from node.commands.restore.source import Source
 from node.commands.restore.staging import Staging
 from node.commands.restore.workflow import SAVES
-from node.commands.workflows.free_space import require_space
 from protocol.errors import Code
 from storage.checkouts import remove_hidden
 from storage.portable.errors import FileError
@@ -126,13 +125,11 @@ class SaveDownload:
         missing = [file for path, file in needs.whole.items() if path not in present]
         staged: Path = staging / self.save["path"]
         download = Download(self.blocks, self.save["name"], self.save["digest"], self.host)
-        if missing and "shares" in self.save:
+        if missing:
             self._assemble(missing, staging)
-        else:  # an agent before 0.5.0 does not state the shares, and sends the files as an archive
+        else:
             shutil.rmtree(staging, ignore_errors=True)
-            require_space(self.folder, sum(file["size"] for file in missing), self.save["name"])
             staged.mkdir(parents=True)
-            download.whole(missing, staged)
 
         def locate_metadata(path: str) -> Path:
             return checkpoint / path if path in present else staged / path

@@ -15,7 +15,7 @@ def why_not_skipped(options: Options, agent: AgentLink, resumption: Resumption, 
     stream = stream_of(options.name)
     rows = [row for row in agent.watches(stream) if row["name"].partition("/")[0] == options.name]
     has_files = any(row["files"] for row in (*rows, *resumption.snapshots()))
-    if not (has_files or agent.ask_if_supported("saves", name=f"{stream}/")):
+    if not (has_files or agent.ask("saves", name=f"{stream}/")):
         return "it has no stored files"
     is_same_machine = was_written_here and options.launch.hosts == 1  # all hosts of a job must decide alike
     for folder in options.folders:

@@ -225,7 +225,7 @@ def _fetch_artifact(request: _Request, files: InputFiles, aside: Aside) -> list[
     else:
         staged = download
         paths = list(_unspared_files(request, staged, ""))
-        with suppress(CommandError), Client(Path(request.data)) as client:  # an older agent knows no places
+        with suppress(CommandError), Client(Path(request.data)) as client:  # the command can run without this record
             answer = client.ask("place", path=request.folder)
             if "warning" in answer:
                 request.notes.append(answer["warning"])

@@ -35,7 +35,7 @@ class KnownRun:
     state: str  # of the last attempt, or "" for a new run
     absent_nodes: list[str]  # the persistent nodes that are down
     was_written_here: bool  # this node had the last lease, and nobody has rolled the run back since
-    deleted_ms: int = 0  # when `spore rm` last deleted a run of this name; an older agent does not state it
+    deleted_ms: int = 0  # when `spore rm` last deleted a run of this name
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +61,10 @@ class Resumption:
         with Client(self.directory) as client:
             while True:
                 response = client.ask("run_state", run=self.name, timeout_seconds=ASK_SECONDS)
-                known = KnownRun(response["state"], response["absent"], response["here"], response.get("deleted_ms", 0))
+                known = KnownRun(response["state"], response["absent"], response["here"], response["deleted_ms"])
                 if response["caught_up"]:
                     return known
-                why = SLOW_LISTING if response.get("listing") else "no peer has sent its records"
+                why = SLOW_LISTING if response["listing"] else "no peer has sent its records"
                 if known.absent_nodes:
                     why = f"{_listed(known.absent_nodes)} cannot be reached"
                 if self.force or (known.was_written_here and known.absent_nodes):

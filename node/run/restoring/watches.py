@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 from pathlib import Path
 
 from node.base.ipc import runs
@@ -14,7 +13,6 @@ from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
 from node.run.writer.lease import Lease
 from node.saves.attempts import recording
-from node.saves.unclosed import use_former_location
 from protocol.streams.summary import command_of
 
 
@@ -53,8 +51,7 @@ class RunWatches:
         # A local record of the attempt's start and end tells its writes from those that another program makes later.
         touch = self._cleanup.enter_context(recording(self._agent.directory, name, folder))
         self._touches.append(touch)
-        announce = partial(
-            self._agent.ask_if_supported,
+        response = self._agent.ask(
             "run_attempt",
             run=lease.run,
             token=lease.token,
@@ -63,13 +60,9 @@ class RunWatches:
             program=command_of(options.command),
             again=starts_again,
             force=options.force,
+            checkpoints=list(options.resume.globs),
         )
-        response = announce(checkpoints=list(options.resume.globs))
-        if response is None:  # an agent of 0.4.0 rejects that argument
-            use_former_location(str(folder))
-            response = announce()
-        if response:
-            lease.on_response(response)
+        lease.on_response(response)
 
     def begin(self, folder: Path, name: str, keep_last: int, continued: bool, **job_terms: object) -> None:
         """Have the agent store a directory. One that does not continue the newest snapshot needs a forced watch."""
@@ -77,7 +70,7 @@ class RunWatches:
             "watch", path=str(folder), name=name, keep_last=keep_last, force=not continued, **job_terms
         )
         self.names[folder] = name
-        if "lineage" in row:  # an agent of 0.4.0 states none
+        if "lineage" in row:  # the agent states it for a watch that `announce` has claimed
             self._cleanup.enter_context(labelling(folder, self._agent.directory, name, row["lineage"]))
 
     def end(self) -> None:

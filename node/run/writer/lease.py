@@ -51,9 +51,8 @@ class Lease:
 
     def acquire(self, force: bool = False) -> None:
         """Take the lease. Raises CommandError if the run has a live writer."""
-        forced = {"force": True} if force else {}  # an agent of an older release refuses the argument
         with Client(self._directory, BEGIN_SECONDS) as client:
-            self._apply_response(client.ask("run_begin", run=self.run, token=self.token, **forced))
+            self._apply_response(client.ask("run_begin", run=self.run, token=self.token, force=force))
 
     def start_renewing(self, stopping: Callable[[], bool]) -> None:
         """Renew the lease in a thread until `release`. `stopping` says whether the command was asked to stop."""
@@ -133,11 +132,11 @@ class Lease:
     def _apply_response(self, response: dict[str, Any]) -> None:
         """Learn from the agent whether a preemption notice is in force, and whether another writer has the run."""
         self.on_response(response)
-        if response.get("shutdown_warning") and not self._has_warned_of_shutdown:  # an older agent states none
+        if response["shutdown_warning"] and not self._has_warned_of_shutdown:
             self._has_warned_of_shutdown = True
             self._say(f"warning: {response['shutdown_warning']}")
         # The agent delays systemd's own SIGTERM, on which such a command may rely.
-        at_once = not self.has_notice_signal and response.get("shutting_down", False)
+        at_once = not self.has_notice_signal and response["shutting_down"]
         self.notice = StopRequest(response["deadline"], response["notice"], at_once) if response["deadline"] else None
         if response["taken_by"]:
             self.lose(response["taken_by"])

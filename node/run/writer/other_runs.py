@@ -52,7 +52,7 @@ class RunFiles:
         """Raise CommandError if a file is another run's. A deleted run with this name is another run too."""
         records = self._overlapping_records()
         for top, record in records.items():
-            known_until_ms = record.deleted_ms or record.recorded_ns // 10**6  # an agent of 0.4.0 states no deletions
+            known_until_ms = record.deleted_ms or record.recorded_ns // 10**6  # a record of 0.4.0 has no deletions
             is_own = record.run == self._options.name and known_until_ms >= self._deleted_ms
             if is_own or record.is_released:
                 continue

@@ -21,7 +21,7 @@ def describe_other_writer(snapshot: Mapping[str, Any], folder: Path, words: Sequ
     checkpoints.
     """
     command = command_of(words)
-    stored_command = snapshot.get("command", "")  # an older agent does not state it
+    stored_command = snapshot["command"]
     if snapshot["path"] == shortened(str(folder)) and stored_command in ("", command):
         return ""
     if stored_command in _commands_in_other_home(Path(snapshot["path"]), folder, words):
@@ -75,9 +75,9 @@ class ProtectionPrinter:
         A protection keeps, for a limited time, a snapshot that this attempt's writes might displace, so the user must
         learn of it while a rollback is possible.
         """
-        alert = response.get("alert", "")
+        alert = response["alert"]
         with self._lock:
-            for protection in self._take_new(response.get("protections", ())):
+            for protection in self._take_new(response["protections"]):
                 self._print_protection(protection)
             if alert and alert != self._alert:
                 self._say(f"warning: {alert}")

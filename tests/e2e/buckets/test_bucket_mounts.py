@@ -222,13 +222,3 @@ def test_half_a_checkpoint_and_a_huge_bucket_are_reported(tmp_path: Path, monkey
         assert read(tmp_path / "three/out") == {}
         (tmp_path / "task.yaml").write_text("file_mounts: {~/data: 's3://halves'}")
         assert re.match(r"(?s)exit 1.*has room for", mirror("three"))
-
-
-def test_settings_stay_readable_for_older_releases() -> None:
-    paths = str({f"p{number}": {"path": f"/data/{number}"} for number in range(65)})
-    with running({"desk": {}}) as fleet:
-        fleet.spore("desk", "config", "set", "sync_routing.allowed_paths", paths)
-        fleet.spore("desk", "config", "unset", "sync_routing.allowed_paths")
-        fleet.spore("desk", "config", "set", "hosts.unknown", "{}")
-        refused = fleet.spore("desk", "config", "set", "sync_routing.allowed_paths", paths, check=False)
-        assert "upgrade unknown" in refused.stderr

@@ -17,9 +17,8 @@ import pytest
 from node.cli.demo.local_fleet import LocalFleet
 from node.external.bucket_jobs.rpc_client import AgentRpc
 from node.external.mirror.endpoint.channel import EndpointError
-from tests.support.clusters.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
-from tests.support.clusters.released import keep_released
-from tests.support.clusters.transfers import HOSTS, MIB, Command, contents_of, fill, fleet_for, some_files, workers_of
+from tests.support.clusters.agents import GENEROUS_SECONDS, durable, logged, started
+from tests.support.clusters.transfers import MIB, Command, contents_of, fill, fleet_for, some_files, workers_of
 from tests.support.servers.buckets import Store, s3_store
 from tests.support.servers.gates import Asked, Reply, error
 
@@ -307,14 +306,3 @@ def test_ctrl_c_stops_the_job_on_all_nodes(world: World) -> None:
     world.fleet.until(lambda: not workers_of(world.fleet, "gpu-1"), "the worker has ended", GENEROUS_SECONDS)
     released.set()
     assert len(world.store.contents(world.url)) <= 4
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_a_released_node_is_unaffected_and_is_reported(world: World, released_code: Path) -> None:
-    with running(HOSTS, only=("desk", "gpu-1"), env=world.store.env, linger_seconds=None) as fleet:
-        keep_released(fleet, released_code, "gpu-2")
-        started(fleet, "gpu-2")
-        command = Command({}, "gpu-*:out", world.url, directory=fleet.nodes["desk"].folder)
-        assert "gpu-2: the node did not answer; it may run a release without transfers" in command.ended().stderr
-        assert [line for line in lines(fleet, "gpu-2") if "fault" in line or "quarantin" in line] == []

@@ -23,7 +23,6 @@ from node.external.mirror import tunnels
 from node.external.mirror.addresses import Address
 from node.external.mirror.connection import connect
 from node.external.mirror.endpoint.channel import ChannelBrokenError
-from tests.support.clusters import released
 from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
     durable,
@@ -240,17 +239,6 @@ def test_a_laptop_joins_with_one_command_and_stores_no_replicas(fleet: LocalFlee
             sock.connect(str(folder / SOCKET_NAME))
             # the first field is the pid
             os.kill(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), signal.SIGKILL)
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_a_released_agent_on_either_side_is_reported(released_code: Path, source: Path) -> None:
-    with LocalFleet(source.parent / "f", {"new": {}, "old": {}}) as fleet:
-        released.keep_released(fleet, released_code, "old")
-        fleet.start()
-        for asker, says in (("new", "old runs a release without"), ("old", "the local agent is a release")):
-            assert says in one_sentence(fleet.spore(asker, "mirror", str(source), "old:", "--once", check=False).stderr)
-            fleet.kill(asker)
 
 
 def test_over_ssh_neither_side_needs_an_agent(source: Path) -> None:

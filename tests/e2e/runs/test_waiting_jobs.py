@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from node.base.ipc.errors import CommandError
-from node.cli.demo.local_fleet import LocalFleet
-from spore.hooks import Run
-from tests.support.clusters import late_threads, released
-from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running, started
+from tests.support.clusters import late_threads
+from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, running
 from tests.support.clusters.saving_jobs import train
 from tests.support.disks.folders import write_folder
 from tests.support.disks.trees import write
@@ -86,28 +82,3 @@ def test_a_wait_finds_a_directory_whose_events_have_not_arrived(tmp_path: Path) 
         write(fleet.nodes["a"].root / "checkpoints/checkpoint-500/results.json", "{}")
         fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)
         assert len(fleet.ask("a", "versions", name=name)) == 2
-
-
-@pytest.fixture
-def older_fleet(tmp_path: Path) -> Iterator[LocalFleet]:
-    """Three agents that cannot give up a wait."""
-    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_AGES)
-    with LocalFleet(tmp_path / "fleet", HOSTS, ROUTING) as fleet:
-        released.keep_released(fleet, code, *HOSTS)
-        started(fleet)
-        yield fleet
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_a_wait_on_an_older_agent_ends_early_only_if_too_few_nodes_are_up(
-    older_fleet: LocalFleet, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert [save["errors"] for save in train(older_fleet, "all", 2, required=False, in_root=False)] == [[], []]
-    older_fleet.terminate("c")
-    (save,) = train(older_fleet, "few", 1, required=False, in_root=False)
-    assert GAVE_UP in save["errors"][0]
-    run = Run("alone", wait=2, timeout=GENEROUS_SECONDS, directory=older_fleet.nodes["a"].folder)
-    with caplog.at_level(logging.ERROR):
-        run.after_save(write_folder(tmp_path / "step-1", {"weights": b"1"}))
-    assert GAVE_UP in caplog.text

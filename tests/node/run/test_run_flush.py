@@ -12,6 +12,7 @@ from protocol.errors import Code
 
 INCOMPLETE = {"path": "checkpoint-5", "why": "lacks a file", "why_code": Code.CHECKPOINT_INCOMPLETE.value}
 QUEUED = {"path": "samples.bin", "why": "waits for the next snapshot", "why_code": Code.QUEUED.value}
+SNAPSHOT = {"why": "", "unfinished": [], "cut_off": []}
 UPLOAD_SECONDS = 1_000
 
 
@@ -31,7 +32,7 @@ def test_the_flush_outlasts_its_patience_only_for_an_upload_that_may_be_its_own(
     def ask(request, **arguments):
         if request == "status":
             return {"sent_bytes": 10**6 * min(clock.now, UPLOAD_SECONDS)}
-        return {"durable": is_durable, "why": "", "pending": pending}
+        return SNAPSHOT | {"durable": is_durable, "pending": pending}
 
     monkeypatch.setattr(flush, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
     said = []
@@ -52,12 +53,12 @@ def test_all_directories_are_confirmed_before_a_save_that_is_cut_off_uses_the_re
             return {"sent_bytes": 0}
         asked.append(name)
         if name == "logs":
-            return {"durable": True, "why": "", "pending": []}
+            return SNAPSHOT | {"durable": True, "pending": []}
         clock.now += 0 if skip_cut_off else timeout_seconds
-        return {"durable": skip_cut_off, "why": "", "pending": [INCOMPLETE], "cut_off": ["checkpoint-5"] * skip_cut_off}
+        return SNAPSHOT | {"durable": skip_cut_off, "pending": [INCOMPLETE], "cut_off": ["checkpoint-5"] * skip_cut_off}
 
     monkeypatch.setattr(flush, "time", Mock(monotonic=lambda: clock.now, time=lambda: clock.now))
-    agent = Mock(ask=ask, ask_if_supported=ask)
+    agent = Mock(ask=ask)
     last = flush.Flush(Ending(0, True, False), Mock(notice=Mock(deadline=30)), 60, False, agent, print)
     assert not last.run({tmp_path / "saves": "saves", tmp_path / "logs": "logs"})
     assert asked[:3] == ["saves", "logs", "saves"]

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from node.base.ipc import runs
-from node.base.ipc.errors import CommandError
 from node.capture.watch import read_probe
 from node.capture.watch.update import Update
 from node.run.checkpoint import ranking
@@ -27,7 +26,6 @@ from node.run.command.observer import Observer
 from node.run.command.writes import WriteEvents
 from node.run.events import Events
 from node.run.options import Options, ResumeOptions
-from protocol.errors import Code
 from protocol.runs.resuming import is_same_training
 from protocol.steps import newest_of
 from storage.snapshots.listing import Listing
@@ -36,12 +34,12 @@ from tests.support.paths import ROOT
 
 
 def observing(top: Path, state: str, said: list[str], *changed_at: Callable[[], float]) -> Observer:
-    """Start to observe a command that must resume from `out/step_5.pt`. An agent of 0.4.0 answers `state`."""
+    """Start to observe a command that must resume from `out/step_5.pt`. The agent answers `state`."""
 
-    def ask(request: str, **arguments: object) -> dict[str, str]:
-        if arguments.keys() - {"name", "files"}:
-            raise CommandError(f"{request} takes no such argument", code=Code.UNSUPPORTED_REQUEST)
-        return {"state": state}
+    def ask(request: str, **arguments: object) -> dict[str, object]:
+        started_over_with = arguments.get("saved") if state == runs.UNREAD else None
+        checkpoint = "step_5.pt" if state == runs.READ else None
+        return {"state": state, "checkpoint": checkpoint, "started_over_with": started_over_with}
 
     given = (top / "out", top / "more")
     for folder in given:

@@ -2,7 +2,6 @@
 
 import os
 from contextlib import nullcontext
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -31,9 +30,8 @@ def saved(names, host):
     return [Found(path, step_of(path), True, 10**9 * second) for second, path in enumerate(paths, 1)]
 
 
-def choice_of(hosts, tmp_path, older_hosts=()):
+def choice_of(hosts, tmp_path):
     offers = [Note(steps=steps_of(checkpoints), step_ids=step_ids_of(checkpoints)) for checkpoints in hosts]
-    offers = [replace(offer, step_ids=[]) if host in older_hosts else offer for host, offer in enumerate(offers)]
     error = Resumption(tmp_path, "run7", tmp_path, 0, False, print).unavailable_error
     resumption = SimpleNamespace(force=False, seconds=0, snapshots=list, unavailable_error=error)
     point = Chooser(resumption, SimpleNamespace(rows=list)).choose([Note.parse(offer.encode()) for offer in offers])
@@ -85,11 +83,6 @@ def test_the_step_decides_if_the_modification_times_are_out_of_order(tmp_path, a
 def test_hosts_without_a_step_in_common_are_refused(tmp_path):
     with pytest.raises(CommandError, match="no step in common"):
         choice_of([saved("step200.pt", 0), saved("step100.pt", 1)], tmp_path)
-
-
-def test_a_job_with_an_older_release_agrees_on_a_number(tmp_path):
-    hosts = [saved("step100.pt step200.pt", 0), saved("step100.pt", 1)]
-    assert choice_of(hosts, tmp_path, older_hosts=[1]) == ResumePoint(step=100)
 
 
 def test_hosts_whose_names_have_different_counters_agree_on_a_number(tmp_path):

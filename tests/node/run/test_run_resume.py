@@ -13,13 +13,13 @@ from protocol.errors import Code
 @pytest.mark.parametrize(
     ("response", "cause"),
     [
-        ({}, "no peer has sent its records"),  # an older agent does not send `listing`
+        ({"listing": False}, "no peer has sent its records"),
         ({"listing": True}, "narrower token"),
         ({"listing": True, "absent": ["beta"]}, "beta cannot be reached"),
     ],
 )
 def test_the_error_names_why_the_agent_has_not_caught_up(tmp_path, monkeypatch, response, cause):
-    state = {"caught_up": False, "absent": [], "state": "", "node": "", "here": False} | response
+    state = {"caught_up": False, "absent": [], "state": "", "node": "", "here": False, "deleted_ms": 0} | response
     agent = SimpleNamespace(ask=lambda request, **arguments: state)
     monkeypatch.setattr(resume, "Client", lambda directory: nullcontext(agent))
     with pytest.raises(CommandError, match=cause) as raised:

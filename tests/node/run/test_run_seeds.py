@@ -167,8 +167,7 @@ def requests_of(project: Path, code: str) -> list[dict[str, object]]:
 @pytest.mark.costly
 def test_an_unseeded_script_that_writes_a_file_is_reported_unless_it_has_resumed(tmp_path: Path) -> None:
     code = "random.random(); open('label2id.json', 'w').write('{}'); train()"
-    for_older_agents = {"edited": "", "started_over": False}
-    assert requests_of(tmp_path, code) == [for_older_agents, for_older_agents | {"unseeded": True}]
+    assert requests_of(tmp_path, code) == [{"edited": "", "started_over": False, "unseeded": True}]
     assert requests_of(tmp_path, code) == []  # the stand-in's model does not depend on the numbers
 
 

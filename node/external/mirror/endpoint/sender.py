@@ -86,7 +86,7 @@ class Sender:
         missing = [path for path in found if path not in entries]
         if paths is None and self._options.mirror:
             answer = self.channel.ask({"do": "unoffered"})
-            unknown = answer.get("unknown", {})  # 0.5.0 and older keep their index in the destination
+            unknown = answer["unknown"]
             missing = answer["paths"]
             self.unknown_paths = [path for path in unknown if not self._tree.would_skip(path, unknown[path])]
         # still delete git metadata: a ref file that `git gc` packed would hide the newer ref

@@ -33,7 +33,7 @@ DRAIN_POLL_SECONDS = 0.005
 DRAIN_SECONDS = 1.0  # that the last flush of the run's files waits for the relay
 COPIES_SECONDS = 3.0  # after the command's end, for the output to get its copies
 SLOW_READER_SECONDS = 60.0  # at the exit, because a container or a job ends the relay too
-_FINAL_ERRORS = (Code.UNSUPPORTED_REQUEST, Code.PERMISSION_DENIED, Code.INVALID_NAME)
+_FINAL_ERRORS = (Code.PERMISSION_DENIED, Code.INVALID_NAME)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,10 +163,8 @@ class Sender:
         """
         if not isinstance(error, CommandError) or error.code not in _FINAL_ERRORS:
             return False  # the lease reports an agent that is gone
-        is_old = error.code is Code.UNSUPPORTED_REQUEST
-        why = "the agent runs an older release; `spore restart` upgrades it" if is_old else str(error)
         if self._is_first:
-            self._say(f"warning: the command's output is not kept: {why}")
+            self._say(f"warning: the command's output is not kept: {error}")
         return True
 
 

@@ -332,7 +332,7 @@ def test_a_very_large_index_is_read_completely(sshd: Sshd, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_deletion_is_indexed_in_a_line_that_older_releases_skip(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_deletion_is_indexed_in_a_line_without_content(sshd: Sshd, tmp_path: Path) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()
     sent(copy, made, item(tmp_path, "npz/b", b"other"))
@@ -343,7 +343,7 @@ def test_a_deletion_is_indexed_in_a_line_that_older_releases_skip(sshd: Sshd, tm
     assert found.names == {"npz/b"}
     assert found.noted >= {tombstone.key for tombstone in tombstones}
     assert (tmp_path / "there" / made.name).read_bytes() == b"right"
-    assert not {"digest", "size"} & {*json.loads(note(tombstones[0]))}  # an older release needs them
+    assert not {"digest", "size"} & {*json.loads(note(tombstones[0]))}
     again = replace(made.record, hlc=10)
     assert summed([note(made.record), note(again), note(tombstones[0])]).names == {"npz/a"}
 

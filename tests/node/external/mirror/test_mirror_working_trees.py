@@ -23,12 +23,10 @@ from node.external.mirror.endpoint.channel import Channel
 from node.external.mirror.endpoint.commit import DATABASE_IN_USE
 from node.external.mirror.endpoint.receiver import KEPT_THERE
 from node.external.mirror.endpoint.tree import LINK_LEAVES, LINK_TO_IGNORED, Tree
-from simulations.compat.history import sources
 from tests.support.components.command_line import spore
 from tests.support.components.mirrors import far_end, git, mirrored, read, write
 
 MIB = 1 << 20
-RELEASE = "7074e55a"  # 0.2.0
 SHAPES = {
     "file": {"x": b"1"},
     "link": {"x": "nowhere"},
@@ -240,14 +238,15 @@ def test_a_fetch_expands_wildcards_as_a_shell_does(places: Places, pattern: str,
 
 
 @pytest.mark.costly
-def test_a_released_endpoint_and_its_ledger_keep_working(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_released_endpoint_and_its_ledger_keep_working(
+    places: Places, released_code: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     here, there = places
-    code = write(here.parent / "released", sources(RELEASE, "node/mirror/endpoint", "storage/portable"))
 
     @contextmanager
     def released(*_: object) -> Iterator[Channel]:
-        command = [sys.executable, "-E", "-S", "-c", "from node.mirror.endpoint.service import main; main()"]
-        with subprocess.Popen(command, cwd=code, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        command = [sys.executable, "-E", "-S", "-c", "from node.external.mirror.endpoint.service import main; main()"]
+        with subprocess.Popen(command, cwd=released_code, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             yield Channel(process.stdout.fileno(), process.stdin.fileno())
 
     os.truncate(write(here, {"sparse": b"head", "out/a": b"1", "old": b"2"}) / "sparse", 3 * MIB)
@@ -260,8 +259,6 @@ def test_a_released_endpoint_and_its_ledger_keep_working(places: Places, monkeyp
     monkeypatch.setattr(mirroring, "connect", released)
     fetch(f"{there}/", here.parent / "back")
     assert read(here.parent / "back") == read(here)
-    assert "upgrade it" in spore("fetch", f"far:{there}", here.parent / "back", "--follow-links").stderr
-    assert "does not expand wildcards" in spore("fetch", f"far:{there}/*", here.parent / "back").stderr
 
     renamed = f"{destination.this_login()}-renamed"
     monkeypatch.setattr(destination, "this_login", lambda: renamed)
