@@ -946,7 +946,7 @@ def unreadable_tensors(call):
 
 
 def released_checkpoints(call):
-    """The first attempt runs the code of 0.5.0, which is in $RELEASE."""
+    """The first attempt runs the released code, which is in $RELEASE."""
     release = os.environ["RELEASE"]
 
     def script(seed=None, base=1):

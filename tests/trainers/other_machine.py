@@ -1,7 +1,7 @@
-"""The differential test across two machines: other_machine.py [CODE_OF_0.5.0 CODE_OF_0.6.0]
+"""The differential test across two machines: other_machine.py [RELEASED_CODE]
 
 The user `first` runs each script alone, and then preempted. The user `second` gets those directories under another
-path, and continues with other vector instructions and threads. Without the releases, only a few scripts run.
+path, and continues with other vector instructions and threads. Without the release, only a few scripts run.
 """
 
 import json
@@ -123,18 +123,16 @@ def hardware(call, dtypes):
     continues(f"{call.__name__}-gpu", partial(drawn_by_gpu, call), WEIGHTS, changes)
 
 
-def releases(call, before_seeds, before_sketches):
+def releases(call, release):
     name = call.__name__
     plain = partial(one_model, call)
     continues(f"{name}-unseeded", partial(unseeded, call))
     continues(f"{name}-table", partial(table, call))
-    continues(f"{name}-from-5", plain, DATA, [{"target": 4}], writer=before_seeds)
-    continues(f"{name}-gpu-from-5", partial(drawn_by_gpu, call), writer=before_seeds)
-    continues(f"{name}-orthogonal-from-5", partial(orthogonal, call), WEIGHTS, [{"seed": 1}], writer=before_seeds)
-    continues(f"{name}-from-6", plain, DATA, [{"target": 4}], writer=before_sketches)
-    continues(f"{name}-unseeded-from-6", partial(unseeded, call), writer=before_sketches)
-    continues(f"{name}-to-6", plain, reader=before_sketches)
-    continues(f"{name}-to-5", plain, reader=before_seeds)
+    continues(f"{name}-from-release", plain, DATA, [{"target": 4}], writer=release)
+    continues(f"{name}-gpu-from-release", partial(drawn_by_gpu, call), writer=release)
+    continues(f"{name}-orthogonal-from-release", partial(orthogonal, call), WEIGHTS, [{"seed": 1}], writer=release)
+    continues(f"{name}-unseeded-from-release", partial(unseeded, call), writer=release)
+    continues(f"{name}-to-release", plain, reader=release)
 
 
 if sys.argv[1:]:

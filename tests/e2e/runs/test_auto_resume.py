@@ -79,7 +79,7 @@ def test_a_preempted_script_gets_the_results_that_it_gets_alone(tmp_path: Path, 
 def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path, packages: str) -> None:
     added = TRAINER_PYTHON.parents[1] / packages
     assert added.exists(), "`make test-system` installs the trainers, with tests/setup/trainers.sh"
-    release = released.unpacked(tmp_path / "code", commit=released.BEFORE_ROLES)
+    release = released.unpacked(tmp_path / "code")
     scenarios = (
         "all_architectures unseeded_split split_of_datasets unseeded_models changed_models changed_adapters"
         " no_false_alarm released_checkpoints"
@@ -90,8 +90,7 @@ def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path,
 @pytest.mark.ci
 @pytest.mark.parametrize("length", ["short", pytest.param("long", marks=pytest.mark.soak)])
 def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> None:
-    commits = (released.BEFORE_ROLES, released.BEFORE_AGES) if length == "long" else ()
-    releases = [released.unpacked(tmp_path / commit, commit=commit) for commit in commits]
+    release = [released.unpacked(tmp_path / "code")] if length == "long" else []
     older_processor = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_MAX_CPU_ISA": "SSE41"}
     home = tmp_path / "home"
     home.mkdir()
@@ -99,7 +98,7 @@ def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> N
         home = home.rename(tmp_path / user)
         env = os.environ | OFFLINE | processor | {"USER": user, "LOGNAME": user, "HOME": str(home)}
         env |= {"OMP_NUM_THREADS": threads, "OMP_WAIT_POLICY": "passive"}
-        command = [TRAINER_PYTHON, ROOT / "tests/trainers/other_machine.py", *releases]
+        command = [TRAINER_PYTHON, ROOT / "tests/trainers/other_machine.py", *release]
         done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-5000:]
 

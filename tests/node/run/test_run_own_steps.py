@@ -101,7 +101,8 @@ def test_a_save_that_keeps_failing_is_skipped_only_with_force(tmp_path, monkeypa
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: None)
     monkeypatch.setattr("node.run.hosts.resume_point.time", clock)
     monkeypatch.setattr(Resumption, "absent_nodes", lambda self: [])
-    rows = [{"id": path, "path": path, "whole": True, "available": True, "job": "1"} for path in ("step-2", "step-1")]
+    facts = {"whole": True, "available": True, "job": "1", "abandoned": False, "continued": False}
+    rows = [{"id": path, "path": path} | facts for path in ("step-2", "step-1")]
     chooser = Chooser(Resumption(tmp_path, "run7", tmp_path, 60, force, print), SimpleNamespace(rows=lambda: rows))
     chooser.note_failure(["step-2"], "its holder is down")
     assert chooser.choose_saves(Listing()) == rows[:1]
