@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any, TypeVar, Union
 
 from spore import shell
-from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
+from spore.errors import Interrupted, NoAgent, NotAllowed, OldAgent, Refused, SporeError, TimedOut, converted, error_of
 from spore.local_socket import SOCKET_NAME, address_of, attached, default_folder
 from spore.portable.errors import FileError
 from spore.portable.file_locks import try_lock
 from spore.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
+from spore.responses import is_too_old, too_old_message
 from spore.values import JsonObject
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh install a node
@@ -163,9 +164,10 @@ class Connection(FramedConnection):
             yield line["id"], line
 
     def request(self, command: str, arguments: JsonObject, number: int = 0) -> None:
-        """Send a request. Arguments that are None are omitted, because an older agent may not know them."""
-        given = {name: value for name, value in arguments.items() if value is not None}
-        self.send(request_line(number, command, given))
+        """Send a request. The agent uses its default for an argument that is None."""
+        if is_too_old(self, self.folder, command):
+            raise OldAgent(too_old_message(self.folder))
+        self.send(request_line(number, command, arguments))
 
     def send(self, content: bytes | memoryview, descriptor: int | None = None) -> None:
         """Send bytes. A descriptor goes with a single byte."""

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from spore.connection import Connection, Deadline, Location, call
-from spore.errors import OldAgent, SporeError
+from spore.errors import SporeError
 from spore.names import Result, by_name
 from spore.portable.destination import Block, new_folder, save_file, verified
 from spore.values import Artifact, Fetched, JsonObject, OnProgress, Progress, Saved
@@ -37,7 +35,7 @@ def get(
 
     def work(agent: Connection, artifact: str) -> Fetched:
         incoming = Incoming(agent, artifact, version, progress, at)
-        header, folder = incoming.header, bool(incoming.header.get("folder"))
+        header, folder = incoming.header, incoming.header["folder"]
         target = Path(os.path.abspath(to or header["name"].rpartition("/")[2]))
         target.parent.mkdir(parents=True, exist_ok=True)
         if folder:
@@ -47,7 +45,7 @@ def get(
                 extract_blocks(incoming.blocks(), temp_folder)
         else:
             save_file(target, incoming.blocks(), header["mode"], any_sidecar=True)
-        return Fetched(header["name"], target, header["digest"], header["size"], folder, incoming.verified)
+        return Fetched(header["name"], target, header["digest"], header["size"], folder, verified=True)
 
     return _download(directory, by_name(name, work))
 
@@ -72,7 +70,7 @@ def _download(directory: Location | None, work: Callable[[Connection], Result]) 
 
 
 class Incoming:
-    """An artifact being downloaded. The agent verifies it; if the agent is too old, `blake3` does, if installed."""
+    """An artifact being downloaded. The agent verifies it."""
 
     def __init__(
         self,
@@ -83,24 +81,12 @@ class Incoming:
         at: float | None = None,
     ) -> None:
         self._agent, self._progress = agent, progress
-        self._hasher: Any = None
-        self.verified = True
-        when: JsonObject = {} if at is None else {"at": max(1.0, at)}
-        try:
-            self.header: JsonObject = agent.ask("get", name=name, version=version, check=True, **when)
-        except OldAgent:
-            if when:
-                raise
-            self.header = agent.ask("get", name=name, version=version)
-            with suppress(ImportError):
-                from blake3 import blake3
-
-                self._hasher = blake3()
-            self.verified = self._hasher is not None
+        moment = None if at is None else max(1.0, at)
+        self.header: JsonObject = agent.ask("get", name=name, version=version, check=True, at=moment)
 
     def blocks(self) -> Iterator[Block]:
         """Yield the content, each block in the buffer of the last. Raises at the end if verification fails."""
-        return verified(self._received(), self.header, self._hasher)
+        return verified(self._received(), self.header, None)
 
     def _received(self) -> Iterator[Block]:
         done = 0

@@ -6,7 +6,9 @@ import re
 from typing import Any
 
 from spore.portable.errors import ArchiveError, DamagedError, DestinationError, FileError
-from spore.responses import EXIT_USAGE, UNSPECIFIED, error_code
+
+UNSPECIFIED = "unspecified"
+EXIT_USAGE = 2
 
 
 class SporeError(Exception):
@@ -82,7 +84,8 @@ _TYPES: dict[str, type[SporeError]] = {
 
 def error_of(line: dict[str, Any]) -> SporeError:
     """Return the exception for an error response of the agent."""
-    message, code = line["error"], error_code(line)
+    message = line["error"]
+    code = line.get("code", UNSPECIFIED)
     kind = _TYPES.get(code, Refused if line["exit"] == EXIT_USAGE else SporeError)
     if kind is OldAgent:
         return OldAgent(f"the agent is too old for this ({message.partition(';')[0]}); upgrade it")

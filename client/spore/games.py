@@ -8,9 +8,8 @@ from collections.abc import Sequence
 from glob import escape
 
 from spore.connection import Connection, Deadline, Location, call
-from spore.errors import OldAgent, Refused
-from spore.queries import listed, with_mtimes
-from spore.responses import why_code
+from spore.errors import Refused
+from spore.queries import listed
 from spore.values import Configuration, Database, Found, JsonObject, parse
 
 CONFIGURATION_PATTERN = (
@@ -72,7 +71,7 @@ def configurations(
 
 def _summary(agent: Connection, name: str, rows: str | None, limit: Deadline) -> Configuration:
     glob = f"*{escape(name)}*"
-    artifacts = with_mtimes(agent, listed(agent, glob))
+    artifacts = listed(agent, glob)
     last = max(artifacts, key=lambda row: row["modified_at"], default=None)
     age_hours = max(0.0, time.time() - last["modified_at"]) / 3600 if last else None
     size = sum(row["size"] for row in artifacts)
@@ -84,9 +83,9 @@ def _summary(agent: Connection, name: str, rows: str | None, limit: Deadline) ->
 def _games(agent: Connection, glob: str, rows: str | None, limit: Deadline) -> tuple[int | None, str, str]:
     try:
         counted: list[JsonObject] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
-    except (OldAgent, Refused) as error:
+    except Refused as error:
         return None, str(error), error.code
     uncounted = (
-        (f"{row['name']}: {row['why']}", why_code(row)) for row in counted if row["why"] and not row["skipped"]
+        (f"{row['name']}: {row['why']}", row["why_code"]) for row in counted if row["why"] and not row["skipped"]
     )
     return (sum(row["rows"] or 0 for row in counted), *next(uncounted, ("", "")))

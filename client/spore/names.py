@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import TypeVar, Union
 
 from spore.connection import Connection
-from spore.errors import NotFound, OldAgent
+from spore.errors import NotFound
 from spore.values import Artifact, Saved
 
 Named = Union[str, PurePath, Artifact, Saved]
@@ -46,10 +46,7 @@ def _resolved(agent: Connection, text: str, error: NotFound, vouches: bool) -> s
     path = os.path.abspath(text)
     path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     exists = os.path.lexists(path)
-    try:
-        found = agent.ask("resolve", text=text, path=path, exists=exists)
-    except OldAgent:
-        raise error from None
+    found = agent.ask("resolve", text=text, path=path, exists=exists)
     if found["message"]:
         raise NotFound(found["message"])
     if found["name"] in ("", text):

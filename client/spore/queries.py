@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from spore.connection import Connection, Deadline, Location, ask, call
-from spore.errors import NotFound, OldAgent
+from spore.errors import NotFound
 from spore.names import by_name
 from spore.values import (
     Arrival,
@@ -22,32 +22,15 @@ from spore.values import (
 )
 
 USABLE = 0.8  # the share of (notice period * upload bandwidth) that the agent counts on
-COUNTER_BITS = 16  # the low bits of a hybrid timestamp, below its milliseconds
-SCANNED_MAX = 1 << 34  # smaller timestamps are in seconds, and belong to files found by the first scan
 
 
 def ls(glob: str | None = None, *, directory: Location | None = None) -> list[Artifact]:
     """List the cluster's artifacts whose names match `glob`. A `*` also matches slashes."""
-    return call(directory, lambda agent: [artifact_of(row) for row in listed(agent, glob)])
+    return call(directory, lambda agent: [parse(Artifact, row) for row in listed(agent, glob)])
 
 
 def listed(agent: Connection, glob: str | None) -> list[JsonObject]:
     return [row for row in agent.rows("ls", glob=glob) if row["state"] == "live"]
-
-
-def artifact_of(row: JsonObject) -> Artifact:
-    return parse(Artifact, row, set_apart_from=row.get("set_apart_from") or "")
-
-
-def with_mtimes(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
-    """Add `modified_at` to listed artifacts that lack it. An older agent omits it, so query each name separately."""
-    undated = [row for row in rows if "modified_at" not in row]
-    for index, line in agent.pipeline("where", [{"name": row["name"]} for row in undated]):
-        if "answer" in line:  # otherwise it was just deleted
-            stamp = line["answer"]["version"]
-            undated[index]["modified_at"] = stamp if stamp < SCANNED_MAX else (stamp >> COUNTER_BITS) / 1000
-            undated[index]["away"] = all(holder["state"] != "alive" for holder in line["answer"]["holders"])
-    return [row for row in rows if "modified_at" in row]
 
 
 def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
@@ -59,13 +42,9 @@ def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
 
     def work(agent: Connection) -> Artifact | None:
         try:
-            return artifact_of(agent.ask("latest", glob=glob))
+            return parse(Artifact, agent.ask("latest", glob=glob))
         except NotFound:
             return None
-        except OldAgent:
-            rows = with_mtimes(agent, [row for row in listed(agent, glob.rstrip("/")) if _is_candidate(row, glob)])
-            ranked = sorted(rows, key=lambda row: (not row.get("away"), row.get("folder", False), row["modified_at"]))
-            return artifact_of(ranked[-1]) if ranked else None
 
     return call(directory, work)
 
@@ -84,11 +63,6 @@ def arrival(
         directory, lambda agent: agent.ask("arrival", glob=glob, after=known, timeout_seconds=limit.left()), limit
     )
     return parse(Arrival, row, path=Path(row["path"]))
-
-
-def _is_candidate(row: JsonObject, glob: str) -> bool:
-    whole = not (row.get("set_apart_from") or row["name"].endswith("~incomplete"))
-    return whole and (row.get("folder", False) or not glob.endswith("/"))
 
 
 def where(name: str | Artifact | Saved, *, directory: Location | None = None) -> Whereabouts:
@@ -118,7 +92,7 @@ def status(*, directory: Location | None = None) -> Status:
 
 def _fits(facts: JsonObject) -> int | None:
     meter = facts["survival"]
-    ends = [each["at"] - time.time() for each in facts.get("notices", {}).get("coming", ()) if each.get("at")]
+    ends = [each["at"] - time.time() for each in facts["notices"]["coming"] if each["at"]]
     if not (ends or facts["ephemeral"]):
         return None
     seconds = min([*ends, meter["notice_seconds"]] if facts["ephemeral"] else ends)

@@ -4,18 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from fnmatch import fnmatchcase
 
 from spore.connection import Connection, Deadline, Location, ask, call
-from spore.errors import NotFound, OldAgent, SporeError, TimedOut
+from spore.errors import NotFound, SporeError
 from spore.names import by_name
-from spore.queries import plan, where
-from spore.responses import why_code
 from spore.values import Artifact, JsonObject, OnProgress, Progress, Risk, Safety, Saved, Unprotected, parse
-
-EVERYTHING = "*"
-SCAN_INCOMPLETE = f"the scan of the root did not finish; try again later, or pass ignore={EVERYTHING!r}"
-CANNOT_SCAN = f"the agent is too old to scan for unprotected files; upgrade it, or pass ignore={EVERYTHING!r}"
 
 
 def wait(
@@ -52,23 +45,8 @@ def wait_or_give_up(
     """Like `wait`, but raise SporeError once the agent finds that the nodes that are up can make no more copies."""
     limit = Deadline(timeout)
 
-    def follow_plan(state: Progress) -> None:
-        """An agent before 0.8.0 cannot give up, but its plan lists the nodes that will get a copy."""
-        progress(state)
-        origin = where(saved, directory=directory).origin
-        planned = plan(saved, directory=directory)
-        others = [each for each in planned if each.node != origin]
-        if len(others) < copies and all(each.holds for each in others):
-            raise TimedOut(
-                f"{saved.name} has {len(others)} of {copies} receipts, and no other store can accept it now; "
-                "it stays accepted here"
-            )
-
     def work(agent: Connection, name: str) -> int:
-        try:
-            return wait_for_copies(agent, name, copies, 0, limit, progress, give_up=True)
-        except OldAgent:
-            return wait_for_copies(agent, name, copies, 0, limit, follow_plan)
+        return wait_for_copies(agent, name, copies, 0, limit, progress, give_up=True)
 
     return call(directory, by_name(saved, work, vouches=True), limit)
 
@@ -138,7 +116,7 @@ def safe(
     limit, patterns = Deadline(deadline), _listed(ignore)
     given = {"outside": outside, "ignore": patterns, "ending": _listed(together_with), "local": local}
     arguments = {name: value for name, value in given.items() if value}
-    response = call(directory, lambda agent: _verdict(agent, limit, arguments), limit)
+    response = call(directory, lambda agent: agent.ask("safe", deadline_seconds=limit.left(), **arguments), limit)
     rows = {row["name"]: row for row in (*response["lost"], *(response["outside"]["missing"] if outside else ()))}
     lost = tuple(parse(Risk, row) for row in rows.values())
     left = tuple(parse(Unprotected, group) for group in response["unprotected"])
@@ -148,44 +126,9 @@ def safe(
     elif reasons:
         why, code = "; ".join(reasons), lost[0].why_code if lost else left[0].why_code
     else:
-        why, code = response.get("why", SCAN_INCOMPLETE), why_code(response) or "timeout"
+        why, code = response["why"], response["why_code"] or "timeout"
     return parse(Safety, response, why=why, why_code=code, lost=lost, unprotected=left)
 
 
 def _listed(patterns: str | Sequence[str]) -> list[str]:
     return [patterns] if isinstance(patterns, str) else list(patterns)
-
-
-def _verdict(agent: Connection, limit: Deadline, arguments: JsonObject) -> JsonObject:
-    try:
-        response: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), **arguments)
-    except OldAgent:
-        if "ending" in arguments or "local" in arguments:
-            raise
-        return _verdict_of_older_agent(agent, limit, arguments.get("outside"), tuple(arguments.get("ignore", ())))
-    return response
-
-
-def _verdict_of_older_agent(
-    agent: Connection, limit: Deadline, outside: bool | None, ignore: tuple[str, ...]
-) -> JsonObject:
-    """Decide whether the machine can be destroyed, for old agents that lack `ignore` or the `safe` request."""
-    try:
-        response: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
-    except OldAgent:
-        if outside:
-            raise
-        agent.ask("flush", deadline_seconds=limit.left())
-        response = {"lost": agent.ask("risk"), "unprotected": [], "complete": False, "why": CANNOT_SCAN}
-        response["why_code"] = OldAgent.code
-    left = [group for group in response["unprotected"] if not _is_ignored(group, ignore)]
-    missing = outside and response["outside"]["missing"]
-    is_safe = not (response["lost"] or left or missing) and (response["complete"] or EVERYTHING in ignore)
-    return {**response, "safe": is_safe, "unprotected": left}
-
-
-def _is_ignored(group: JsonObject, patterns: tuple[str, ...]) -> bool:
-    """Whether an ignore pattern covers a whole group of unreplicated files, of which the agent names only one."""
-    is_single = group["files"] == 1
-    named = group["example"] if is_single else f"{group['folder']}/".lstrip("/")
-    return any(fnmatchcase(named, pattern) for pattern in patterns if is_single or pattern.endswith("*"))

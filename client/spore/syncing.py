@@ -15,7 +15,6 @@ from glob import escape
 from spore.connection import TICK_SECONDS, Connection, Deadline, Location, call, cancelled, pause
 from spore.errors import NotFound, Refused, SporeError, TimedOut
 from spore.queries import listed
-from spore.responses import error_code, why_code
 from spore.values import JsonObject, NotMoved, OnProgress, Progress, Synced, parse
 
 SUMS = ("moved", "moved_bytes", "there", "there_bytes", "left_count")
@@ -109,7 +108,7 @@ class _Sync:
                 before, seen[index] = seen.get(index, (0, 0)), (row["bytes"], row["bytes_total"])
                 done += row["bytes"] - before[0]
                 self._total_bytes += row["bytes_total"] - before[1]
-                self._report(asked[index], done, row["why"], why_code(row))
+                self._report(asked[index], done, row["why"], row["why_code"])
         return results
 
     def _complete(self, request: JsonObject, result: JsonObject) -> None:
@@ -165,9 +164,7 @@ class Pins:
     def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, JsonObject]) -> NotMoved | None:
         """Pin an artifact to its target node and return None, or return it with the reason it cannot arrive."""
         try:
-            pinned = agent.ask("plan", name=each.name).get("pinned")
-            if pinned is None:  # an older agent does not list pins, so this call could remove one of the user's
-                return each
+            pinned = agent.ask("plan", name=each.name)["pinned"]
             if not any(holder["state"] == "alive" for holder in agent.ask("where", name=each.name)["holders"]):
                 return replace(each, why="no node that is up holds it", why_code="unavailable")
             if not peers[each.to]["accepting"]:
@@ -187,8 +184,8 @@ class Pins:
             asked = [{"glob": escape(each.name), "to": each.to, "timeout_seconds": TICK_SECONDS} for each in pending]
             for index, line in agent.pipeline("sync", asked):
                 row = line.get("answer", {})
-                left = (row.get("left") or [{"why": ""}])[0]
-                why, code = (line["error"], error_code(line)) if "error" in line else (left["why"], why_code(left))
+                left = (row.get("left") or [{"why": "", "why_code": ""}])[0]
+                why, code = (line["error"], line["code"]) if "error" in line else (left["why"], left["why_code"])
                 if code in (NOT_HERE, TimedOut.code):
                     still.append(pending[index])
                 elif why or row.get("result"):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from spore import databases
 from spore.connection import Connection, Deadline, Location, call
-from spore.errors import NotFound, OldAgent, Refused
+from spore.errors import NotFound, Refused
 from spore.local_socket import BLOCK_BYTES, widen
 from spore.portable.sources import (
     MARKER,
@@ -38,8 +38,6 @@ from spore.values import JsonObject, OnProgress, Progress, Saved, parse
 INSIDE_MAX = 20  # file paths sent to infer a directory's kind; they must fit into one request
 NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
 FILE_KIND = "file"  # built into the agent
-# The directories of the default kinds, for agents that are too old to infer a kind.
-DEFAULT_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
 
 
 @dataclass(frozen=True)
@@ -112,7 +110,7 @@ def hold(path: Path, kind: str, name: str, directory: Location | None) -> Saved 
     """Let the agent store a rotated checkpoint by hard links. None means that it needs `put`, which may copy it."""
 
     def work(agent: Connection) -> Saved | None:
-        if _named(agent, path, kind, name, Deadline(None)).get("taken"):
+        if _named(agent, path, kind, name, Deadline(None))["taken"]:
             return None
         status = path.stat()
         if stat.S_ISDIR(status.st_mode):
@@ -124,7 +122,7 @@ def hold(path: Path, kind: str, name: str, directory: Location | None) -> Saved 
         request = {"kind": kind, "artifact": name, "path": path, "inode": status.st_ino}
         try:
             return _saved(agent.ask("put_held", **request, meta=_metadata(path, mtime_ns, name, True)))
-        except (NotFound, OldAgent):
+        except NotFound:
             return None
 
     return call(directory, work, Deadline(None))  # hashing has no time limit
@@ -138,11 +136,8 @@ def _as_snapshot(
     if request is None:
         return {}
     terms = {"wait_copies": asked["wait_copies"], "domains": asked["domains"], "timeout_seconds": limit.left()}
-    try:
-        with reporting(agent, f"{asked['kind']}/{asked['name']}", progress if asked["wait_copies"] else None):
-            answer: JsonObject = agent.ask("put_directory", **request, **terms)
-    except OldAgent:
-        return {}
+    with reporting(agent, f"{asked['kind']}/{asked['name']}", progress if asked["wait_copies"] else None):
+        answer: JsonObject = agent.ask("put_directory", **request, **terms)
     return answer
 
 
@@ -187,11 +182,7 @@ def _named(agent: Connection, path: Path, kind: str | None, name: str | None, li
     status = path.stat()
     inside = first_files(path, INSIDE_MAX)
     seen = {"path": str(path.parent.resolve() / path.name), "inode": status.st_ino, "inside": inside}
-    try:
-        named: JsonObject = agent.ask("take", **seen, kind=kind, name=name, timeout_seconds=limit.left())
-    except OldAgent:
-        usual = next((DEFAULT_KINDS[part] for part in reversed(path.parts) if part in DEFAULT_KINDS), None)
-        named = {"kind": kind or usual, "name": name or path.name, "kinds": sorted({*DEFAULT_KINDS.values()})}
+    named: JsonObject = agent.ask("take", **seen, kind=kind, name=name, timeout_seconds=limit.left())
     if not named["kind"]:
         kinds = ", ".join(named["kinds"])
         raise Refused(f"no kind's globs match {path}; say which with kind= ({kinds})", code="no_matching_kind")
@@ -201,33 +192,18 @@ def _named(agent: Connection, path: Path, kind: str | None, name: str | None, li
 def _send(
     agent: Connection, asked: JsonObject, content: Content, limit: Deadline, progress: OnProgress | None
 ) -> JsonObject:
+    # The agent hashes a reflink without responding, and a client that times out meanwhile would cancel the put.
+    passes_descriptors = content.passable and not limit.left() and agent.ask("descriptors")["usable"]
     request = {
         **asked,
         "size": content.size,
         "mode": content.mode,
-        "folder": content.folder or None,
-        "snapshot": content.snapshot or None,
-        # The agent hashes a reflink without responding, and a client that times out meanwhile would cancel the put.
-        "files": content.passable if content.passable and not limit.left() and _takes_descriptors(agent) else None,
+        "folder": content.folder,
+        "snapshot": content.snapshot,
+        "files": content.passable if passes_descriptors else None,
         "timeout_seconds": limit.left(),
     }
-    try:
-        return _stream(agent, request, content, progress)
-    except OldAgent:
-        if content.folder:
-            raise OldAgent(
-                "the agent is too old to store directories; upgrade it, or put the files one by one"
-            ) from None
-        if not content.snapshot:
-            raise
-    return _stream(agent, {**request, "snapshot": None}, content, progress)
-
-
-def _takes_descriptors(agent: Connection) -> bool:
-    try:
-        return bool(agent.ask("descriptors")["usable"])
-    except OldAgent:
-        return False
+    return _stream(agent, request, content, progress)
 
 
 def _taken(agent: Connection, passed: Passed) -> Iterator[int]:

@@ -10,8 +10,6 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
-from spore.responses import why_code
-
 JsonObject = dict[str, Any]
 Value = TypeVar("Value")
 
@@ -19,7 +17,6 @@ Value = TypeVar("Value")
 def parse(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
     """Build a dataclass from a response. Unknown fields are ignored, and missing ones keep their defaults."""
     names = (each.name for each in fields(kind))  # type: ignore[arg-type]  # all values here are dataclasses
-    facts = {**facts, "why_code": why_code(facts)}
     known = {name: facts[name] for name in names if name in facts}
     return kind(**{**{name: tuple(it) if isinstance(it, list) else it for name, it in known.items()}, **given})
 
@@ -88,7 +85,7 @@ class Fetched:
     digest: str
     size: int
     folder: bool
-    verified: bool  # whether this download was hashed; the agent always verifies what it receives from peers
+    verified: bool  # always true: the agent hashes every download
 
     def __fspath__(self) -> str:
         return str(self.path)

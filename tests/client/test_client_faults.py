@@ -1,16 +1,14 @@
-"""Tests the Python client with an agent that is missing, inaccessible, of the first release, or restarting."""
+"""Tests the Python client with an agent that is missing, inaccessible or restarting."""
 
 from __future__ import annotations
 
 import os
 import socket
-import sqlite3
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,17 +16,13 @@ import pytest
 import spore
 from node.cli.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from spore import connection
-from spore.hooks import Run
 from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
-    HOSTS,
-    ROUTING,
     announce_no_more_writes,
     running,
     started,
     stopped,
 )
-from tests.support.clusters.released import keep_released
 from tests.support.disks.folders import write_folder
 from tests.support.paths import ROOT
 
@@ -153,49 +147,3 @@ def test_a_notebook_joins_starts_and_stops_an_agent(
         announce_no_more_writes(at)
     assert not (at / "agent.sock").exists()
     spore.stop(directory=at)
-
-
-@pytest.mark.slow
-@pytest.mark.release("upgrades")
-def test_the_client_works_with_an_agent_of_the_first_release(
-    released_code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    routing = {name: value for name, value in ROUTING.items() if name != "linger_seconds"}
-    with LocalFleet(tmp_path / "fleet", HOSTS, routing) as fleet:
-        keep_released(fleet, released_code, *HOSTS)
-        started(fleet)
-        monkeypatch.setenv("SPORE_DIR", str(fleet.nodes["a"].folder))
-        monkeypatch.chdir(tmp_path)
-        models = write_folder(Path("models"), {"hex8_2p-1.pth": b"one", "hex8_2p-0.pth": os.urandom(16 << 20)})
-        spore.put(models / "hex8_2p-1.pth", wait=2)
-        saved = spore.put(models / "hex8_2p-0.pth", wait=2)
-        assert (saved.name, saved.copies) == ("model/hex8_2p-0.pth", 3)
-        fetched = spore.get(spore.newest("model/*"))
-        assert (bool(spore.compare(models / "hex8_2p-0.pth", fetched)), fetched.verified) == (True, True)
-        monkeypatch.setitem(sys.modules, "blake3", None)
-        assert not spore.get(saved).verified
-
-        with closing(sqlite3.connect("live.db", isolation_level=None)) as games:
-            games.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (1)")
-            assert spore.check_database(spore.get(spore.put("live.db", kind="game", wait=2), "copy.db"))
-        assert spore.sync(configuration="hex8_2p", to=["b", "c"]).there == 4
-        assert (spore.where(saved).durable, spore.wait(saved), spore.risk(), len(spore.ls())) == (True, 2, [], 3)
-        assert {each.node for each in spore.plan(saved)} >= {"b", "c"}
-        assert (spore.status().nodes_alive, isinstance(spore.recommend(), list)) == (3, True)
-        standing = spore.configurations()["hex8_2p"]
-        assert (standing.newest, standing.games, "upgrade it" in standing.games_why) == (saved.name, None, True)
-        assert standing.age_hours == pytest.approx(0, abs=0.2)
-        assert ("too old" in spore.safe().why, bool(spore.safe()), bool(spore.safe(ignore="*"))) == (True, False, True)
-        run = Run("old", wait=2, required=True)
-        run.after_save(models / "hex8_2p-1.pth")
-        assert Path(run.resume("cache") or "").read_bytes() == b"one"
-        for call in (
-            lambda: spore.safe(outside=True),
-            lambda: spore.put(models),
-            lambda: spore.find(1),
-            lambda: spore.get(saved, version="ab"),
-        ):
-            with pytest.raises(spore.OldAgent):
-                call()
-        with pytest.raises(spore.NotFound):
-            spore.where("model/none")

@@ -7,15 +7,12 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import tomllib
-import zipfile
 from pathlib import Path
 
 import pytest
 
 import spore
-from deploy import bundle
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.ci, pytest.mark.system]
@@ -71,34 +68,6 @@ def test_pip_installs_one_package_from_git_and_importing_it_loads_nothing(tmp_pa
     assert not loaded("spore.put") & {"asyncio", "sqlite3", "tarfile", "subprocess", "hashlib", "spore.hooks"}
     registered = "import fsspec; print(type(fsspec.filesystem('spore')).__name__)"
     assert run(sys.executable, "-c", registered, cwd=site) == "SporeFileSystem\n"
-
-
-@pytest.mark.slow
-def test_the_bundle_has_both_complete_wheels_and_they_share_no_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pip = bundle._pip
-
-    def without_an_index(*arguments: str) -> None:
-        if arguments[0] == "wheel":
-            pip(*arguments, "--no-index", "--no-build-isolation")
-        else:
-            Path(arguments[arguments.index("--dest") + 1]).mkdir(exist_ok=True)
-
-    monkeypatch.setattr(bundle, "_pip", without_an_index)
-    with tarfile.open(bundle.build(ROOT, tmp_path)) as archive:
-        wheel = archive.extractfile(f"client/spore_client-{PROJECT['version']}-py3-none-any.whl")
-        required = archive.extractfile("requirements.txt")
-        assert wheel is not None
-        assert required is not None
-        client = zipfile.ZipFile(wheel)
-        for path in SOURCES:
-            assert client.read(str(path.relative_to(ROOT / "client"))) == path.read_bytes()
-        (member,) = [name for name in archive.getnames() if name.startswith("wheels/spore_agent")]
-        agent = set(zipfile.ZipFile(archive.extractfile(member) or "").namelist())
-        assert {str(path.relative_to(ROOT)) for path in ROOT.glob("storage/portable/*.py")} <= agent
-        assert agent.isdisjoint(client.namelist())  # both can be installed in one environment
-        assert b"spore-client" not in required.read()
 
 
 def test_it_has_the_version_of_the_agent_and_no_dependencies() -> None:

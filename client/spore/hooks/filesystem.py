@@ -16,7 +16,7 @@ from typing import IO, Any
 from fsspec import AbstractFileSystem
 
 from spore.connection import Connection, Location, call
-from spore.errors import NotFound, OldAgent
+from spore.errors import NotFound
 from spore.local_socket import BLOCK_BYTES
 from spore.queries import listed
 from spore.ranges import Reader
@@ -135,11 +135,11 @@ class RangeFile(io.RawIOBase):
 def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
     """Return the fsspec entries at and below a path, including the files of a directory artifact that contains it."""
     rows = [*listed(agent, escape(path)), *listed(agent, f"{escape(path)}/*")] if path else listed(agent, None)
-    found = {row["name"]: _folder(row["name"]) if row.get("folder") else _file(row["name"], row) for row in rows}
-    around = path if any(row["name"] == path and row.get("folder") for row in rows) else ""
+    found = {row["name"]: _folder(row["name"]) if row["folder"] else _file(row["name"], row) for row in rows}
+    around = path if any(row["name"] == path and row["folder"] for row in rows) else ""
     above = path
     while path not in found and not around and "/" in (above := above.rpartition("/")[0]):
-        around = above if any(row.get("folder") for row in listed(agent, escape(above))) else ""
+        around = above if any(row["folder"] for row in listed(agent, escape(above))) else ""
     with suppress(NotFound):  # it was just deleted, or lacks the path
         for name, entry in _entries(agent, around, path) if around else ():
             found.setdefault(name, _folder(name) if entry["type"] == "folder" else _file(name, entry))
@@ -147,11 +147,8 @@ def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
 
 
 def _entries(agent: Connection, artifact: str, path: str) -> list[tuple[str, JsonObject]]:
-    """List a path in a directory artifact and its children. An older agent lists the whole artifact."""
-    try:
-        itself, *children = agent.rows("files", name=f"{path}/" if path == artifact else path)
-    except OldAgent:
-        return [(f"{artifact}/{row['path']}", row) for row in agent.rows("contents", name=f"{artifact}/")]
+    """List a path in a directory artifact and its children."""
+    itself, *children = agent.rows("files", name=f"{path}/" if path == artifact else path)
     return [(path, itself), *((f"{path}/{row['path']}", {**row, "digest": itself["digest"]}) for row in children)]
 
 

@@ -206,7 +206,7 @@ class Run:
         until, known = time.monotonic() + CONTACT_SECONDS, None
         while True:
             status = api.status(directory=self.directory)
-            alone, behind = status.nodes_alive == 1, status.facts.get("catching_up", False)
+            alone, behind = status.nodes_alive == 1, status.facts["catching_up"]
             if alone and not any(peer["state"] == "down" for peer in ask(self.directory, "peers")):
                 return True
             now = (alone, behind, status.facts["artifacts"], status.facts["bytes"])
@@ -229,10 +229,7 @@ class Run:
             if spread:
                 path = shares.fetch(spread, ranks, whole, version, self.directory)
             elif not path.exists():
-                try:
-                    api.get(newest, path, version=newest.digest, directory=self.directory)
-                except api.OldAgent:  # it can serve only the newest version
-                    api.get(newest, path, directory=self.directory)
+                api.get(newest, path, version=newest.digest, directory=self.directory)
             for older in set(folder.glob("[0-9a-f]" * 16)) - {version}:
                 shutil.rmtree(older, ignore_errors=True)
         return str(path)

@@ -1,8 +1,8 @@
 """Stores what the ranks of a job have saved under one name, and brings back what one rank needs of it.
 
 If rank 0 sees every file, it stores an ordinary artifact. Otherwise each host stores its own share through its own
-agent. The files are sent to rank 0 first if a host has no agent, a node is older than 0.3.0, or other nodes must
-publish the checkpoint at a path.
+agent. The files are sent to rank 0 first if a host has no agent that can store shares, or if other nodes must publish
+the checkpoint at a path.
 
 An ordinary artifact is a copy. If the agent's disk is short of space, the agent holds the checkpoint by hard links
 instead. A directory then becomes a single share if its policy allows that, because a share can be held on any volume.
@@ -76,9 +76,9 @@ def _without_copy(world: int, path: Path, name: str, directory: Location | None)
         if size <= COPIED_BYTES_MAX:
             return None
         here = ask(directory, "share_host", name=name)
-        free_bytes = here.get("free_bytes")  # an older agent does not say
+        free_bytes = here["free_bytes"]
         is_ample = free_bytes is None or free_bytes >= COPY_FACTOR * size
-        if is_ample and here.get("device") != path.stat().st_dev:  # the trainer's own volume may have a hidden quota
+        if is_ample and here["device"] != path.stat().st_dev:  # the trainer's own volume may have a hidden quota
             return None
         may_share = path.is_dir() and here["usable"] and not is_ample
         if may_share and not here["in_one_piece"]:
@@ -100,7 +100,7 @@ def _as_one_share(world: int, path: Path, name: str, node: str, directory: Locat
     terms = {"job": job, "save": save}
     try:
         _share_in_place({"name": name, "path": path, "inode": inode, "as_is": True, **terms}, directory)
-    except (api.NotFound, api.OldAgent):
+    except api.NotFound:
         call(directory, lambda agent: _send(agent, name, Archive(path), terms), Deadline(None))
     return _whole(name, save, directory)
 
@@ -117,9 +117,8 @@ def _store(ranks: Ranks, path: Path, name: str, put: Callable[[], api.Saved], di
             return ranks.first(put)
         if not all(nodes):
             raise api.Refused(
-                f"the ranks saved different files as {views[0].path.name}, which needs an agent of 0.3.0 or later on "
-                "every host and node; upgrade them, or save one directory in which each rank's files have names of "
-                "their own"
+                f"the ranks saved different files as {views[0].path.name}, which needs a usable agent on every host; "
+                "start one, or save one directory in which each rank's files have names of their own"
             )
         if not ranks.rank:
             LOGGER.warning("spore: no node publishes %s, because its ranks saved different files under one name", name)
@@ -142,7 +141,7 @@ def _inode_of(path: Path) -> int:
 
 def _node(name: str, directory: Location | None) -> tuple[str, bool]:
     """Return this rank's node, or "" if it cannot store shares, and whether the name's policy needs one artifact."""
-    with suppress(api.NoAgent, api.OldAgent, api.NotAllowed):
+    with suppress(api.NoAgent, api.NotAllowed):
         here = ask(directory, "share_host", name=name)
         return str(here["node"]) if here["usable"] else "", here["in_one_piece"]
     return "", False
@@ -192,7 +191,7 @@ def _clash(ranks: Ranks, views: list[_View]) -> bool:
 def _share(name: str, view: _View, terms: JsonObject, directory: Location | None) -> None:
     """Store one host's share. The agent reads a directory itself if it can, which costs no copy."""
     if view.files and "" not in view.files:
-        with suppress(api.NotFound, api.OldAgent):
+        with suppress(api.NotFound):
             if chosen := _files_argument(view):
                 _share_in_place({"name": name, "path": view.path, "inode": view.inode, **chosen, **terms}, directory)
                 return
@@ -243,11 +242,8 @@ def _whole(name: str, job: str, directory: Location | None) -> api.Saved:
 
 def save_of(artifact: api.Artifact | api.Saved, directory: Location | None) -> JsonObject | None:
     """Describe a version that consists of shares. Returns None for an ordinary artifact."""
-    with suppress(api.OldAgent):
-        return next(
-            (row for row in ask(directory, "saves", name=artifact.name) if row["digest"] == artifact.digest), None
-        )
-    return None
+    saves = ask(directory, "saves", name=artifact.name)
+    return next((row for row in saves if row["digest"] == artifact.digest), None)
 
 
 def fetch(save: JsonObject, ranks: Ranks, whole: bool, below: Path, directory: Location | None) -> Path:

@@ -8,14 +8,12 @@ from __future__ import annotations
 import io
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
 from node.base.ipc.address import SOCKET_NAME, address_of
 from node.base.ipc.errors import (
-    EXIT_NOT_ACHIEVED,
     EXIT_USAGE,
     AgentResponseError,
     AgentStartingError,
@@ -23,7 +21,7 @@ from node.base.ipc.errors import (
     NoAgentError,
     require_linux,
 )
-from node.base.ipc.responses import error_code
+from node.base.ipc.responses import is_too_old, too_old_message
 from protocol import shell
 from protocol.errors import Code, code_of
 from storage.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
@@ -36,7 +34,7 @@ class Client(FramedConnection):
 
     Raises NoAgentError if no agent listens, and CommandError if this user may not use the socket. With `seconds`, an
     operation that blocks for longer raises TimeoutError. Requests raise AgentResponseError if the agent responds with
-    an error, and CommandError if it closes the connection.
+    an error, and CommandError if it closes the connection or is older than 0.8.0.
     """
 
     def __init__(self, directory: Path, seconds: float | None = None) -> None:
@@ -51,12 +49,16 @@ class Client(FramedConnection):
         self.close()
 
     def watches(self, only: str) -> Any:
-        """List at least the watches that `only` selects. An older agent lists all."""
-        with suppress_unsupported():
-            return self.ask("watches", only=only)
-        return self.ask("watches")
+        """List at least the watches that `only` selects."""
+        return self.ask("watches", only=only)
+
+    def require_support(self, command: str) -> None:
+        """Raise CommandError if the agent is too old. Call this before sending a request directly on `sock`."""
+        if is_too_old(self, self.directory, command):
+            raise CommandError(too_old_message(self.directory), EXIT_USAGE, code=Code.UNSUPPORTED_REQUEST)
 
     def request(self, command: str, arguments: dict[str, Any]) -> None:
+        self.require_support(command)
         # The agent may have sent an error before it closed the connection. `receive` raises that error.
         with suppress(BrokenPipeError, ConnectionResetError):
             self.sock.sendall(request_line(0, command, arguments))
@@ -81,24 +83,14 @@ class Client(FramedConnection):
 
 def response_error(line: dict[str, Any]) -> AgentResponseError:
     """Return the exception for an error response. A code that only a newer agent knows becomes `UNSPECIFIED`."""
-    code = Code.__members__.get(error_code(line).upper(), Code.UNSPECIFIED)
-    return AgentResponseError(line["error"], line.get("exit", EXIT_NOT_ACHIEVED), code=code)
+    code = Code.__members__.get(line.get("code", "").upper(), Code.UNSPECIFIED)
+    return AgentResponseError(line["error"], line["exit"], code=code)
 
 
 def ask(directory: Path, request: str, /, **arguments: Any) -> Any:
     """Send one request to the agent, on a new connection, and return its response."""
     with Client(directory) as client:
         return client.ask(request, **arguments)
-
-
-@contextmanager
-def suppress_unsupported() -> Iterator[None]:
-    """Leave the block if the agent is too old for a request or for one of its arguments."""
-    try:
-        yield
-    except AgentResponseError as error:
-        if error.code is not Code.UNSUPPORTED_REQUEST:
-            raise
 
 
 def patient(directory: Path, seconds: float) -> Client:

@@ -24,7 +24,7 @@ class PutRequest:
     hlc: int = 0  # for an adopted artifact, its original timestamp
     digest: str = ""  # for an adopted artifact, the expected digest in hex
     meta: str = ""  # JSON, a list of pairs
-    outside: bool = False  # ignored; released clients send it
+    outside: bool = False  # ignored
     snapshot: bool = False  # the content is a snapshot of a live SQLite database, which receivers check
     folder: bool = False  # the content is a directory in the format of `storage.archive`
     share: str = ""  # JSON; the directory is one host's share of a checkpoint

@@ -1,43 +1,35 @@
-"""Reads the codes in the agent's responses, and infers them from the text for agents before 0.2.0, which send none.
+"""Checks that the running agent is of release 0.8.0 or later, so that callers can rely on its responses.
 
 The Python client ships this file too, so it must run on Python 3.9 with the standard library alone.
 """
 
 from __future__ import annotations
 
-import re
+from pathlib import Path
 from typing import Any
 
-UNSPECIFIED = "unspecified"
-EXIT_USAGE = 2
+# This request exists since 0.8.0. Without its argument, the agent refuses it as invalid and does no work.
+PROBE = "config_effects"
+# Starting, stopping and restarting need only `limit` and `events`, so they can replace an agent of any release.
+UNCHECKED_REQUESTS = (PROBE, "limit", "events")
 
-# The exact wording of released agents. These patterns never change.
-_ERROR_PHRASES = (
-    (r"there is no command |\w+ takes no '", "unsupported_request"),
-    (r"only the agent's user and root may |.* a private file of another user", "permission_denied"),
-    (r"there is no artifact |no artifact (matches|is named like) |no version of |.* has no file ", "not_found"),
-    (r".* receipts.*; it stays accepted here$|.* is not in \w+://", "timeout"),
-    (r".* could not be fetched: ", "unavailable"),
-    (r"no reachable node holds ", "holders_down"),
-    (r"this agent is stopping ", "agent_stopping"),
-    (r"the agent serves \d+ clients already", "agent_busy"),
-    (r"the bytes of .* came wrong", "checksum_mismatch"),
-)
-_WHY_PHRASES = (("its bytes are not here", "file_missing"), ("not done in time", "timeout"))
+_supported: set[Path] = set()  # the data directories whose agent has passed the check in this process
 
 
-def error_code(line: dict[str, Any]) -> str:
-    """Return the code of an error response."""
-    code = _code(line.get("code"), line["error"], _ERROR_PHRASES)
-    return "invalid_request" if code == UNSPECIFIED and line.get("exit") == EXIT_USAGE else code
+def is_too_old(agent: Any, directory: Path, command: str) -> bool:
+    """Return whether the agent's release is too old for `command`. Raises the errors of the connection `agent`."""
+    if command in UNCHECKED_REQUESTS or directory in _supported:
+        return False
+    agent.request(PROBE, {})
+    line = agent.read_line()
+    code = line.get("code")
+    if code in (None, "unsupported_request"):
+        return True
+    if code != "invalid_request":
+        agent.checked(line)  # an error of the whole connection, such as `agent_busy`
+    _supported.add(directory)
+    return False
 
 
-def why_code(row: dict[str, Any]) -> str:
-    """Return the machine-readable code for a row's explanation text (`why`), or "" if the row has none."""
-    return _code(row.get("why_code"), row["why"], _WHY_PHRASES) if row.get("why") else ""
-
-
-def _code(sent: str | None, text: str, phrases: tuple[tuple[str, str], ...]) -> str:
-    if sent and sent != UNSPECIFIED:
-        return sent
-    return next((code for pattern, code in phrases if re.match(pattern, text)), UNSPECIFIED)
+def too_old_message(directory: Path) -> str:
+    return f"the agent at {directory} is older than 0.8.0; upgrade spore there, and run `spore restart`"

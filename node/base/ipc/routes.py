@@ -70,7 +70,7 @@ ROUTES: Mapping[str, Route] = {
             # and lists the step numbers in its directory, so that a full cluster knows which steps the trainer has
             # deleted.
             "meta": _WORD,
-            "outside": _FLAG,  # ignored; older clients send it
+            "outside": _FLAG,  # ignored
             "snapshot": _FLAG,  # the content is a SQLite snapshot, which receivers check
             "folder": _FLAG,  # the content is a directory archive
             "share": _WORD,  # a JSON object with `job`, `save` and `keep_last`: the archive is a share

@@ -2,6 +2,9 @@
 
 To fit a table, empty columns are dropped first, then the optional (`spare`) ones. Then the widest columns shrink:
 sentences are wrapped, and names are truncated in the middle. Numbers and short values such as digests are never cut.
+
+rich only measures and splits text here. Importing `rich.table` takes longer than a short command, and it needs about
+30 times as long for each row.
 """
 
 from __future__ import annotations
@@ -123,31 +126,21 @@ def shortened(name: str, width: int) -> str:
     """Truncate a name in the middle. More of the end is kept, because files in one directory differ there."""
     if width_of(name) <= width:
         return name
-    beginning = name[: _fitting(name, (width - 1) // 3)]
-    count = _fitting(name[::-1], width - 1 - width_of(beginning))
-    while count and not width_of(name[-count]):  # do not start with a combining character
-        count -= 1
-    # joined characters measure differently when reversed
-    while count and width_of(f"{beginning}…{name[-count:]}") > width:
-        count -= 1
-    return f"{beginning}…{name[len(name) - count :]}"
+    from rich.cells import split_text  # it replaces a wide character at the cut with spaces
 
-
-def _fitting(text: str, width: int) -> int:
-    """Return how many leading characters fit into `width`."""
-    count = min(len(text), width)
-    while count < len(text) and width_of(text[: count + 1]) <= width:
-        count += 1
-    while width_of(text[:count]) > width:
-        count -= 1
-    return count
+    beginning = split_text(name, (width - 1) // 3)[0].rstrip()
+    end_cells = width - 1 - width_of(beginning)
+    end = split_text(name, width_of(name) - end_cells)[1].lstrip()
+    return f"{beginning}…{end}"
 
 
 def _wrapped(sentence: str, width: int) -> list[str]:
     """Wrap text between words. A word that is longer than a line continues on the next line."""
+    from rich.cells import chop_cells
+
     lines = []
     while width_of(sentence) > width:
-        count = max(1, _fitting(sentence, width))
+        count = max(1, len(chop_cells(sentence, width)[0]))
         space = sentence.rfind(" ", 1, count + 1)
         lines.append(sentence[: count if space < 0 else space])
         sentence = sentence[count if space < 0 else space + 1 :]

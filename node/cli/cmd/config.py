@@ -147,6 +147,5 @@ def _print_change(facts: dict[str, Any] | None, waited: bool, as_json: bool) -> 
         if facts["down"]:
             print(f"down, and will receive it on return: {plain(', '.join(facts['down']))}")
         if facts["waiting"] and waited:
-            why = "`spore` there says why; release 0.2.0 and older need an upgrade or a copy of the file"
-            print(f"running without it: {plain(', '.join(facts['waiting']))}; {why}")
+            print(f"running without it: {plain(', '.join(facts['waiting']))}; `spore` there says why")
     return EXIT_NOT_ACHIEVED if facts["waiting"] and waited else 0

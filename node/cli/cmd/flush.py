@@ -37,7 +37,7 @@ def flush(deadline: float, directory: Path, as_json: bool) -> None:
         print_reasons("at risk", left, "`spore risk`")
     if facts["durable"]:
         return
-    has_no_holder = facts.get("why_code") == Code.NOT_ENOUGH_NODES
+    has_no_holder = facts["why_code"] == Code.NOT_ENOUGH_NODES
     if has_no_holder or (facts["why"] and not facts["at_risk"]["artifacts"]):
         message = f"some data is not durable ({plain(facts['why'])[:WHY_MAX]}); see `spore risk`"
         raise CommandError(message, code=row_code(facts, Code.UNDER_REPLICATED))

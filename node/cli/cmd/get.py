@@ -67,9 +67,8 @@ def get(
     ):
         _restore(found.name, output, version, directory, as_json)
         return
-    # Omit unused arguments, because an older agent rejects those that it does not know.
-    given = {"version": version, "newest": newest, "at": at is not None and max(1.0, parse_moment(at) or 0)}
-    asked = {"name": name} | {key: value for key, value in given.items() if value}
+    moment = None if at is None else max(1.0, parse_moment(at) or 0)
+    asked = {"name": name, "version": version, "newest": newest, "at": moment}
     try:
         facts, target = (fetch_newest if newest else fetch)(asked, output, directory, _save_snapshot)
     except AgentResponseError:

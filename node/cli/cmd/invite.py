@@ -129,7 +129,7 @@ def _warn_of_home(directory: Path, facts: dict[str, Any], as_json: bool) -> None
     if is_private(token.addresses[0]) and not (token.is_tunneled or as_json):
         advice = "for a machine outside this network, add `--ssh HOST`"
         print(f"{token.addresses[0]} is a private address; {advice}", file=sys.stderr)
-    unmatched = read_warnings(directory, facts["guest"]["read"]) if facts.get("guest") else ()
+    unmatched = read_warnings(directory, facts["guest"]["read"]) if facts["guest"] else ()
     for warning in (*disk_warnings(directory, token.issuer, dir_option(directory)), *unmatched):
         print_to_stderr(warning)
 

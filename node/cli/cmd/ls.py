@@ -36,7 +36,7 @@ def ls(glob: str | None, directory: Path, as_json: bool) -> None:
             return
         globs = [glob] if glob is None else [glob, f"{glob}~*"]
         # A file and a directory can have the same name.
-        rows = {(row["name"], row.get("folder", False)): row for each in globs for row in client.rows("ls", glob=each)}
+        rows = {(row["name"], row["folder"]): row for each in globs for row in client.rows("ls", glob=each)}
         cells = [
             (name + "/" * is_folder, in_bytes(r["size"]), r["copies"], r["state"], r["origin"], short(r["digest"]))
             for (name, is_folder), r in sorted(rows.items())

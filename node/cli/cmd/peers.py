@@ -23,26 +23,26 @@ def print_peers(rows: list[dict[str, Any]]) -> None:
     fields = ("node", "state", "role", "provider", "domain", "address", "rtt_ms")
     headings = [*fields[:-1], "rtt ms", "disk", "accepting", "at risk"]
     cells = [(*(p[name] for name in fields), _used(p), _accepts(p), _pending(p)) for p in rows]
-    if any(peer.get("release") for peer in rows):
+    if any(peer["release"] for peer in rows):
         headings.append("version")
-        cells = [(*row, peer.get("release")) for row, peer in zip(cells, rows, strict=True)]
+        cells = [(*row, peer["release"]) for row, peer in zip(cells, rows, strict=True)]
     spare = ["provider", "rtt ms", "role", "address", "domain", "version"]
     print_table(headings, cells, right=["rtt ms", "disk", "at risk"], spare=spare)
-    if names := ", ".join(p["node"] for p in rows if p.get("policy") == "differs" and p["state"] == "alive"):
+    if names := ", ".join(p["node"] for p in rows if p["policy"] == "differs" and p["state"] == "alive"):
         print(f"a different hosts file is in use on {plain(names)}")
     for peer in rows:
-        if peer.get("unreachable") and peer.get("expected", True):
+        if peer["unreachable"] and peer["expected"]:
             print(f"{peer['node']} cannot be reached: {plain(peer['unreachable'])}")
 
 
 def _pending(peer: dict[str, Any]) -> str | None:
     """Format the size of a peer's data that is not fully replicated yet."""
-    return in_bytes(peer["at_risk_bytes"]) if peer.get("at_risk_bytes") else None
+    return in_bytes(peer["at_risk_bytes"]) if peer["at_risk_bytes"] else None
 
 
 def _used(peer: dict[str, Any]) -> str | None:
-    return f"{100 * peer['used_bytes'] / peer['capacity_bytes']:.0f}%" if peer.get("capacity_bytes") else None
+    return f"{100 * peer['used_bytes'] / peer['capacity_bytes']:.0f}%" if peer["capacity_bytes"] else None
 
 
 def _accepts(peer: dict[str, Any]) -> str | None:
-    return yes(peer["accepting"]) if "accepting" in peer and peer["state"] in ("alive", "suspect") else None
+    return yes(peer["accepting"]) if peer["state"] in ("alive", "suspect") else None

@@ -129,7 +129,7 @@ class _Display:
 
     def _ask_progress(self, client: Client, source: Source) -> Position:
         status = client.ask("status")
-        if waits_seconds := status.get("wal", {}).get("waits_seconds", 0):
+        if waits_seconds := status["wal"]["waits_seconds"]:
             return Position(0, why=f"the agent's write-ahead log is full: waiting {in_time(waits_seconds)}")
         if not (copies := self._terms.wait_copies):
             return Position(0)

@@ -22,12 +22,12 @@ def remove(node: str, keep_token: bool, directory: Path, as_json: bool) -> None:
     revoked, and it can return only with a new token. If the machine was destroyed and an autoscaler uses the same
     token, add --keep-token; this also works after the removal.
     """
-    facts = ask(directory, "remove", node=node, **({"keep_token": True} if keep_token else {}))
+    facts = ask(directory, "remove", node=node, keep_token=keep_token)
     lines = [f"{facts['node']} is removed permanently"]
     if not keep_token and (ended := ended_tokens(facts)):
         remedy = shell.command("spore", "remove", facts["node"], "--keep-token")
         lines.append(f"{ended} (if no stranger has it, `{remedy}` restores it)")
-    if facts.get("listed", True):
+    if facts["listed"]:
         configure = shell.command("spore", "config", "unset", f"hosts.{facts['node']}")
         lines.append(f"delete it from the hosts file too: run `{configure}` on an issuer")
     print_result(facts, as_json, "; ".join(lines))

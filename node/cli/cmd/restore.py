@@ -389,6 +389,5 @@ def _state(row: dict[str, Any]) -> str:
 
 
 def _reason(row: dict[str, Any]) -> str:
-    """An agent of an older release states no reason."""
     reason, until = row.get("kept", ""), row.get("kept_until")
     return f"{reason}, until {moment(until)}" if until else str(reason)

@@ -28,7 +28,7 @@ def revoke(node: str, directory: Path, as_json: bool) -> None:
 
 
 def ended_tokens(facts: dict[str, Any]) -> str:
-    """Say which tokens other machines can no longer use. An older agent ends none, and omits the field."""
-    if (ids := facts.get("tokens_ended", [])) is None:
+    """Say which tokens other machines can no longer use."""
+    if (ids := facts["tokens_ended"]) is None:
         return "the token that it joined with no longer admits any machine"
     return f"the token that it joined with ({', '.join(ids)}) no longer admits any machine" if ids else ""

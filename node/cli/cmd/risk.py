@@ -1,6 +1,5 @@
 """`spore risk`: show the data that has too few copies."""
 
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +7,7 @@ import click
 
 from node.base.ipc.address import CLUSTER_RISKS_MAX
 from node.base.ipc.client import Client
-from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.advice import about_down_nodes
 from node.base.render.text import amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from node.cli.options import command
@@ -40,12 +39,12 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
         if as_json:
             print_json_rows([*rows, *unrecorded])
         elif cluster:
-            _print_cluster_risk([row for row in rows if not row.get("orphaned")], status.get("only_copy", ""))
+            _print_cluster_risk([row for row in rows if not row.get("orphaned")], status["only_copy"])
             _print_orphans([row for row in rows if row.get("orphaned")])
         else:
             for row in unrecorded:
                 print(plain(f"{row['name']} is at risk: {row['why']}"))
-            if status.get("only_copy"):
+            if status["only_copy"]:
                 _print_only_copies(rows, status)
             elif rows or undurable_changes(status):
                 _print_risk(rows, status)
@@ -53,27 +52,25 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
                 print("nothing is at risk: every artifact accepted here is durable on other nodes")
             if any(row_code(row, Code.UNSPECIFIED) is Code.NOT_ENOUGH_NODES for row in rows):
                 _print_down(client.ask("peers"), is_rental=status["ephemeral"])
-            with suppress(AgentResponseError):  # an older agent lacks this request
-                print_unprotected(client.ask("unprotected"))
+            print_unprotected(client.ask("unprotected"))
 
 
 def _unreadable_files(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return a row for each path that the agent cannot read. An older agent names none."""
+    """Return a row for each path that the agent cannot read."""
     row = {"digest": "", "size": 0, "copies": 0, "needed": 1, "kept": "file", "why_code": Code.UNREADABLE}
     row |= {"origin": status["node"], "lost": False}
-    return [row | {"name": path, "why": f"it {why}"} for path, why in status.get("unreadable", {}).items()]
+    return [row | {"name": path, "why": f"it {why}"} for path, why in status["unreadable"].items()]
 
 
 def _incomplete_runs(client: Client) -> list[dict[str, Any]]:
     """Return a row for each run that has lost a part or has an unreadable file, whichever node wrote it."""
     rows = []
-    with suppress(AgentResponseError):  # an older agent lacks this request
-        for run in client.ask("runs"):
-            if run.get("why_code") in (Code.LOST, Code.UNREADABLE):
-                is_lost = run["why_code"] == Code.LOST
-                row = {"name": f"watch/{run['name']}", "digest": "", "size": run["bytes"], "copies": 0, "needed": 1}
-                row["origin"] = run["node"]
-                rows.append(row | {"why": run["why"], "why_code": run["why_code"], "kept": "copy", "lost": is_lost})
+    for run in client.ask("runs"):
+        if run["why_code"] in (Code.LOST, Code.UNREADABLE):
+            is_lost = run["why_code"] == Code.LOST
+            row = {"name": f"watch/{run['name']}", "digest": "", "size": run["bytes"], "copies": 0, "needed": 1}
+            row["origin"] = run["node"]
+            rows.append(row | {"why": run["why"], "why_code": run["why_code"], "kept": "copy", "lost": is_lost})
     return rows
 
 
@@ -85,9 +82,8 @@ def _print_risk(rows: list[dict[str, Any]], status: dict[str, Any]) -> None:
         print(f"{plain(name)}: the changes of the last {seconds:.1f} s are not durable yet")
     accepted = [row for row in rows if row["digest"]]
     unsaved = {row["name"]: row["why"] for row in rows if not row["digest"]}  # `status` is of a later moment
-    status = status | {"databases": status.get("databases", {}) | unsaved}
-    total = _totals(accepted)
-    print(f"if this node died now you would lose {loss(total, status)}")
+    status = status | {"databases": status["databases"] | unsaved}
+    print(f"if this node died now you would lose {loss(status)}")
     _print_unkept([row for row in accepted if not row["copies"]])
 
 
@@ -95,18 +91,18 @@ def _print_only_copies(rows: list[dict[str, Any]], status: dict[str, Any]) -> No
     note = status["only_copy"]
     if cells := [(row["name"], in_bytes(row["size"]), row["why"].replace(note, "only here")) for row in rows]:
         print_table(["name", "size", "why"], cells, right=["size"])
-        print(f"if this node died now you would lose {loss(status['at_risk'], status)}")
+        print(f"if this node died now you would lose {loss(status)}")
     print(plain(note))
 
 
 def _print_down(peers: list[dict[str, Any]], is_rental: bool) -> None:
-    persistent = [peer for peer in peers if peer.get("expected", True) and not peer["ephemeral"]]
+    persistent = [peer for peer in peers if peer["expected"] and not peer["ephemeral"]]
     if down := [peer["node"] for peer in persistent if peer["state"] not in ("alive", "suspect")]:
         print(plain(about_down_nodes(down, is_rental)))
 
 
 def _print_unkept(rows: list[dict[str, Any]]) -> None:
-    """Warn about unreplicated artifacts whose only copy is the user's own file. Older agents omit the field `kept`."""
+    """Warn about unreplicated artifacts whose only copy is the user's own file."""
     linked = [row for row in rows if row.get("kept") == "link"]
     if linked:
         total = amount(_totals(linked))

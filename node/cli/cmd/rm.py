@@ -206,7 +206,7 @@ def _purge(client: Client, pattern: str, run_inputs: bool, options: _Options) ->
     for problem in problems:
         print_note(problem)
     if problems:
-        message = "copies may remain; an upgraded node erases a purged name when it learns of the purge"
+        message = "copies may remain; a node erases a purged name when it learns of the purge"
         raise CommandError(message, code=row_code([*facts["refused"], *facts["remaining"]][0], Code.CONFLICT))
 
 
@@ -229,7 +229,7 @@ def _meant(directory: Path, text: str, error: CommandError, options: _Options) -
 
 
 def _remove(client: Client, name: str, options: _Options) -> None:
-    """Delete by exact name, which takes precedence over a glob or a prefix and works with an agent of any release."""
+    """Delete by exact name, which takes precedence over a glob or a prefix."""
     if options.dry_run:
         if not (selected := list(client.rows("matching", pattern=name))):
             raise CommandError(f"no artifact matches {name}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
@@ -248,7 +248,7 @@ def _remove(client: Client, name: str, options: _Options) -> None:
         print_json(facts)
     else:
         print(f"{plain(facts['name'])} is deleted; each node removes its copy when it learns of the deletion")
-        print_conflict_copies(facts.get("set_apart", ()))
+        print_conflict_copies(facts["set_apart"])
         _print_undo_hint(name)
 
 
@@ -402,6 +402,6 @@ def _print_kept(names: list[str]) -> None:
 
 
 def _print_undo_hint(pattern: str) -> None:
-    """Print how to undo the deletion. Only on a terminal, so that scripts see the output of earlier releases."""
+    """Print how to undo the deletion. Only on a terminal, so that the output for scripts stays the same."""
     if sys.stdout.isatty():
         print("to undo this within 24 hours, if the disks have space:", shell.command("spore", "undelete", pattern))

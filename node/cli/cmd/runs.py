@@ -71,13 +71,10 @@ def _print_runs(rows: list[Row]) -> None:
 
 
 def _cells(row: Row) -> tuple[object, ...]:
-    if "protection" not in row:  # an older agent describes only the newest snapshot
-        kept = {"durable_step": row["step"], "durable_time": row["time"]} if row["durable"] else {}
-        row = row | kept | {"protection": "protected" if row["durable"] else "at_risk"}
-    saved = row.get("durable_time")
+    saved = row["durable_time"]
     age = "-" if saved is None else in_time(max(0, round(time.time() - saved)))
     state = _state(row) + ", at risk" * (row["protection"] == "at_risk")
-    durable = _step(row.get("durable_step"))
+    durable = _step(row["durable_step"])
     if durable == "-" and saved is not None:  # the save's name has no step, as with nanoGPT's ckpt.pt
         durable = "yes"
     is_only_in_bucket = row["durable"] and row["copies"] == 0
@@ -94,14 +91,14 @@ def _step(step: int | None) -> str:
 
 
 def _remarks(row: Row) -> list[str]:
-    remarks = [row["why"]] if row.get("why") else []
-    if row.get("stopped_saving"):
+    remarks = [row["why"]] if row["why"] else []
+    if row["stopped_saving"]:
         usual = in_time(row["save_interval_seconds"])
         remarks.append(f"its last save was {ago(row['saved_time'])}, although it saved every {usual}")
-    if row.get("went_backwards"):
+    if row["went_backwards"]:
         listing = shell.command("spore", "restore", row["name"], "--list")
         remarks.append(f"it went backwards, because {row['went_backwards']}; see `{listing}`")
-    if row.get("unseeded"):
+    if row["unseeded"]:
         remarks.append(f"it {row['unseeded']}")
     return remarks
 
@@ -129,9 +126,9 @@ def _print_run(row: Row) -> None:
         if attempt["command"] not in ("", before):
             print(plain(f"command from attempt {attempt['number']}: {attempt['command']}"))
         before = attempt["command"]
-        if attempt.get("edited"):
+        if attempt["edited"]:
             print(plain(f"attempt {attempt['number']} {resumed_after_edits(attempt['edited'])}"))
-        if attempt.get("started_over"):
+        if attempt["started_over"]:
             print(f"attempt {attempt['number']} started over; `spore logs` has the reason")
 
 

@@ -63,9 +63,9 @@ def safe(
 
 
 def _describe_safe(facts: dict[str, Any]) -> list[str]:
-    """Return the lines that say this machine is safe to destroy. An older agent omits the optional details."""
+    """Return the lines that say this machine is safe to destroy."""
     where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
-    directories = " and ".join(facts.get("directories", ["its root"]))
+    directories = " and ".join(facts["directories"])
     subject = "node" if facts["unchecked"] else "machine"
     lines = [f"safe to destroy this {subject}: every file in {directories} has a copy {where}, or is ignored"]
     lines[0] += "; no other directory was checked"
@@ -75,11 +75,11 @@ def _describe_safe(facts: dict[str, Any]) -> list[str]:
         lines.append(f"warning: this machine also has {named}; before you destroy it, run `{whole}`")
     if facts.get("outside", {}).get("buckets"):
         lines.append(_in_buckets(facts["outside"]))
-    if group := facts.get("group"):
+    if group := facts["group"]:
         lines.append(f"these nodes were checked too, and can be destroyed with it: {', '.join(group)}")
-    if facts.get("two_nodes"):
+    if facts["two_nodes"]:
         lines.append("only one other node stores copies, so one other copy is enough; set min_copies to require more")
-    if count := facts.get("ephemeral_only"):
+    if count := facts["ephemeral_only"]:
         lines.append(
             f"warning: the copies of {counted(count, 'artifact')} are on ephemeral nodes only; add a persistent "
             "node or a bucket, or use --with to name the nodes that will be destroyed too"
@@ -125,8 +125,8 @@ def _print_unsafe(facts: dict[str, Any]) -> None:
 
 
 def _print_dismissal(facts: dict[str, Any], arguments: dict[str, Any], directory: Path) -> None:
-    """Print the same question with the patterns that dismiss the unprotected files. An older agent states none."""
-    patterns = [pattern for group in facts["unprotected"] for pattern in group.get("ignore", ())]
+    """Print the same question with the patterns that dismiss the unprotected files."""
+    patterns = [pattern for group in facts["unprotected"] for pattern in group["ignore"]]
     if not patterns:
         return
     words = ["spore", "safe", *(f"--{flag}" for flag in ("local", "outside") if flag in arguments)]

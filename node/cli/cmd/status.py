@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.base.ipc.client import ask
-from node.base.render.problems import problem_lines, problems_in
+from node.base.render.problems import problem_lines
 from node.base.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 from node.cli.cmd.peers import print_peers
 from node.cli.options import command
@@ -27,10 +27,9 @@ def status(cluster: bool, directory: Path, as_json: bool) -> None:
     _print_status(facts)
     if cluster:
         print()
-        if "cluster_totals" in facts:
-            _print_totals(facts["cluster_totals"])
-            print()
-        print_peers(facts.get("cluster_members", []))
+        _print_totals(facts["cluster_totals"])
+        print()
+        print_peers(facts["cluster_members"])
 
 
 def _print_if_any(label: str, text: str | None) -> None:
@@ -58,25 +57,25 @@ def _print_lags(lags: dict[str, float], advice: dict[str, str], shown: int = 10)
 
 
 def _print_status(facts: dict[str, Any]) -> None:
-    traits = [facts["role"], *(trait for trait in ("ephemeral", "excluded") if facts.get(trait))]
+    traits = [facts["role"], *(trait for trait in ("ephemeral", "excluded") if facts[trait])]
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
-    for line in problem_lines(problems_in(facts), shown=20):
+    for line in problem_lines(facts["problems"], shown=20):
         print(line)
-    _print_if_any("version", facts.get("release"))
+    print(f"version  {plain(facts['release'])}")
     print(f"known    {amount(facts)}")
     _print_risk(facts)
-    _print_disk(facts["disk"], facts.get("delivery", {}).get("without_space", 0))
+    _print_disk(facts["disk"], facts["delivery"]["without_space"])
     _print_delivery(facts)
-    _print_root(facts.get("store", {}))
+    _print_root(facts["store"])
     _print_conflicts(facts)
-    _print_lags(facts.get("lag_seconds", {}), facts.get("lag_advice", {}))
-    for name, why in sorted(facts.get("databases", {}).items()):
+    _print_lags(facts["lag_seconds"], facts["lag_advice"])
+    for name, why in sorted(facts["databases"].items()):
         print(f"not safe {plain(name)}: {plain(why)}")
-    for place in facts.get("external", ()):
+    for place in facts["external"]:
         _print_backup(place)
     members = facts["members"]
     print(f"members  {members['alive']} alive, {members['suspect']} of them suspect, {members['down']} down")
-    for tunnel in facts.get("ssh_tunnels", ()):
+    for tunnel in facts["ssh_tunnels"]:
         state = f"{tunnel['host']} has been {tunnel['state']} for {in_time(tunnel['seconds'])}"
         print(plain(f"tunnel   {state}: {tunnel['why']}".removesuffix(": ")))
     _print_health(facts)
@@ -84,10 +83,10 @@ def _print_status(facts: dict[str, Any]) -> None:
         print()
         rows = [(kind, known["artifacts"], in_bytes(known["bytes"])) for kind, known in sorted(facts["kinds"].items())]
         print_table(["kind", "artifacts", "size"], rows, right=["artifacts", "size"])
-    if moving := facts.get("transfers"):
+    if moving := facts["transfers"]:
         print()
         _print_transfers(moving)
-    if broken := facts.get("breakers"):
+    if broken := facts["breakers"]:
         print()
         _print_breakers(broken)
 
@@ -95,31 +94,31 @@ def _print_status(facts: dict[str, Any]) -> None:
 def _print_risk(facts: dict[str, Any]) -> None:
     """Print how much data is not fully replicated, and any spot preemption notices."""
     risk = facts["at_risk"]
-    unreadable = facts.get("unreadable", {})
+    unreadable = facts["unreadable"]
     changes = undurable_changes(facts)
-    if note := facts.get("only_copy"):
+    if note := facts["only_copy"]:
         print(f"copies   {plain(note)}")
     elif risk["artifacts"]:
         print(f"at risk  {amount(risk)}{changes and ', and '}{changes}  (see `spore risk`)")
     elif changes or not unreadable:
         print(f"at risk  {changes or amount(risk)}")
-    if facts.get("survival", {}).get("lost_artifacts"):
-        print(f"         if this node died now you would lose {loss(risk, facts)}")
-    if facts.get("unprotected", {}).get("files"):
+    if facts["survival"]["lost_artifacts"]:
+        print(f"         if this node died now you would lose {loss(facts)}")
+    if facts["unprotected"]["files"]:
         left = facts["unprotected"]
         print(f"not safe {counted(left['files'], 'file')}, {in_bytes(left['bytes'])}  (see `spore risk`)")
-    if facts.get("ephemeral"):
-        _print_if_any("spot", facts.get("ephemeral_by"))
-    for coming in facts.get("notices", {}).get("coming", ()):
+    if facts["ephemeral"]:
+        _print_if_any("spot", facts["ephemeral_by"])
+    for coming in facts["notices"]["coming"]:
         print(f"notice   {plain(coming['why'])}")
 
 
 def _print_delivery(facts: dict[str, Any], shown: int = 10) -> None:
-    _print_if_any("role", facts.get("role_notice"))
-    delivery = facts.get("delivery", {})
-    if delivery.get("undelivered"):
+    _print_if_any("role", facts["role_notice"])
+    delivery = facts["delivery"]
+    if delivery["undelivered"]:
         wanted = counted(delivery["wanted"], "wanted file")
-        so_far = "; the check has not covered all files yet" if delivery.get("partial") else ""
+        so_far = "; the check has not covered all files yet" if delivery["partial"] else ""
         print(f"delivery {delivery['undelivered']} of {wanted} missing or behind{so_far}")
         _print_files(delivery["files"], delivery["undelivered"], shown)
 
@@ -132,25 +131,24 @@ def _print_files(files: list[dict[str, Any]], count: int, shown: int) -> None:
 
 
 def _print_disk(disk: dict[str, Any], without_space: int) -> None:
-    takes = "accepting" if disk["accepting"] else "failing" if disk.get("trouble") else "full, still sending"
+    takes = "accepting" if disk["accepting"] else "failing" if disk["trouble"] else "full, still sending"
     if without_space and disk["accepting"]:
         takes = f"too full for {counted(without_space, 'wanted file')}"
     print(f"disk     {disk['used_percent']:g}% used, accepts replicas up to {disk['cap_percent']:g}%: {takes}")
-    if "other_bytes" in disk:
-        most = f" (at most {in_bytes(disk['max_bytes'])})" if disk.get("max_bytes") else ""
-        ours = f"{in_bytes(disk['held_bytes'])} of replicas{most}, {in_bytes(disk['own_bytes'])} of own artifacts"
-        print(f"         {ours}, {in_bytes(disk['other_bytes'])} of other files")
-    if disk.get("plain_bytes"):
+    most = f" (at most {in_bytes(disk['max_bytes'])})" if disk["max_bytes"] else ""
+    ours = f"{in_bytes(disk['held_bytes'])} of replicas{most}, {in_bytes(disk['own_bytes'])} of own artifacts"
+    print(f"         {ours}, {in_bytes(disk['other_bytes'])} of other files")
+    if disk["plain_bytes"]:
         print(f"         {in_bytes(disk['plain_bytes'])} of plain files of replicated databases and logs")
-    if disk.get("trash_bytes"):
+    if disk["trash_bytes"]:
         print(f"         {in_bytes(disk['trash_bytes'])} of trash, which is emptied when space is short")
-    if disk.get("excess_bytes"):
+    if disk["excess_bytes"]:
         print(f"         {in_bytes(disk['excess_bytes'])} over the cap: surplus replicas will be evicted")
-    _print_if_any("", disk.get("trouble") or disk.get("advice"))
+    _print_if_any("", disk["trouble"] or disk.get("advice"))
 
 
 def _print_root(store: dict[str, Any]) -> None:
-    if peers := store.get("mates"):
+    if peers := store["mates"]:
         print(f"root     shared with {plain(', '.join(peers))}: one store, which holds each artifact once")
 
 
@@ -159,7 +157,7 @@ def _print_conflicts(facts: dict[str, Any]) -> None:
     apart, behind = facts.get("set_apart", {}), facts.get("behind", {})
     if apart.get("artifacts"):
         print(f"conflict {amount(apart)} kept as conflict copies: `spore ls '*~*'`; `spore rm NAME` deletes one")
-    undelivered = {file["path"] for file in facts.get("delivery", {}).get("files", ())}
+    undelivered = {file["path"] for file in facts["delivery"]["files"]}
     for name in behind.get("names", ()):
         path = name.partition("/")[2]
         if path in undelivered:
@@ -172,7 +170,7 @@ def _print_conflicts(facts: dict[str, Any]) -> None:
 
 def _print_backup(place: dict[str, Any]) -> None:
     name = plain(place.get("url") or f"{place['host']}:{place['path']}")
-    if place.get("schedule") != "live":
+    if place["schedule"] != "live":
         print(f"backup   {name}: {_copied(place)}; {_next_copy(place)}")
         return
     waiting = f"{amount(place['waiting'])} not verified there yet" if place["waiting"]["artifacts"] else "up to date"
@@ -202,10 +200,10 @@ def _next_copy(place: dict[str, Any]) -> str:
 
 
 def _print_health(facts: dict[str, Any]) -> None:
-    _print_if_any("issuers", facts.get("issuers"))
-    if facts.get("draining"):
-        print(f"drained  this node accepts no replicas; {plain(facts.get('drain_why') or 'it may be stopped')}")
-    for name, why in sorted(facts.get("transports", {}).items()):
+    _print_if_any("issuers", facts["issuers"])
+    if facts["draining"]:
+        print(f"drained  this node accepts no replicas; {plain(facts['drain_why'] or 'it may be stopped')}")
+    for name, why in sorted(facts["transports"].items()):
         if why:
             print(f"disabled {name}: {plain(why)}")
 

@@ -94,11 +94,11 @@ def new_token(
     quota: str | None,
     tunnel_port: int = 0,
 ) -> dict[str, Any]:
-    """Create a token. An older agent refuses the fields of a scope, so it never answers with a member's token."""
+    """Create a token."""
     if not guest and (read or write or quota):
         raise click.UsageError("--read, --write and --quota need --guest")
     scope = {"guest": True, "read": list(read), "write": list(write), "quota_bytes": _size(quota)} if guest else {}
-    stated: dict[str, object] = {} if role is None else {"role": role}  # an older agent refuses this field too
+    stated: dict[str, object] = {} if role is None else {"role": role}
     if tunnel_port:
         stated["tunnel_port"] = tunnel_port
     facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope, **stated)
@@ -161,8 +161,8 @@ def _print_tokens(rows: list[dict[str, Any]], as_json: bool) -> None:
 
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     left = row["expires_at"] - time.time()
-    admits = "guests" if row.get("guest") else "ephemeral" if row["ephemeral"] else "persistent"
-    if row.get("role"):
+    admits = "guests" if row["guest"] else "ephemeral" if row["ephemeral"] else "persistent"
+    if row["role"]:
         admits += f" ({row['role']})"
     uses, joined = f"{row['uses_left']} of {row['uses']}", ", ".join(row["nodes"])
     state = row["state"].replace("_", " ")

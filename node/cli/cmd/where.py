@@ -37,7 +37,7 @@ def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
     print_table(["node", "store", "domain", "state", "verified"], rows, spare=["store", "verified"])
     if partial := facts.get("partial"):
         print(f"{'some of its parts are also' if rows else 'its parts are'} on {plain(', '.join(partial))}")
-    print_conflict_copies(facts.get("set_apart", ()))
+    print_conflict_copies(facts["set_apart"])
     if transfers:
         print()
         _print_choices(facts["transfers"])

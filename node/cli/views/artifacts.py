@@ -60,8 +60,8 @@ def print_conflict_copies(siblings: Sequence[dict[str, Any]]) -> None:
 
 def undurable_changes(status: dict[str, Any]) -> str:
     """Describe the commits and log lines that are not durable, whether or not a snapshot has them, or return ""."""
-    lags = {name: seconds for name, seconds in status.get("lag_seconds", {}).items() if seconds}
-    names = {*lags, *status.get("databases", ())}
+    lags = {name: seconds for name, seconds in status["lag_seconds"].items() if seconds}
+    names = {*lags, *status["databases"]}
     if not names:
         return ""
     age = f" (lag up to {max(lags.values()):.1f} s)" if lags else ""
@@ -69,25 +69,20 @@ def undurable_changes(status: dict[str, Any]) -> str:
     return f"the changes to {files} that are not durable{age}"
 
 
-def loss(total: dict[str, int], status: dict[str, Any]) -> str:
-    """Describe all that would be lost with a node. `total` is its under-replicated data."""
-    survival = status.get("survival", {})
-    if status.get("only_copy"):
+def loss(status: dict[str, Any]) -> str:
+    """Describe all that would be lost with a node."""
+    survival = status["survival"]
+    if status["only_copy"]:
         return f"every run and file: {in_bytes(survival['lost_bytes'])}, including history and deleted runs"
     changes = undurable_changes(status)
-    artifacts = _lost_artifacts(total, survival)
-    if changes and survival.get("lost_artifacts", total["artifacts"]):
+    artifacts = _lost_artifacts(survival)
+    if changes and survival["lost_artifacts"]:
         return f"{changes}, and {artifacts}"
     return changes or artifacts
 
 
-def _lost_artifacts(total: dict[str, int], survival: dict[str, Any]) -> str:
-    """Describe the data with no remote copy, and how much of it could be uploaded within a preemption notice.
-
-    These figures come from `survival`. An older agent omits it; then describe `total`, all under-replicated data.
-    """
-    if not survival:
-        return amount(total)
+def _lost_artifacts(survival: dict[str, Any]) -> str:
+    """Describe the data with no remote copy, and how much of it could be uploaded within a preemption notice."""
     lost = {"artifacts": survival["lost_artifacts"], "bytes": survival["lost_bytes"]}
     saved = {"artifacts": survival["savable_artifacts"], "bytes": survival["savable_bytes"]}
     kinds = f" ({plain(', '.join(survival['lost_kinds']))})" if survival["lost_kinds"] else ""

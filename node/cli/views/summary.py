@@ -6,7 +6,7 @@ from pathlib import Path
 
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
-from node.base.render.problems import problem_lines, problems_in
+from node.base.render.problems import problem_lines
 from node.base.render.text import Fields, counted, plain
 
 ANSWER_SECONDS = 2.0  # short, because the user may only want the help
@@ -28,13 +28,11 @@ def health_lines(directory: Path) -> list[str]:
 
 
 def summarize(facts: Fields) -> list[str]:
-    """Summarize the response to `status`, which may come from an older agent."""
-    lines = [f"this machine is about to be terminated: {n['why']}" for n in facts.get("notices", {}).get("coming", ())]
-    lines += problem_lines(problems_in(facts), SHOWN_MAX)
+    """Summarize the response to `status`."""
+    lines = [f"this machine is about to be terminated: {n['why']}" for n in facts["notices"]["coming"]]
+    lines += problem_lines(facts["problems"], SHOWN_MAX)
     who = f"{facts['node']} of {facts['cluster']}"
-    if "well" not in facts:
-        headline = f"the health of {who} is unknown:"
-    elif not facts["well"]:
+    if not facts["well"]:
         headline = f"not all is well on {who}:"
     elif facts["only_copy"]:
         headline = f"all is well on {who}"

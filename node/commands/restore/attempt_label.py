@@ -55,7 +55,7 @@ class AttemptLabel:
         write_label(folder, data, LABEL, json.dumps(asdict(self)).encode())
 
     def relation_to(self, row: Mapping[str, Any], folder: Path, data: Path) -> Directory:
-        """Say how the directory relates to the snapshot with this row. An agent of 0.4.0 states too little for that."""
+        """Say how the directory relates to the snapshot with this row. Some rows have no lineage."""
         position = Position.parse(row["snapshot"])
         if not self.name or position is None or "watch" not in row:
             return Directory()

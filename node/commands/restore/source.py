@@ -41,7 +41,7 @@ class Source:
     superseded_directories: list[str] = field(default_factory=list)  # likewise; the stream has moved on from them
     # likewise; those that wrote this snapshot or continue it, each with its inode at its last snapshot, or 0
     continuing_directories: dict[str, int] = field(default_factory=dict)
-    has_ranges: bool = False  # likewise; an older agent sends only whole parts
+    has_ranges: bool = False  # likewise; a retired snapshot is sent only in whole parts
     hashes: dict[Part, str] = field(default_factory=dict)  # the BLAKE3 of each part that the agent verifies as it sends
     salvages: bool = False  # content that cannot be read is noted in `missing`, instead of ending the restore
     missing: dict[str, str] = field(default_factory=dict)  # why each path could not be read
@@ -56,7 +56,7 @@ class Source:
 
     def remains(self, part: Part) -> Generator[Block, None, None]:
         """Yield the unverified bytes that are left of a part for which `blocks` has failed. There may be none."""
-        with suppress(AgentResponseError):  # an older agent refuses the request
+        with suppress(AgentResponseError):
             yield from self._request(part, {"damaged": True})
 
     def tolerate(self, error: AgentResponseError | InvalidSnapshotError) -> str:

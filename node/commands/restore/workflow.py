@@ -409,7 +409,7 @@ class _Job:
         self._publish(staged, source, listing, plan, aside)
         if not source.missing:
             shutil.rmtree(staged)
-        with suppress(AgentResponseError):  # an older agent, or a directory that it cannot read
+        with suppress(AgentResponseError):  # the agent cannot read the directory
             self._register("place", row)
         row = row | {"files": listing.files, "bytes": listing.size}
         if not only.has(row["checkpoint"]):

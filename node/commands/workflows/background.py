@@ -13,7 +13,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from node.base.host.log_file import LOG
-from node.base.host.process_status import stat_fields
 from node.base.ipc.address import LAPTOP_MARK
 from node.base.ipc.client import Client
 from node.base.ipc.errors import AgentStartingError, CommandError, NoAgentError
@@ -94,10 +93,12 @@ def process_of(client: Client) -> int:
 
 def script_process(directory: Path) -> int:
     """Return the PID of the `spore-spot.sh` that supervises this directory's agent and restarts it, or 0."""
-    with suppress(OSError, ValueError):
+    import psutil
+
+    with suppress(OSError, ValueError, psutil.Error):
         process = int((directory / SCRIPT_PROCESS).read_text())
-        words = Path(f"/proc/{process}/cmdline").read_bytes().split(b"\0")
-        if any(word.endswith(b"spore-spot.sh") and then == b"run" for word, then in pairwise(words)):
+        words = psutil.Process(process).cmdline()
+        if any(word.endswith("spore-spot.sh") and then == "run" for word, then in pairwise(words)):
             return process
     return 0
 
@@ -134,12 +135,14 @@ def start(directory: Path, peers_seconds: float) -> int:
 
 def started_here(directory: Path, process: int) -> bool:
     """Return whether `process` is an agent that this module started, or the child of that agent's supervisor."""
+    import psutil
+
     try:
-        parent = stat_fields(process)[1]
-        recorded = (directory / PROCESS).read_bytes().strip()
-    except OSError:
+        parent = psutil.Process(process).ppid()
+        recorded = int((directory / PROCESS).read_text())
+    except (OSError, ValueError, psutil.Error):
         return False
-    return recorded == b"%d" % process or (recorded == parent and recorded != b"1")
+    return recorded == process or (recorded == parent and recorded != 1)
 
 
 def _start(directory: Path, environment: Mapping[str, str]) -> RunningAgent:

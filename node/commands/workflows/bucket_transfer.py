@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgentError
+from node.base.ipc.errors import EXIT_USAGE, CommandError, NoAgentError
 from node.base.render.text import print_note
 from node.commands.workflows.errors import read_limit
 from node.commands.workflows.transfer_progress import Progress
@@ -164,12 +164,10 @@ def _connect(directory: Path, needed: bool) -> AgentRpc | None:
     try:
         return AgentRpc(directory)
     except CommandError as error:
-        older = isinstance(error, AgentResponseError) and error.code is Code.UNSUPPORTED_REQUEST
-        message = "the local agent is too old for `spore transfer`; upgrade it" if older else error.message
         if needed:
-            raise CommandError(message, error.exit_code, code=error.code) from None
+            raise
         if not isinstance(error, NoAgentError):
-            print_note(f"this node's upload rate limits do not apply: {message}")
+            print_note(f"this node's upload rate limits do not apply: {error.message}")
         return None
 
 

@@ -141,6 +141,6 @@ def nodes_behind(directory: Path) -> list[str]:
     """Return the nodes that have not renewed since the last rotation step, if the local agent can be asked."""
     with suppress(CommandError, IdentityError, OSError):
         peers = ask(directory, "peers")
-        seen = {row["node"]: row.get("authorities", "") for row in peers if row["state"] != "removed"}
+        seen = {row["node"]: row["authorities"] for row in peers if row["state"] != "removed"}
         return behind(Identity.load(directory, now=time.time()), seen)
     return []

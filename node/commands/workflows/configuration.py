@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from node.base.ipc.address import LINE_BYTES_MAX
-from node.base.ipc.client import ask, suppress_unsupported
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
 from node.config import FILE_BYTES_MAX, HOSTS_FILE_NAME, ConfigError, inspect_fleet, parse_fleet
@@ -132,11 +132,9 @@ class ConfigCommands:
         return facts | {"effects": effects}
 
     def _effects(self, packed: str) -> list[Facts]:
-        """Return the existing files that a hosts file would delete or strand. An older agent cannot count them."""
-        with suppress_unsupported():
-            effects: list[Facts] = ask(self._directory, "config_effects", packed=packed)
-            return effects
-        return []
+        """Return the existing files that a hosts file would delete or strand."""
+        effects: list[Facts] = ask(self._directory, "config_effects", packed=packed)
+        return effects
 
     def diff(self, other: str | None) -> tuple[list[str], list[Facts]]:
         """Return the changes of a file, of a published version, or of this node's file, and a file's effects."""

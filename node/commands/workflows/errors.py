@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
-from node.base.ipc.responses import why_code
 from protocol.errors import Code, Reason, code_of
 
 
@@ -27,7 +26,7 @@ def usage_errors(*kinds: type[Exception], writing: Path | None = None) -> Iterat
 def row_code(row: dict[str, Any], default: Code) -> Code:
     """Return the error code of a response row's reason, or `default` if it has none that this release knows."""
     why = row.get("why")
-    code = why.code if isinstance(why, Reason) else Code.__members__.get(why_code(row).upper(), default)
+    code = why.code if isinstance(why, Reason) else Code.__members__.get(row.get("why_code", "").upper(), default)
     return default if code is Code.UNSPECIFIED else code
 
 

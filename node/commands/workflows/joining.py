@@ -20,8 +20,7 @@ from node.agent.enrollment.join import JoinError, install_grant, join_cluster, r
 from node.agent.enrollment.rejoin import Rights
 from node.agent.enrollment.token_role import role_messages
 from node.base.host.atomic_files import make_node_folder
-from node.base.host.release import release_name
-from node.base.ipc.client import Client, patient
+from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.commands.workflows.background import ANSWER_SECONDS, has_identity, is_locked
 from node.commands.workflows.lifecycle import reload_agent, stop_agent
@@ -137,7 +136,7 @@ class Joining:
         is_returning_member = before.scope is None and not has_same_rights
         forgets = is_returning_member or time.time() - before.not_before > PERSISTENT_SECONDS
         is_promoted = before.scope is not None and after.scope is None
-        if is_locked(directory) and (forgets or is_promoted or not _runs_this_release(directory)):
+        if is_locked(directory) and (forgets or is_promoted):
             stop_agent(directory, now=True)  # accepted data survives, and live runs wait for the next agent
         install_grant(directory, identity, granted, token, time.time(), forgets)
         if is_locked(directory):
@@ -179,17 +178,15 @@ def _has_rights(identity: Identity, token: Token) -> bool:
 
 
 def is_connected(directory: Path) -> bool:
-    with suppress(CommandError, TimeoutError), Client(directory, ANSWER_SECONDS) as client:
-        status = client.ask("status")
-        return status["members"]["alive"] > 1 and not status.get("shut_out")
-    return False
-
-
-def _runs_this_release(directory: Path) -> bool:
-    """Whether the agent is known to apply a new scope when it reloads."""
-    with patient(directory, ANSWER_SECONDS) as client:
-        running: str = client.ask("status").get("release", "")
-    return running.partition("-")[0] == release_name().partition("-")[0]
+    """Return whether the agent reaches a peer. Raises CommandError if the agent is too old to be asked."""
+    try:
+        with Client(directory, ANSWER_SECONDS) as client:
+            status = client.ask("status")
+    except (CommandError, TimeoutError) as error:
+        if code_of(error) is Code.UNSUPPORTED_REQUEST:
+            raise
+        return False
+    return status["members"]["alive"] > 1 and not status["shut_out"]
 
 
 def _new_name() -> str:

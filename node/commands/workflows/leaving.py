@@ -15,7 +15,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from node.base.ipc.address import SECOND_NODES, SOCKET_NAME, SUCCESSOR
-from node.base.ipc.client import Client, ask
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows import shutdown_delay, systemctl, systemd
 from node.commands.workflows.background import PEERS_SECONDS, ensure_agent
@@ -23,7 +23,6 @@ from node.commands.workflows.errors import row_code, usage_errors
 from node.commands.workflows.joining import is_connected
 from node.commands.workflows.lifecycle import stop_agent
 from node.commands.workflows.offline import lock_directory
-from node.commands.workflows.safety import request_verdict
 from node.commands.workflows.systemd_unit import Unit
 from node.config import ConfigError
 from node.config.errors import StartupError
@@ -124,16 +123,15 @@ def _hand_over(
     """Drain the node and check that the machine can be destroyed. On any failure, it accepts replicas again."""
     try:
         drain()
-        with Client(directory) as client:
-            verdict = request_verdict(client, {"deadline_seconds": seconds, **({"ignore": ignore} if ignore else {})})
+        verdict = ask(directory, "safe", deadline_seconds=seconds, ignore=ignore or None, elsewhere=[])
         if not verdict["safe"]:
             code = row_code(next(iter((*verdict["lost"], *verdict["unprotected"])), {}), Code.UNDER_REPLICATED)
             message = (
-                f"this node has not left, because some data exists only here: {verdict.get('why', '')}; "
+                f"this node has not left, because some data exists only here: {verdict['why']}; "
                 "`spore safe` lists it, and --ignore accepts the loss of unprotected files"
             )
             raise CommandError(message, code=code)
-        if persistent and (count := verdict.get("ephemeral_only")):
+        if persistent and (count := verdict["ephemeral_only"]):
             message = f"this node has not left: {count} artifacts would remain on ephemeral nodes only; add a node"
             raise CommandError(message, code=Code.EPHEMERAL_ONLY)
     except BaseException:

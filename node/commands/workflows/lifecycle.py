@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from node.base.host.log_file import LOG, SCRIPT_LOG
-from node.base.host.process_status import stat_fields
 from node.base.ipc.client import Client, patient
 from node.base.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgentError
 from node.commands.workflows import background, systemctl
@@ -126,7 +125,7 @@ def reload_agent(directory: Path) -> list[str]:
             raise CommandError("the agent did not confirm the reload; see `spore logs`", code=Code.TIMEOUT) from None
         if answer["event"] == "not_reloaded":
             raise CommandError(answer["message"], EXIT_USAGE, code=Code.INVALID_CONFIG)
-        return list(client.ask("status").get("not_applied", ()))
+        return list(client.ask("status")["not_applied"])
 
 
 def _await_reload(client: Client, began: float) -> dict[str, Any]:
@@ -238,24 +237,24 @@ def _await_exit(process: int, directory: Path) -> None:
 
 
 def _runs(process: int) -> bool:
-    """Return whether a process is alive. A zombie stays in /proc until its parent reaps it; see proc_pid_stat(5)."""
-    try:
-        fields = stat_fields(process)
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    state = fields[0]
-    threads = fields[17]  # the process keeps its locks until the last one has exited
-    return (state, threads) != (b"Z", b"1")
+    """Return whether a process is alive. A zombie keeps its locks until its last thread has exited."""
+    import psutil
+
+    with suppress(psutil.NoSuchProcess):
+        found = psutil.Process(process)
+        return bool(found.status() != psutil.STATUS_ZOMBIE or found.num_threads() > 1)
+    return False
 
 
 def _variables_of(process: int) -> dict[str, str]:
     """Return an agent's settings. If this process sets HTTPS_PROXY, the agent's https_proxy must not override it."""
+    import psutil
+
     from node.base.host.cloud_detection import MACHINE_VARIABLES
 
     dropped = {*PER_PROCESS, *(name.swapcase() for name in os.environ)}
-    with suppress(OSError):
-        entries = os.fsdecode(Path(f"/proc/{process}/environ").read_bytes()).split("\0")
-        found = {name: value for name, _, value in (entry.partition("=") for entry in entries)}
+    with suppress(psutil.Error):
+        found = psutil.Process(process).environ()
         kept = (*AGENT_VARIABLES, *MACHINE_VARIABLES)
         return {name: value for name, value in found.items() if name.startswith(kept) and name not in dropped}
     return {}

@@ -14,7 +14,6 @@ from node.base.ipc.errors import CommandError
 from node.commands.workflows.background import ensure_agent, has_identity
 from node.commands.workflows.errors import usage_errors
 from node.commands.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
-from node.commands.workflows.safety import request_verdict
 from protocol import shell
 from protocol.errors import Code
 
@@ -52,7 +51,7 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
             advice = shell.command("--ignore", f"{node}/*") + " leaves that node out"
             raise CommandError(f"{error}; {advice}", error.exit_code, code=error.code) from error
         if answers[node]["safe"]:
-            verified += answers[node].get("verified", [])
+            verified += answers[node]["verified"]
     return _merged([*reversed(answers.values())]) | {"unchecked": unchecked}
 
 
@@ -90,7 +89,7 @@ def _ask(node: Path, arguments: dict[str, Any], scope: dict[str, Any], started: 
         ):
             for row in client.ask("watches") if node in started else ():  # a run may have continued elsewhere
                 client.ask("adopt_stream", name=f"watch/{row['name']}")
-            answer = request_verdict(client, dict(arguments), scope)
+            answer: Answer = client.ask("safe", **arguments, **scope)
             has_work = answer["lost"] or any("watch" in group for group in answer["unprotected"])
             if node in started and not has_work and all(run["state"] != "running" for run in client.ask("runs")):
                 from node.commands.workflows.lifecycle import stop_agent

@@ -31,7 +31,6 @@ def remarks(row: Fields) -> Iterator[str]:
     state = row.get("state_directory", "")
     conflicts = [_conflict(state, **each) for each in row["conflicts"]]
     skipped = [f"  left out: {each['path']}: {each['why']}" for each in row["left_out"]]
-    # a mirror that an older release started has no warnings in its status
     warnings = [f"  warning: {each['path']}: {each['why']}" for each in row.get("warnings", ())]
     for lines in (conflicts, skipped, warnings):
         yield from map(plain, lines[:LISTED_MAX])

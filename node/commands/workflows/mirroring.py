@@ -29,7 +29,6 @@ from node.external.mirror.destination import DestinationSync, listed, warnings_o
 from node.external.mirror.endpoint.access import login_access
 from node.external.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError, Head, reason
 from node.external.mirror.endpoint.destination import A_LINK, Destination
-from node.external.mirror.endpoint.globs import WILDCARD
 from node.external.mirror.endpoint.receiver import Receiver
 from node.external.mirror.endpoint.sender import Outcome, SyncOptions
 from node.external.mirror.endpoint.tree import LINK_LEAVES
@@ -272,18 +271,9 @@ def run_fetch(
 
 def _request_files(channel: Channel, address: Address, dry: bool, excludes: Sequence[str], follow_links: bool) -> Head:
     request = {"do": "send", "path": address.path, "dry": dry, "excludes": excludes, "follow": follow_links}
-    try:
-        said = channel.open(request)
-    except EndpointError as error:
-        if address.ssh or not WILDCARD.search(address.path):
-            raise
-        raise EndpointError(f"{error} (a node with spore 0.2.0 or older does not expand wildcards)") from None
+    said = channel.open(request)
     if said.get("unmatched"):
         raise MirrorError(f"nothing matches {address}; check the pattern", Code.FILE_MISSING)
-    for key, option in (("follow", "--follow-links"), ("excludes", "--exclude")):
-        if request[key] and not said.get(key):
-            message = f"{address.host} runs a release without {option}; upgrade it, or fetch over SSH"
-            raise MirrorError(message, Code.UNSUPPORTED_REQUEST)
     if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
         raise MirrorError(f"{address.host} offered a different file than the one requested")
     return said

@@ -29,13 +29,13 @@ from node.external.mirror.endpoint.receiver import Receiver
 from node.external.mirror.endpoint.sender import Outcome, Sender, SyncOptions
 from node.external.mirror.endpoint.state import existing_states
 from node.external.mirror.endpoint.tree import Tree
-from node.external.mirror.errors import MirrorError, mirror_reason
+from node.external.mirror.errors import mirror_reason
 from node.external.mirror.mirror import RECONCILE_SECONDS, Source
 from node.external.objectstore.bucket import Bucket
 from node.external.objectstore.configured import location_of
 from node.external.objectstore.opening import open_bucket
 from node.external.objectstore.values import Info, RequestControl
-from protocol.errors import NO_REASON, Code
+from protocol.errors import NO_REASON
 
 
 class _Spool(Destination):
@@ -149,14 +149,7 @@ class _MountSync(DestinationSync):
 
     def _open(self, channel: Channel, pull: bool = True) -> Head:
         mount = {"path": self.address.path, "url": self._typed, "but": self._but, "take_over": self._options.take_over}
-        try:
-            answer = channel.open({"do": "mount", "mount": mount | {"pull": pull}})
-        except EndpointError as error:
-            if "KeyError('path')" not in str(error):  # the answer of 0.5.0 and older
-                raise
-            raise MirrorError(
-                "this node's release has no mounts; upgrade it, or set `mode: COPY`", Code.UNSUPPORTED_REQUEST
-            ) from None
+        answer = channel.open({"do": "mount", "mount": mount | {"pull": pull}})
         self.path = answer["path"]
         self._options = self._options._replace(take_over=False)
         return answer

@@ -19,9 +19,8 @@ from textwrap import wrap
 from typing import Any
 
 from node.base.ipc.client import Client
-from node.base.ipc.errors import AgentResponseError, CommandError
+from node.base.ipc.errors import CommandError
 from node.base.render.text import amount, counted, in_bytes, in_time, plain
-from protocol.errors import Code
 
 REDRAW_SECONDS = 0.1  # faster redraws flicker
 POLL_SECONDS = 0.5  # between requests to the agent, each of which costs it a few hundred microseconds
@@ -156,24 +155,15 @@ class ReplicationProgress:
     def __call__(self, client: Client) -> Position:
         if not self._name:
             return self._backlog(client)
-        try:
-            facts = client.ask("progress", name=self._name, copies=self._copies)
-        except AgentResponseError as error:
-            if error.code is not Code.UNSUPPORTED_REQUEST:
-                raise
-            facts = client.ask("progress", name=self._name)
+        facts = client.ask("progress", name=self._name, copies=self._copies)
         why = f"{facts['copies']} of {self._copies} copies, {facts['why'] or 'waiting'}"
         return Position(facts["bytes_done"], facts["bytes_total"], why=why)
 
     def _backlog(self, client: Client) -> Position:
-        try:
-            facts = client.ask("progress")
-            count, size, done, why = (facts[key] for key in ("artifacts", "bytes_total", "bytes_done", "why"))
-        except AgentResponseError:  # an older agent reports only whole artifacts
-            rows = client.ask("risk")
-            count, size, done, why = len(rows), sum(row["size"] for row in rows), 0, rows[0]["why"] if rows else ""
-        self._total = max(self._total, size)
-        return Position(self._total - size + done, self._total, why=why or f"{counted(count, 'artifact')} at risk")
+        facts = client.ask("progress")
+        self._total = max(self._total, facts["bytes_total"])
+        done = self._total - facts["bytes_total"] + facts["bytes_done"]
+        return Position(done, self._total, why=facts["why"] or f"{counted(facts['artifacts'], 'artifact')} at risk")
 
 
 def uploading(client: Client) -> Position:

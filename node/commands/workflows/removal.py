@@ -17,7 +17,7 @@ def select_matches(client: Client, pattern: str) -> list[Fields]:
     """Return the artifacts that `pattern` selects as a glob or a prefix."""
     try:
         return [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
-    except AgentResponseError:  # an older agent, or an invalid pattern
+    except AgentResponseError:  # the pattern is not valid
         return []
 
 
@@ -70,8 +70,7 @@ def select_purged(client: Client, pattern: str) -> tuple[list[Fields], list[str]
 
 def purge(client: Client, live: list[Fields], names: list[str], inputs: bool) -> Fields:
     """Delete and erase the result of `select_purged`, and return it as `Purged`."""
-    options = {"inputs": True} if inputs else {}  # an older agent refuses the argument
-    facts = remove_listed(client, live, **options)
+    facts = remove_listed(client, live, inputs=inputs)
     refused = {row["name"] for row in facts["refused"]}
     purged = [name for name in names if name not in refused]
     remaining: Fields = {}

@@ -28,7 +28,7 @@ class Resolved(NamedTuple):
 
 
 def resolve(directory: Path, text: str) -> Resolved:
-    """Ask the agent for the full name of a text. An older agent knows only exact names."""
+    """Ask the agent for the full name of a text. If the agent refuses the text, it is taken as an exact name."""
     path = os.path.abspath(text)
     path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     try:

@@ -1,6 +1,6 @@
 """Applies `spore join --root`, by making the default root a symlink.
 
-The link is outside the hosts file, so no published configuration undoes it, and older releases follow it too.
+The link is outside the hosts file, so no published configuration undoes it.
 """
 
 import os

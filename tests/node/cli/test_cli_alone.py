@@ -20,6 +20,7 @@ WELL = {
     "members": {"alive": 3, "suspect": 0, "down": 0},
 }
 WELL |= {"well": True, "problems": [], "only_copy": "", "repair": {"waiting": 0}, "databases": {}}
+WELL["notices"] = {"coming": []}
 WELL["unprotected"] = {"files": 0, "complete": True}
 DOWN = {"code": "node_down", "severity": "error", "message": "b is down", "remedy": "spore restart", "remedy_node": "b"}
 
@@ -41,11 +42,6 @@ def test_the_summary_shows_the_first_problems_with_their_remedies() -> None:
 )
 def test_work_in_progress_is_well_but_not_called_complete(change: dict[str, Any], says: str) -> None:
     assert summary.summarize(WELL | change) == [f"all is well on a of fleet: 3 nodes up, {says}"]
-
-
-def test_an_older_agent_is_not_called_well() -> None:
-    older = {key: value for key, value in WELL.items() if key not in ("well", "problems")}
-    assert summary.summarize(older)[0] == "the health of a of fleet is unknown:"
 
 
 def said() -> str:

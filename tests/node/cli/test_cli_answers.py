@@ -96,9 +96,11 @@ def test_text_output_includes_the_key_facts(agent: Agent) -> None:
 
 
 def test_text_from_other_nodes_cannot_inject_terminal_escapes(agent: Agent) -> None:
+    (usual,) = printed("peers")
+
     async def hostile() -> list[dict[str, Any]]:
         fields = dict.fromkeys(["node", "address", "state", "role", "provider", "domain", "rtt_ms"], "\x1b[2J[red]\r\n")
-        return [fields]
+        return [usual | fields]
 
     agent.api.peers = hostile  # type: ignore[method-assign]
     told = spore("peers").stdout
@@ -180,13 +182,14 @@ def test_rebuild_fails_with_a_running_agent_or_without_a_node(directory: Path) -
 
 def test_rm_and_revoke(agent: Agent) -> None:
     put(agent, "a", b"x")
-    assert printed("rm", "model/a") == {"name": "model/a", "state": "deleted"}
+    assert printed("rm", "model/a") == {"name": "model/a", "state": "deleted", "set_apart": []}
     assert spore("rm", "model/a").exit_code == 1
     assert printed("revoke", "node-b")["node"] == "node-b"
 
 
 def test_remove_prints_the_next_step(agent: Agent) -> None:
-    assert printed("remove", "node-b") == {"node": "node-b", "removed": True, "revoked_at": 1_700_000_000}
+    removal = {"node": "node-b", "removed": True, "revoked_at": 1_700_000_000, "tokens_ended": [], "listed": True}
+    assert printed("remove", "node-b") == removal
     assert spore("remove", "node-b").stdout.startswith("node-b is removed permanently; delete it from")
 
 

@@ -22,6 +22,8 @@ hosts:
   c: {{}}
 """
 DISK = {"used_percent": 10, "cap_percent": 70, "accepting": True, "trouble": ""}
+STATUS = {"node": "a", "uptime_seconds": 5, "release": "1.0", "disk": DISK, "needed_copies": 2}
+STATUS |= {"config": {"differing": []}, "excluded": False, "only_copy": ""}
 FULL = {"code": "holder_full", "severity": "error", "message": "c is full", "remedy": "spore du", "remedy_node": "c"}
 UNLIMITED = {"egress": "all of a", "bytes_per_second": None, "by": "hosts file"}
 
@@ -48,7 +50,7 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Examination:
         starts_at_boot=True,
         taken_port=0,
         installed_release="1.0",
-        status={"node": "a", "uptime_seconds": 5, "release": "1.0", "disk": DISK, "needed_copies": 2},
+        status=STATUS,
         peers=[
             peer("b"),
             peer("c"),
@@ -82,7 +84,7 @@ def test_a_healthy_node_passes_every_check(healthy: Examination) -> None:
         ({"limits": [UNLIMITED | {"bytes_per_second": 20_000_000}]}, "rate_limits", "warning", "20 MB/s by default"),
         ({"limits": [UNLIMITED | {"by": "spore limit"}]}, "rate_limits", "warning", "default` ends"),
         ({"installed_release": "1.1"}, "versions", "warning", "spore restart"),
-        ({"peers": [peer("b"), peer("c", release="")]}, "versions", "warning", "c (before 0.2.0)"),
+        ({"peers": [peer("b"), peer("c", release="0.8.0")]}, "versions", "warning", "c (0.8.0)"),
     ],
 )
 def test_each_fault_has_one_finding_with_a_remedy(

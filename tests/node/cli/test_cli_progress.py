@@ -3,27 +3,18 @@
 from types import SimpleNamespace
 from typing import Any
 
-from node.base.ipc.errors import AgentResponseError
 from node.cli.cmd.put import _Display
 from node.commands.workflows.progress import Position, ProgressLine, ReplicationProgress, uploading
 from node.commands.workflows.put.pipeline import Terms
 from node.commands.workflows.put.sources import Source
-from protocol.errors import Code
 
 LIMITED = "limited to 1.0 MB/s by the hosts file"
-UNSUPPORTED = AgentResponseError("progress takes no 'copies'", 2, code=Code.UNSUPPORTED_REQUEST)
 
 
 def scripted(*responses: Any) -> Any:
-    """Return a client that returns or raises these responses in order."""
+    """Return a client that returns these responses in order."""
     remaining = iter(responses)
-
-    def ask(command: str, **arguments: Any) -> Any:
-        if isinstance(response := next(remaining), Exception):
-            raise response
-        return response
-
-    return SimpleNamespace(ask=ask)
+    return SimpleNamespace(ask=lambda command, **arguments: next(remaining))
 
 
 def progress(done: int, total: int) -> dict[str, Any]:
@@ -34,7 +25,7 @@ def test_a_waiting_put_shows_replicated_bytes_and_the_limit() -> None:
     display = _Display(Terms(2), ProgressLine("put"))
     display.tally.files, display.tally.oldest = 1, Source(None, "model", "a")
     display.tally.read_bytes = display.tally.total_bytes = 100
-    assert display.ask(scripted({"node": "n"}, progress(30, 200))) == Position(
+    assert display.ask(scripted({"node": "n", "wal": {"waits_seconds": 0}}, progress(30, 200))) == Position(
         30, 200, why=f"a: 0 of 2 copies, {LIMITED}"
     )
 
@@ -42,13 +33,6 @@ def test_a_waiting_put_shows_replicated_bytes_and_the_limit() -> None:
 def test_backlog_progress_keeps_counting_artifacts_that_finished() -> None:
     poll, client = ReplicationProgress(), scripted(progress(10, 300), progress(20, 100))
     assert [poll(client), poll(client)] == [Position(10, 300, why=LIMITED), Position(220, 300, why=LIMITED)]
-
-
-def test_progress_falls_back_for_an_older_agent() -> None:
-    assert ReplicationProgress("model/a", 2)(scripted(UNSUPPORTED, progress(5, 10))).done == 5
-    assert ReplicationProgress()(scripted(UNSUPPORTED, [{"size": 7, "why": "no peer"}])) == Position(
-        0, 7, why="no peer"
-    )
 
 
 def test_upload_progress_adds_up_the_buckets_and_names_a_failure() -> None:

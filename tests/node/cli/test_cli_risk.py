@@ -26,7 +26,8 @@ SURVIVAL = {
     ],
 )
 def test_the_loss_description_names_the_affected_kinds(facts, message):
-    assert loss({"artifacts": 5, "bytes": 5}, {"survival": SURVIVAL | facts}) == message
+    status = {"survival": SURVIVAL | facts, "only_copy": "", "lag_seconds": {}, "databases": {}}
+    assert loss(status) == message
 
 
 @pytest.mark.parametrize("nodes", [["home"], ["home", "office"]])

@@ -8,12 +8,10 @@ from typing import Any
 
 import pytest
 
-from node.base.ipc.errors import EXIT_USAGE, ApiError
-from protocol.errors import Code
 from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
-from tests.support.error_codes import printed_code
 
 DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}
+DISK["trouble"] = ""
 BYTES = {"held_bytes": 3 << 30, "own_bytes": 1 << 20, "other_bytes": 2 << 40}
 
 
@@ -66,7 +64,7 @@ def test_status_shows_the_last_and_the_next_backup(
 ) -> None:
     attempt = last and {"node": "node-a", "at": time.time(), "files": 4, "bytes": 10, "left": 0, "why": "", **last}
     place = {"host": "backup", "path": "/b", "next_at": time.time() + 3_590, "runner": runner, "last": attempt}
-    shown = told(agent, external=[place])
+    shown = told(agent, external=[place | {"schedule": "hourly"}])
     assert "backup   backup:/b: " in shown
     assert [word for word in words if word not in shown] == []
 
@@ -136,16 +134,6 @@ def test_risk_shows_the_largest_unprotected_directories_and_json_has_all(agent: 
     assert "and 10 more: `spore risk --unprotected --json` lists all" in shown
     facts = json.loads(spore("risk", "--unprotected", "--json").stdout)
     assert (facts["files"], facts["bytes"], facts["complete"], len(facts["groups"])) == (30, 30 * 2048, True, 30)
-
-
-def test_risk_works_with_an_agent_that_lacks_the_unprotected_request(agent: Agent) -> None:
-    async def unknown() -> dict[str, Any]:
-        raise ApiError("there is no command 'unprotected'", EXIT_USAGE, code=Code.UNSUPPORTED_REQUEST)
-
-    agent.api.unprotected = unknown  # type: ignore[method-assign]
-    assert spore("risk").exit_code == 0
-    refused = spore("risk", "--unprotected")
-    assert (refused.exit_code, printed_code(refused.stderr)) == (EXIT_USAGE, "unsupported_request")
 
 
 def test_status_shows_the_total_of_unprotected_files(agent: Agent) -> None:

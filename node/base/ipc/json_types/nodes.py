@@ -73,7 +73,7 @@ class MemberCounts(TypedDict):
     alive: int
     suspect: int
     down: int  # the absent nodes that have a problem: persistent ones, and rentals whose data is missed
-    absent: NotRequired[int]  # also the rentals that vanished with any data at risk; `down` of 0.6.0
+    absent: NotRequired[int]  # also the rentals that vanished with any data at risk
 
 
 class RepairStatus(TypedDict):

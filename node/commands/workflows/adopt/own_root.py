@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.base.ipc.client import suppress_unsupported
 from node.base.ipc.errors import CommandError
 from node.commands.workflows.adopt.submit import Delivery
 from node.commands.workflows.put.pipeline import Pipeline, Terms
@@ -15,10 +14,8 @@ from protocol.errors import NO_REASON, reason_of
 def adopt_unknown_content(delivery: Delivery, source: Path) -> None:
     """Put what `spore safe` reports as unknown, if `source` is the agent's root. Raises CommandError."""
     client = delivery.client
-    unknown = []
-    with suppress_unsupported():
-        unknown = client.ask("unknown_content", root=str(source.resolve()))
-        delivery.rows += client.ask("adopt_survivors", root=str(source.resolve()))
+    unknown = client.ask("unknown_content", root=str(source.resolve()))
+    delivery.rows += client.ask("adopt_survivors", root=str(source.resolve()))
     sources = [Source(source / row["path"], *row["name"].split("/", 1)) for row in unknown]
     pipeline = Pipeline(client.directory, Terms(), sources, lambda tally: None)
     pipeline.run()

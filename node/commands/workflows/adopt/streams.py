@@ -54,7 +54,7 @@ class StreamAdoption:
         """Import the groups, which are ordered newest first, and the control records in `ancestry`."""
         if groups and self._delivery.rejects_as_expired(groups[0][-1]):
             return
-        with suppress(AgentResponseError):  # an older agent knows no holds
+        with suppress(AgentResponseError):  # a refused hold or lease must not keep the data from being imported
             self._judge([record for record in ancestry if not retired_epoch(record.name)])
         self._judge([record for record in ancestry if retired_epoch(record.name)])
         if not groups:

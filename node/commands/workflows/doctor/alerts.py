@@ -45,7 +45,7 @@ def check_alerts(found: Examination) -> Iterator[Finding]:
 
 
 def _ask(found: Examination) -> dict[str, Any] | None:
-    """Return None if the agent does not answer, or runs an older release."""
+    """Return None if the agent does not answer."""
     if found.status:
         with suppress(CommandError, TimeoutError), Client(found.directory, ANSWER_SECONDS) as client:
             return dict(client.ask("alerts"))

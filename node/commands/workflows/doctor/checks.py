@@ -63,7 +63,7 @@ def _config(found: Examination) -> Iterator[Finding]:
     findings += [
         Finding("warning", problem.message, problem.suggestion or "see `spore check`") for problem in file.warnings
     ]
-    do_all_agree = bool(status) and not status.get("config", {}).get("differing")
+    do_all_agree = bool(status) and not status["config"]["differing"]
     yield from findings or [Finding("ok", "the hosts file is valid" + ", and all running nodes agree" * do_all_agree)]
 
 
@@ -130,7 +130,7 @@ def _unreachable(found: Examination, probe: Probe) -> Finding:
 
 
 def _clocks(found: Examination) -> Iterator[Finding]:
-    """Compare the clocks directly, because a stopped or older agent does not list a wrong one as a problem."""
+    """Compare the clocks directly, because a stopped agent does not list a wrong one as a problem."""
     own = found.identity.node if found.identity else ""
     offsets = {
         p.node: p.clock_ahead_seconds for p in found.probes if p.clock_ahead_seconds is not None and p.node != own
@@ -152,13 +152,13 @@ def _clocks(found: Examination) -> Iterator[Finding]:
 def _disks(found: Examination) -> Iterator[Finding]:
     if not (status := found.status):
         return
-    disk, holds = status["disk"], not status.get("excluded")
+    disk, holds = status["disk"], not status["excluded"]
     usage = f"the disk is {disk['used_percent']:g}% full, and the cap for replicas is {disk['cap_percent']:g}%"
     yield Finding("ok", usage if holds else "this node stores no replicas for others")
     if advice := disk.get("advice"):
         cause, _, remedy = advice.partition("; ")
         yield Finding("warning", f"space is short: {cause}", remedy)
-    if note := status.get("only_copy"):
+    if note := status["only_copy"]:
         yield Finding("ok", note)
 
 
@@ -205,7 +205,7 @@ def _delivery(found: Examination) -> Iterator[Finding]:
         return
     if count := delivery["undelivered"]:
         yield Finding("warning", f"missing or behind: {counted(count, 'wanted file')}", "see `spore status`")
-    elif delivery.get("partial"):
+    elif delivery["partial"]:
         checked = counted(delivery["wanted"], "wanted file")
         yield Finding("ok", f"the delivery check has covered {checked} so far, and none is overdue; it continues")
     else:
@@ -215,21 +215,17 @@ def _delivery(found: Examination) -> Iterator[Finding]:
 def _versions(found: Examination) -> Iterator[Finding]:
     if not found.status:
         return
-    running = found.status.get("release") or "a release before 0.2.0"
+    running = found.status["release"]
     if running != found.installed_release:
         message = f"the agent runs {running}, but this command is {found.installed_release}"
         yield Finding("warning", message, "if you have upgraded, run `spore restart`")
     # The hash of a bundle is ignored. A peer's release is unknown until it has had a session with this node.
-    known = {
-        p["node"]: p.get("release", "")
-        for p in found.peers
-        if p["state"] == "alive" and (p.get("release") or p["rtt_ms"] is not None)
-    }
+    known = {p["node"]: p["release"] for p in found.peers if p["state"] == "alive" and p["release"]}
     if others := {
         node: release for node, release in known.items() if release.partition("-")[0] != running.partition("-")[0]
     }:
-        listed = _named(f"{node} ({release or 'before 0.2.0'})" for node, release in others.items())
-        remedy = "upgrade the older nodes one at a time; new features wait until all nodes have them"
+        listed = _named(f"{node} ({release})" for node, release in others.items())
+        remedy = "upgrade the older nodes one at a time"
         yield Finding("warning", f"this node runs {running}, unlike {listed}", remedy)
     elif running == found.installed_release:
         yield Finding("ok", f"this node{' and its connected peers run' if known else ' runs'} {running}")
@@ -253,7 +249,7 @@ CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
     "versions": _versions,
 }
 _CODES = {  # the check under which each code is shown; the others are under `data`
-    "agent": ("task_stopped", "notices_unreadable", "agent_outdated"),
+    "agent": ("task_stopped", "notices_unreadable"),
     "config": ("config_differs", "config_not_applied"),
     "certificates": ("rejected", "certificate_expiring"),
     "ports": ("node_down", "link_broken"),

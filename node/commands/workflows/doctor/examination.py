@@ -22,7 +22,6 @@ from node.base.host.tcp import connect_https
 from node.base.ipc.address import LAPTOP_MARK
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
-from node.base.render.problems import problems_in
 from node.base.render.text import Fields
 from node.commands.workflows import systemctl
 from node.config import HOSTS_FILE_NAME, ConfigError, Inspection, inspect_file
@@ -109,7 +108,7 @@ def _ask_agent(found: Examination) -> None:
     try:
         with Client(found.directory, ANSWER_SECONDS) as client:
             found.status, found.peers, found.limits = client.ask("status"), client.ask("peers"), client.ask("limit")
-            found.problems = problems_in(found.status)
+            found.problems = found.status["problems"]
     except TimeoutError:
         found.no_agent = Reason(Code.AGENT_BUSY, f"the agent does not answer within {ANSWER_SECONDS:g} s")
     except CommandError as error:

@@ -44,18 +44,8 @@ class _Incoming:
 
     def __init__(self, directory: Path, request: dict[str, Any], is_direct: bool, by_parts: bool = False) -> None:
         self.directory, self.request = directory, request
-        flags = ["direct"] if is_direct else []
-        if is_direct and by_parts:
-            flags.append("by_parts")
-        while True:
-            try:
-                self._ask(dict.fromkeys(flags, True))
-                break
-            except AgentResponseError as error:
-                if error.code is not Code.UNSUPPORTED_REQUEST or not flags:
-                    raise
-                flags.pop()  # the agent is older
-        self._is_direct = bool(flags)
+        self._is_direct = is_direct
+        self._ask({"direct": is_direct, "by_parts": is_direct and by_parts})
 
     def _ask(self, more: dict[str, Any]) -> None:
         self._client = Client(self.directory)
@@ -89,7 +79,7 @@ class _Incoming:
 
         header, hasher = self.header, blake3()
         blocks = self._shown(kept.spliced(self._client.blocks()) if kept else self._client.blocks())
-        if not header["blake3"] and not header.get("folder"):
+        if not header["blake3"] and not header["folder"]:
             return verified(self._hashed(blocks, hasher), dict(header), None)
         is_verified = header.get("verified") and not header.get("resumed")
         return verified(blocks, header, None if is_verified else hasher)
@@ -183,7 +173,7 @@ def _save(incoming: _Incoming, output: str | None, save_snapshot: SaveSnapshot |
         print_warning(header["warning"])
     if save_snapshot is not None and "snapshot" in header:
         return _save_parts(incoming, target, save_snapshot)
-    with closing(incoming), _as_command_error(target, is_file=not header.get("folder")):
+    with closing(incoming), _as_command_error(target, is_file=not header["folder"]):
         if output == "-":
             sys.stdout.buffer.writelines(incoming.blocks())
             sys.stdout.buffer.flush()
@@ -232,7 +222,7 @@ def _write(incoming: _Incoming, target: Path, kept: KeptFiles | None) -> int | N
     """Write a file, or a directory, and then return its number of files."""
     header = incoming.header
     require_space(target.parent, header["size"] - (kept.size_bytes if kept else 0), header["name"])
-    if header.get("folder"):
+    if header["folder"]:
         return _save_folder(incoming, target, kept)
     save_file(target, incoming.blocks(kept), header["mode"], write=kept.write_file if kept else write_file)
     return None
@@ -272,7 +262,7 @@ def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
             path.parent.mkdir(parents=True, exist_ok=True)
             with closing(_Incoming(client.directory, {"name": name}, is_direct=False)) as incoming:
                 size += incoming.header["size"]
-                if incoming.header.get("folder"):
+                if incoming.header["folder"]:
                     files += _save_folder(incoming, path)
                 else:
                     write_file(path, incoming.blocks(), incoming.header["mode"])
@@ -282,7 +272,7 @@ def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
 
 def _is_conflict_copy(row: dict[str, Any]) -> bool:
     """Whether a version has lost a conflict. `NAME~<time>` has not: it has the rows of a database before its reset."""
-    return bool(row.get("set_apart_from")) and not re.search(r"~\d{8}T\d{6}Z", row["name"])
+    return bool(row["set_apart_from"]) and not re.search(r"~\d{8}T\d{6}Z", row["name"])
 
 
 def sync_folder(folder: Path) -> None:

@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from node.base.ipc.client import Client
-from node.base.ipc.errors import AgentResponseError, CommandError
+from node.base.ipc.errors import CommandError
 from node.commands.workflows.put.pipeline import Terms
 from node.commands.workflows.put.sources import Source
-from protocol.errors import Code
 from storage.portable.sources import snapshot_request
 
 
@@ -29,13 +28,8 @@ def put_as_snapshot(directory: Path, terms: Terms, source: Source) -> dict[str, 
     if (request := snapshot_request(source.path, source.kind, source.name)) is None:
         return MustSend()
     with Client(directory) as client:
-        for options in ({"explain": True}, {}):  # an agent before 0.4.0 refuses the argument
-            try:
-                answer: dict[str, Any] = client.ask("put_directory", **request, **terms.arguments(), **options)
-            except CommandError as error:
-                is_old = isinstance(error, AgentResponseError) and error.code is Code.UNSUPPORTED_REQUEST
-                if not is_old:
-                    return error
-            else:
-                return answer if "digest" in answer else MustSend(answer.get("why_archive", ""))
-    return MustSend()
+        try:
+            answer: dict[str, Any] = client.ask("put_directory", **request, **terms.arguments(), explain=True)
+        except CommandError as error:
+            return error
+    return answer if "digest" in answer else MustSend(answer.get("why_archive", ""))

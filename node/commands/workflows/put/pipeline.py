@@ -65,11 +65,12 @@ class Pipeline:
         start = 0
         while start < len(self._sources):
             with Client(self._directory) as client:
+                client.require_support("put")
                 start = _Run(self, client).run(start)
 
     @cached_property
     def passes_descriptors(self) -> bool:
-        """Whether the agent reads large files from their descriptors. Released agents refuse the question."""
+        """Whether the agent reads large files from their descriptors."""
         with suppress(CommandError, OSError):
             return bool(ask(self._directory, "descriptors")["usable"])
         return False
@@ -176,7 +177,6 @@ class _Run:
             self._waiting[index] = source
         self._tally.total_bytes += found.size
         header = {"kind": source.kind, "name": source.name, "size": found.size, "mode": found.mode}
-        # An older agent ignores unknown meta fields, but it would refuse an unknown argument.
         header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.encoded_path}"]]'
         if found.snapshot or found.folder:
             header["folder" if found.folder else "snapshot"] = True
