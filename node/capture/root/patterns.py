@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property, reduce
-from itertools import pairwise
+from fnmatch import fnmatchcase
+from functools import cached_property
+from itertools import accumulate, chain
+
+import wcmatch.glob
 
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_FILES, OWN_FOLDER, PEERS_FOLDER
 
 SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's auxiliary files, which are never artifacts
-_UNHIDDEN = rf"(?!(?!(?:{'|'.join(map(re.escape, INDEX_FILES))})\Z)\.)"
-_VISIBLE = rf"{_UNHIDDEN}[^/]+"
-_PIECE = re.compile(r"\*+|\?|\[!?.[^\]]*\]|.", re.DOTALL)  # an unclosed bracket is a literal character
+_BRACKET = re.compile(r"\[(!?[^/][^\]/]*)\]")  # an unclosed bracket is a literal character
+_RANGE = re.compile(r"(.)-(.)")
 
 NO_GLOBS: Mapping[str, Sequence[str]] = {}
 
@@ -42,21 +44,22 @@ class KindPatterns:
     ) -> None:
         self._replica_folders = replica_folders
         self._patterns, self._usual_patterns = patterns, usual  # compiling is slow, so it waits for the first use
-        for globs in (*patterns.values(), *usual.values()):
-            _files_expression(globs)  # raises InvalidPatternError
-        stated, others = (
-            _either(_folder_expression(_parts(glob)) for globs in some.values() for glob in globs)
-            for some in (patterns, usual)
-        )
-        self._folders = re.compile(f"{stated}|(?i:{others})")
+        for glob in chain(*patterns.values(), *usual.values()):
+            _parts(glob)  # raises InvalidPatternError
+
+    @cached_property
+    def _folders(self) -> tuple[re.Pattern[str], re.Pattern[str]]:
+        stated = chain(*map(_folder_globs, chain(*self._patterns.values())))
+        usual = chain(*map(_folder_globs, chain(*self._usual_patterns.values())))
+        return _expression(stated, wcmatch.glob.CASE), _expression(usual, wcmatch.glob.IGNORECASE)
 
     @cached_property
     def _stated(self) -> list[tuple[str, re.Pattern[str]]]:
-        return _compiled(self._patterns, re.NOFLAG)
+        return _compiled(self._patterns, wcmatch.glob.CASE)
 
     @cached_property
     def _usual(self) -> list[tuple[str, re.Pattern[str]]]:
-        return _compiled(self._usual_patterns, re.IGNORECASE)
+        return _compiled(self._usual_patterns, wcmatch.glob.IGNORECASE)
 
     def kind_of(self, path: str) -> str | None:
         """Return the kind of the file at this relative path, or None if it is not watched."""
@@ -68,11 +71,14 @@ class KindPatterns:
         """Return whether a file below this relative directory ("" is the root) could match."""
         if reserved(folder, self._replica_folders):
             return False
-        return bool(self._folders.fullmatch("/" + folder if folder else ""))
+        if not folder:
+            return any(chain(self._patterns.values(), self._usual_patterns.values()))
+        stated, usual = self._folders
+        return bool(stated.fullmatch(folder) or usual.fullmatch(folder))
 
 
-def _compiled(patterns: Mapping[str, Sequence[str]], flags: re.RegexFlag) -> list[tuple[str, re.Pattern[str]]]:
-    return [(kind, re.compile(_files_expression(globs), flags)) for kind, globs in patterns.items() if globs]
+def _compiled(patterns: Mapping[str, Sequence[str]], flags: int) -> list[tuple[str, re.Pattern[str]]]:
+    return [(kind, _expression(chain(globs, *map(_index_globs, globs)), flags)) for kind, globs in patterns.items()]
 
 
 def _is_temp_file(path: str) -> bool:
@@ -104,70 +110,32 @@ def _parts(glob: str) -> list[str]:
         raise InvalidPatternError(f"the pattern {glob!r} must be a plain path below the root, as in games/**/*.db")
     if reserved(glob):
         raise InvalidPatternError(f"the pattern {glob!r} is in a folder that is reserved for spore; choose another one")
+    for body in _BRACKET.findall(glob):
+        if any(low > high for low, high in _RANGE.findall(body.removeprefix("!"))):
+            raise InvalidPatternError(f"the pattern {glob!r} has a bad range in [{body}]; write it low-high")
     return parts
 
 
-def _either(expressions: Iterable[str]) -> str:
-    return "|".join(f"(?:{expression})" for expression in dict.fromkeys(expressions)) or "(?!)"
+def _folder_globs(glob: str) -> list[str]:
+    """Return globs for every directory on the way to a matching file."""
+    parts = _parts(glob)
+    folders = parts[: parts.index("**") + 1] if "**" in parts else parts[:-1]
+    return list(accumulate(folders, "{}/{}".format))
 
 
-def _files_expression(globs: Iterable[str]) -> str:
-    """Translate globs to one regex. Those that differ only in the file's name share the rest, which compiles slowly."""
-    endings: dict[str, list[str]] = {}
-    for glob in globs:
-        start, ending = _file_expression(_parts(glob))
-        endings.setdefault(start, []).append(ending)
-    return _either(f"{start}(?:{_either(each)})" for start, each in endings.items())
+def _index_globs(glob: str) -> list[str]:
+    """Return globs that spell out the index files which a glob would match but for their leading dot."""
+    folder, slash, name = (f"{glob}/*" if glob.endswith("**") else glob).rpartition("/")
+    return [folder + slash + index for index in INDEX_FILES if fnmatchcase(index, name)]
 
 
-def _file_expression(parts: Sequence[str]) -> tuple[str, str]:
-    """Translate a glob to a regex, split before the file's name.
-
-    Each `**` includes its trailing slash, so that it can match zero directories.
-    """
-    pieces: list[str] = []
-    for part, following in pairwise(parts):
-        if part != "**":
-            pieces.append(f"{_part_expression(part)}/")
-        elif following != "**":  # collapse repeated `**`, which would backtrack exponentially
-            pieces.append(f"(?:{_VISIBLE}/)*")
-    name = f"(?:{_VISIBLE}/)*{_VISIBLE}" if parts[-1] == "**" else _part_expression(parts[-1])
-    guard = _UNHIDDEN if name.startswith(_UNHIDDEN) else ""
-    return "".join(pieces) + guard, name.removeprefix(guard)
+def _expression(globs: Iterable[str], flags: int) -> re.Pattern[str]:
+    """Compile globs to one regex, which matches in half the time of wcmatch's own matcher."""
+    escaped = [_BRACKET.sub(_escaped_bracket, glob) for glob in globs]
+    expressions, _excluded = wcmatch.glob.translate(escaped, flags=flags | wcmatch.glob.GLOBSTAR, limit=0)
+    return re.compile("|".join(expressions) or "(?!)")
 
 
-def _folder_expression(parts: Sequence[str]) -> str:
-    """Return a regex over "/" + path that matches every directory on the way to a matching file."""
-    if "**" in parts:
-        fixed, tail = parts[: parts.index("**")], f"(?:/{_VISIBLE})*"
-    else:
-        fixed, tail = parts[:-1], ""
-    return reduce(lambda inner, part: f"(?:/{_part_expression(part)}{inner})?", reversed(fixed), tail)
-
-
-def _part_expression(part: str) -> str:
-    guard = "" if part.startswith(".") else _UNHIDDEN
-    return guard + "".join(_piece_expression(part, piece) for piece in _PIECE.findall(part))
-
-
-def _piece_expression(part: str, piece: str) -> str:
-    if piece.startswith("*"):
-        return "[^/]*"
-    if piece == "?":
-        return "[^/]"
-    if len(piece) > 1:
-        return _class_expression(part, piece[1:-1])
-    return re.escape(piece)
-
-
-def _class_expression(part: str, body: str) -> str:
-    negated = body.startswith("!")
-    members = re.sub(r"([\\\[\]^&~|])", r"\\\1", body[1:] if negated else body)
-    expression = f"(?!/)[{'^' if negated else ''}{members}]"
-    try:
-        re.compile(expression)
-    except re.error as error:
-        raise InvalidPatternError(
-            f"the pattern part {part!r} has a bad range in [{body}]; write it low-high"
-        ) from error
-    return expression
+def _escaped_bracket(bracket: re.Match[str]) -> str:
+    """Keep `^` and `[` in a bracket ordinary characters. wcmatch would read a negation and a POSIX class."""
+    return "[" + re.sub(r"[\^\[]", r"\\\g<0>", bracket[1]) + "]"
