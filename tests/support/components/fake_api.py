@@ -13,6 +13,29 @@ from storage.archive.layout import read_listing
 
 NODE = "node-a"
 BLOCK_BYTES = 100_000  # the block size of a `get`; differs from every buffer size on purpose
+QUIET_STATUS: JsonObject = {  # the fields of a status that have nothing to report
+    **dict.fromkeys(("only_copy", "role_notice", "issuers", "ephemeral_by", "shut_out"), ""),
+    **{key: [] for key in ("problems", "external", "ssh_tunnels", "transfers", "breakers", "not_applied")},
+    **{key: {} for key in ("databases", "lag_seconds", "lag_advice", "unreadable", "transports")},
+    "well": True,
+    "draining": False,
+    "release": "0.9.0",
+    "notices": {"coming": []},
+    "store": {"mates": []},
+    "repair": {"waiting": 0},
+    "wal": {"waits_seconds": 0},
+    "config": {"differing": []},
+    "unprotected": {"files": 0, "bytes": 0, "complete": True},
+    "delivery": {"wanted": 0, "partial": False, "undelivered": 0, "without_space": 0, "files": []},
+}
+DISK: JsonObject = {
+    **dict.fromkeys(("held_bytes", "own_bytes", "other_bytes", "plain_bytes", "trash_bytes", "excess_bytes"), 0),
+    "used_percent": 41.0,
+    "cap_percent": 70.0,
+    "accepting": True,
+    "max_bytes": None,
+    "trouble": "",
+}
 
 
 class WaitRequest(NamedTuple):
@@ -222,6 +245,7 @@ class FakeApi:
             "durable": self.copies[name] > 2,
             "logged": False,
             "holders": [holder],
+            "set_apart": [],
         }
 
     async def here(self, name: str) -> JsonObject:
@@ -233,7 +257,7 @@ class FakeApi:
         self._enter("rm", (name, version))
         self._named(name)
         del self.held[name]
-        return {"name": name, "state": "deleted"}
+        return {"name": name, "state": "deleted", "set_apart": []}
 
     async def rm_listed(self, artifacts: list[Any], inputs: bool) -> JsonObject:
         self._enter("rm_listed", artifacts)
@@ -250,7 +274,10 @@ class FakeApi:
     async def status(self, cluster: bool) -> JsonObject:
         self._enter("status", cluster)
         size = sum(map(len, self.held.values()))
+        survival = {"lost_artifacts": len(self.held), "lost_bytes": size, "lost_kinds": [], "notice_seconds": 0}
         facts: JsonObject = {
+            **QUIET_STATUS,
+            "survival": survival | {"savable_artifacts": 0, "savable_bytes": 0},
             "node": NODE,
             "cluster": "fleet",
             "role": "worker",
@@ -261,13 +288,15 @@ class FakeApi:
             "bytes": size,
             "kinds": {"model": {"artifacts": len(self.held), "bytes": size}},
             "at_risk": {"artifacts": 1, "bytes": 10},
-            "disk": {"used_percent": 41.0, "cap_percent": 70.0, "accepting": True},
+            "disk": DISK,
             "members": {"alive": 3, "suspect": 0, "down": 1},
             "healthy": True,
             "drain_why": "" if self.drained else "3 artifacts or more depend on this node",
         }
         if cluster:
             facts["cluster_members"] = await self.peers()
+            counts = ("alive", "known", "stores", "hosts_files", "used_bytes", "capacity_bytes", "repair_waiting")
+            facts["cluster_totals"] = {**dict.fromkeys(counts, 1), "at_risk_artifacts": 0, "at_risk_bytes": 0}
         return facts
 
     async def peers(self) -> list[JsonObject]:
@@ -287,6 +316,10 @@ class FakeApi:
                 "unreachable": "",
                 "authorities": "",
                 "policy": "same",
+                "release": "",
+                "expected": True,
+                "used_bytes": 0,
+                "capacity_bytes": 0,
             }
         ]
 
@@ -361,7 +394,11 @@ class FakeApi:
     ) -> JsonObject:
         self._enter("safe", deadline_seconds)
         lost = [{"name": name, "size": 10, "why": "no peer has it"} for name in sorted(self.held)]
-        return {"safe": not lost, "lost": lost, "unprotected": [], "complete": True, "seconds": 0.1}
+        checked = {"directories": ["/data"], "verified": [], "group": [], "two_nodes": False, "ephemeral_only": 0}
+        return {"safe": not lost, "lost": lost, "unprotected": [], "complete": True, "seconds": 0.1, **checked}
+
+    async def runs(self, name: str, user: int) -> list[JsonObject]:
+        return []
 
     async def verify(self, rebuild: bool) -> AsyncIterator[JsonObject]:
         self._enter("verify", rebuild)
@@ -374,7 +411,7 @@ class FakeApi:
 
     async def revoke(self, node: str) -> JsonObject:
         self._enter("revoke", node)
-        return {"node": node, "revoked_at": 1_700_000_000}
+        return {"node": node, "revoked_at": 1_700_000_000, "tokens_ended": []}
 
     async def renew(self) -> JsonObject:
         self._enter("renew")
@@ -382,7 +419,7 @@ class FakeApi:
 
     async def remove(self, node: str, keep_token: bool = False) -> JsonObject:
         self._enter("remove", node)
-        return {"node": node, "removed": True, "revoked_at": 1_700_000_000}
+        return {"node": node, "removed": True, "revoked_at": 1_700_000_000, "tokens_ended": [], "listed": True}
 
     async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> JsonObject:
         self._enter("drain", (copies, deadline_seconds, undo))

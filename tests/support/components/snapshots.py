@@ -43,7 +43,7 @@ class Watched:
         self.name = "run"
         self.line = ""
         self.facts: dict[int, dict[str, Any]] = {}  # other values for the rows of some snapshots
-        self.has_ranges = True  # an older agent sends only whole parts
+        self.has_ranges = True  # a retired snapshot is sent only in whole parts
         self.access, self.listing = Access(str(self.top), user), Listing()
         parts = Parts(self.store.blobstore, self.listing, self._add)
         self.snapshotter = Snapshotter(self.access, self.listing, parts, (), lambda folder: None)
