@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import Literal
 
 from node.base.files.gitignore import Patterns
@@ -150,6 +151,20 @@ def included_below(
                 yield path, entry
                 if entry.is_dir(follow_symlinks=False):
                     stack.append((path, scope))
+
+
+def why_rules_are_refused(root: str) -> str:
+    """Name an ignore file in a tree that is not UTF-8, or return "". Other errors are left to the scans."""
+    stack: list[tuple[str, Scope]] = [("", ())]
+    while stack:
+        folder, outer = stack.pop()
+        try:
+            subfolders = included_entries(root, folder, outer, lambda path, entry: entry.is_dir(follow_symlinks=False))
+            stack += [(path, scope) for path, _entry, scope in subfolders]
+        except OSError as error:
+            if error.errno == errno.EILSEQ:
+                return f"{Path(root, folder)}: {error.strerror}"
+    return ""
 
 
 def excluded_below(root: str, top: str, outer: Scope) -> set[str]:

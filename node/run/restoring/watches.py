@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from node.base.files.exclusions import why_rules_are_refused
 from node.base.ipc import runs
-from node.base.ipc.errors import CommandError
+from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.restore.attempt_label import labelling
 from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
@@ -66,6 +67,8 @@ class RunWatches:
 
     def begin(self, folder: Path, name: str, keep_last: int, continued: bool, **job_terms: object) -> None:
         """Have the agent store a directory. One that does not continue the newest snapshot needs a forced watch."""
+        if why := why_rules_are_refused(str(folder)):  # no checkpoint below that file would be found or stored
+            raise CommandError(why, EXIT_USAGE)
         row = self._agent.ask(
             "watch", path=str(folder), name=name, keep_last=keep_last, force=not continued, **job_terms
         )

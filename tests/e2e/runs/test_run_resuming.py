@@ -224,3 +224,16 @@ def test_a_directory_that_the_command_creates_is_no_replacement(machine: Machine
     assert "warning" not in machine.said()
     shutil.rmtree(machine.outputs)
     assert machine.run("gone", shell(machine, f"{script}; mv $0 $0.final"), "--no-mkdir", "--wait", 0) == 74
+
+
+@set_ups(ci="to")
+def test_a_command_does_not_start_without_its_ignore_rules(machine: Machine) -> None:
+    rules = machine.outputs / "logs/.sporeignore"
+    rules.parent.mkdir(parents=True)
+    rules.write_text("token.txt\r\n", "utf-16")
+    command = shell(machine, "touch $0/started")
+    assert machine.run("rules", command) == 2, machine.said()
+    assert f"{rules.parent}: its .sporeignore is not UTF-8 text; save it as UTF-8" in machine.said()
+    assert not (machine.outputs / "started").exists()
+    rules.write_text("token.txt\r\n")
+    assert machine.run("rules", command) == 0, machine.said()
