@@ -52,7 +52,7 @@ LAYERS = {
     """,
     "storage": """
         portable
-        files mounts errors checkouts
+        files mounts errors checkouts processes
         archive
         wal manifest blobstore segments snapshots
         offline_disk
@@ -61,7 +61,7 @@ LAYERS = {
         engine
         checks
         fakes
-        compat inspection workloads
+        inspection workloads
         world
         reporting
         scenarios
@@ -140,6 +140,7 @@ ONLY = {
     "prometheus_client": "node/agent/health/metrics.py",
     "zstandard": "node/peers/content/byte_planes.py",
     "jeepney": "node/base/host/logind.py",
+    "wcmatch": "node/capture/root/patterns.py",
     "cronsim": "node/config/cron.py",
 }
 
@@ -178,7 +179,7 @@ ALLOWED_INDIRECTLY: dict[str, str] = {
         protocol.chunks protocol.composites protocol.config_hash protocol.fleet protocol.log_events protocol.messages
         protocol.scope protocol.placement.ranking protocol.sketch.cells protocol.swim.claims
         storage.blobstore.hashing node.base.files.gitignore node.base.files.ignore_text node.base.files.stability
-        node.sqlite.checks node.sqlite.header storage.segments.format
+        node.sqlite.checks node.sqlite.header storage.segments.format storage.processes
     """,
 }
 

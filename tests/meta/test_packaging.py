@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = ("node", "protocol", "simulations", "storage")
 # Import names that differ from the distribution's name in lower case with underscores.
-IMPORTED_AS = {"azure-identity": "azure", "google-auth": "google", "pyyaml": "yaml", "ruamel.yaml": "ruamel"}
+IMPORTED_AS = {"azure-identity": "azure", "google-auth": "google", "pyyaml": "yaml"}
 BROUGHT_ALONG = {"requests"}  # installed by google-auth[requests]
 
 

@@ -251,8 +251,8 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "undelete misses the databases whose replicas a user has deleted",
         "node/agent/maintenance/trash.py",
-        'if options.get("snapshots") and not after:',
-        "if False:",
+        "page += await local_snapshots(context, pattern)",
+        "pass",
         "-x tests/e2e/recovery/test_stored_forms.py -k consumer-without",
     ),
     Mutant(

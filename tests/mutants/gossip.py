@@ -25,8 +25,8 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "computes durability by excluding its own store instead of the origin's",
         "protocol/replication/pending.py",
-        "        eligible = self.members.candidates(self.origin_store(record), record.kind,",
-        "        eligible = self.members.candidates(self.ctx.store, record.kind,",
+        "        eligible = self.members.candidates(self.origin_store(record), record.kind)",
+        "        eligible = self.members.candidates(self.ctx.store, record.kind)",
         "seeds crash",
     ),
     Mutant(

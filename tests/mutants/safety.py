@@ -92,7 +92,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         VERDICT,
         "counts an answer to an earlier audit",
         "protocol/shutdown/confirmations.py",
-        "answer.audit not in (0, self.number) or ",
+        "answer.audit != self.number or ",
         "",
         "-x tests/protocol/shutdown/test_audit.py",
     ),

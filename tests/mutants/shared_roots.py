@@ -31,7 +31,4 @@ SHARED_ROOT_MUTANTS: tuple[Mutant, ...] = (
         "turn.stamp_ns",
         _GROUP_TESTS,
     ),
-    Mutant(
-        LOSING, "writes names that a node refuses", _GROUP, "capabilities.known_to_lack(GROUPS)", "[]", _GROUP_TESTS
-    ),
 )
