@@ -148,15 +148,10 @@ types: $(DEV)  ## mypy --strict
 lint-deploy: $(SYSTEM) ## check the playbooks with ansible-lint's strictest profile
 	cd deploy/ansible && PATH="$(CURDIR)/$(BIN):$$PATH" ansible-lint --offline --profile production
 
-# WITH_PYTHON is the former name of MACHINES. BUNDLE has options for the older kind of bundle, which lacks Python.
-MACHINES ?= $(or $(WITH_PYTHON),$(if $(BUNDLE),,$(shell uname -m)))
+MACHINES ?= $(shell uname -m)
 bundle: $(RUNTIME) ## build dist/spore-bundle.tar.gz, which installs spore without Python or internet access; MACHINES="x86_64 aarch64" selects
-ifneq ($(MACHINES),)
 	@$(BIN)/pip install --quiet --disable-pip-version-check 'py-rattler>=0.30,<0.31'
 	@$(BIN)/python deploy/standalone.py --out dist --link $(addprefix --machine ,$(MACHINES))
-else
-	@$(BIN)/python deploy/bundle.py $(BUNDLE)
-endif
 
 bench: $(SYSTEM)  ## run the microbenchmarks, then benchmarks of whole agents
 	$(BIN)/pytest -q -p no:xdist tests/benchmarks/bench_*.py --benchmark-only --benchmark-columns=min,median,max,rounds

@@ -28,7 +28,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PYTHON = "3.12"
-GLIBC = "2.28"  # Debian 10, Ubuntu 20.04 and RHEL 8 have it
+GLIBC_MINOR = 28  # Debian 10, Ubuntu 20.04 and RHEL 8 have glibc 2.28
+OLDEST_GLIBC_MINOR = 17  # `manylinux2014`; older wheels do not exist for this Python
+EARLIEST_ZIP_TIME = 315532800  # 1980
+AGENT_PACKAGES = ("protocol", "storage", "node", "simulations")
+AGENT_FILES = ("spore_command.py", "pyproject.toml", "README.md", "LICENSE")
 MACHINES = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}  # `uname -m`, and conda's name for it
 LIBRARY = f"lib/python{PYTHON}"
 PACKAGES = f"{LIBRARY}/site-packages"
@@ -106,7 +110,10 @@ def build(machine: str, out: Path) -> Path:
         if machine == native and shutil.which("strip"):  # two thirds of the interpreter are debugging symbols
             _run("strip", "--strip-debug", tree / "libexec/python")
         _progress(2, "building spore and downloading its dependencies")
-        _install_spore(python, machine, work / "wheels", tree)
+        agent, client = build_wheels(python, work / "wheels")
+        _install_spore(python, machine, agent, tree)
+        (tree / "client").mkdir()
+        shutil.copy(client, tree / "client")
         _progress(3, "copying libraries and compiling")
         _copy_libraries(work / machine, tree)
         _erase_prefix(work / machine, tree)
@@ -120,7 +127,7 @@ def build(machine: str, out: Path) -> Path:
         if machine == native:
             _run(tree / "libexec/python", "-I", "-c", "import node.agent.daemon, node.cli.app, numpy, zstandard")
         _progress(4, "writing the archive")
-        return _pack(tree, _release_name(work / "wheels", work / native), machine, out)
+        return _pack(tree, _release_name(agent, client, tree, work / native), machine, out)
 
 
 def _progress(step: int, action: str) -> None:
@@ -133,7 +140,7 @@ async def _install_python(subdir: str, prefix: Path) -> None:
 
     system = [
         rattler.GenericVirtualPackage(rattler.PackageName(name), rattler.Version(version), rattler.BuildString("0"))
-        for name, version in (("__glibc", GLIBC), ("__unix", "0"))
+        for name, version in (("__glibc", f"2.{GLIBC_MINOR}"), ("__unix", "0"))
     ]
     specs = [f"python={PYTHON}", "pip"]
     records = await rattler.solve(["conda-forge"], specs, platforms=[subdir, "noarch"], virtual_packages=system)
@@ -146,17 +153,28 @@ def _copy_python(prefix: Path, tree: Path) -> None:
     shutil.copy(prefix / "bin/python", tree / "libexec/python")
 
 
-def _install_spore(python: Path, machine: str, work: Path, tree: Path) -> None:
-    """Install the wheels that bundle.py collects, without their tests and scripts."""
-    tag = f"manylinux_{GLIBC.replace('.', '_')}_{machine}"
-    _run(python, ROOT / "deploy/bundle.py", "--python", PYTHON, "--platform", tag, "--out", work)
-    with tarfile.open(work / "spore-bundle.tar.gz") as archive:
-        archive.extractall(work)  # noqa: S202 - it was built a moment ago
-    wheels = [wheel for wheel in work.glob("wheels/*.whl") if not wheel.name.startswith("pip-")]
-    tags = {each for wheel in wheels for each in wheel.stem.rpartition("-")[2].split(".")}
-    target = ("--target", tree / PACKAGES, *(f"--platform={each}" for each in sorted(tags)))
-    _run(python, "-m", "pip", "install", "--no-index", "--no-deps", "--no-compile", *target, *wheels)
-    shutil.copytree(work / "client", tree / "client")
+def build_wheels(python: Path, work: Path) -> tuple[Path, Path]:
+    """Build the agent's and the client's wheel from copies, which leave out the leftovers of earlier builds."""
+    leftovers = shutil.ignore_patterns("__pycache__", "*.egg-info")
+    for package in AGENT_PACKAGES:
+        shutil.copytree(ROOT / package, work / "agent" / package, ignore=leftovers)
+    for name in AGENT_FILES:
+        shutil.copy(ROOT / name, work / "agent")
+    shutil.copytree(ROOT / "client", work / "client", ignore=leftovers)  # the copy resolves the client's symlinks
+    shutil.rmtree(work / "client/build", ignore_errors=True)
+    _run(python, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", work, work / "agent", work / "client")
+    (agent,) = work.glob("spore_agent-*.whl")
+    (client,) = work.glob("spore_client-*.whl")
+    return agent, client
+
+
+def _install_spore(python: Path, machine: str, agent: Path, tree: Path) -> None:
+    """Install the agent and its dependencies, without their tests and scripts."""
+    # pip only compares the names of platforms, so it needs those of the older glibc versions too.
+    tags = [f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, OLDEST_GLIBC_MINOR - 1, -1)]
+    platforms = [f"--platform={tag}_{machine}" for tag in (*tags, "manylinux2014")]
+    options = ("--only-binary=:all:", "--no-compile", "--target", tree / PACKAGES)
+    _run(python, "-m", "pip", "install", *options, *platforms, agent)
     packages = tree / PACKAGES
     services = [each for each in (packages / "botocore/data").iterdir() if each.is_dir()]
     unused = [each for each in services if each.name not in AWS_SERVICES]
@@ -188,16 +206,15 @@ def _erase_prefix(prefix: Path, tree: Path) -> None:
             path.write_bytes(content.replace(built, nowhere))
 
 
-def _release_name(wheels: Path, conda: Path) -> str:
+def _release_name(agent: Path, client: Path, tree: Path, conda: Path) -> str:
     """Return `<version>-<hash>`. The hash covers our code and the versions of all other packages.
 
     It leaves out the machine type, because rollback.yml looks for a release that all hosts have.
     """
-    (agent,) = wheels.glob("wheels/spore_agent-*.whl")
     digest = sha256()
-    for path in (Path(__file__), agent, *wheels.glob("client/*.whl")):
+    for path in (Path(__file__), agent, client):
         digest.update(path.read_bytes())
-    pins = [word for word in (wheels / "requirements.txt").read_text().split() if "==" in word]
+    pins = sorted(path.name for path in (tree / PACKAGES).glob("*.dist-info"))
     packages = sorted(path.name for path in conda.glob("conda-meta/*.json"))
     digest.update(" ".join(pins + packages).encode())
     return f"{agent.name.split('-')[1]}-{digest.hexdigest()[:10]}"
@@ -221,14 +238,16 @@ def _pack(tree: Path, release: str, machine: str, out: Path) -> Path:
 def _without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = "root"
-    entry.mtime = 315532800  # tar warns of a time in the future, and a new machine's clock may be wrong
+    entry.mtime = EARLIEST_ZIP_TIME  # tar warns of a time in the future, and a new machine's clock may be wrong
     entry.mode = 0o755 if entry.mode & 0o100 else 0o644
     return entry
 
 
 def _run(*words: str | Path) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    done = subprocess.run(words, capture_output=True, text=True, check=False, env=env | {"PYTHONNOUSERSITE": "1"})
+    env["PYTHONNOUSERSITE"] = "1"
+    env["SOURCE_DATE_EPOCH"] = str(EARLIEST_ZIP_TIME)  # makes the wheels reproducible
+    done = subprocess.run(words, capture_output=True, text=True, check=False, env=env)
     if done.returncode != 0:
         raise SystemExit(f"{' '.join(map(str, words))}: exit {done.returncode}\n{done.stdout}{done.stderr}")
 

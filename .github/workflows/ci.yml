@@ -17,7 +17,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # some tests run older releases from the git history
+          fetch-depth: 0 # some tests run the last release from the git history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

@@ -45,6 +45,13 @@
         quiet: true
       run_once: true
 
+    - name: Check the release's version
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: check_release
+      vars:
+        spore_agent_checked_release: releases/{{ spore_agent_release }}
+
 - name: Roll back
   hosts: spore_present
   gather_facts: false

@@ -25,8 +25,7 @@
           {% if spore_status.rc == 0 %}{% set s = spore_status.stdout | from_json -%}
           {{ s.release }}, {{ s.members.alive }} alive, {{ s.members.down }} down, {{ s.at_risk.artifacts }} at risk,
           disk {{ s.disk.used_percent }}% of {{ s.disk.cap_percent }}%{{ ', draining' if s.draining else '' -}}
-          {% for p in s.problems | default([]) %}; {{ p.severity }}: {{ p.message }} [{{ p.code }}]
+          {% for p in s.problems %}; {{ p.severity }}: {{ p.message }} [{{ p.code }}]
           -> run `{{ p.remedy }}` on {{ p.remedy_node or 'any node' }}{% endfor -%}
           {% else %}no agent answers{% endif %}
-      # An agent up to 0.6.0 has no `well`.
-      failed_when: spore_status.rc != 0 or not (spore_status.stdout | from_json).well | default((spore_status.stdout | from_json).healthy)
+      failed_when: spore_status.rc != 0 or not (spore_status.stdout | from_json).well

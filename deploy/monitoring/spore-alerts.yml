@@ -14,7 +14,6 @@ groups:
           or on (cluster, node) node:spore_problem:max
 
       # These rules only choose a name, a delay and a severity.
-      # The second line of an expression is for agents up to 0.6.0, which lack spore_well.
       - alert: SporeProblem
         expr: max without (severity) (node:spore_problem:labelled{severity="error", code!~"run_.*|task_stopped|at_risk|node_down|holder_full|file_unreadable|not_delivered|drained|certificate_expiring"})
         for: 2m
@@ -30,41 +29,31 @@ groups:
         annotations: *problem
 
       - alert: SporeWorkEnded
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="task_stopped"})
-          or (spore_not_running > 0) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="task_stopped"})
         for: 1m
         labels: {severity: page}
         annotations: *problem
 
       - alert: SporeAtRiskForLong
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="at_risk"})
-          or (spore_at_risk_oldest_seconds > 60 unless spore_only_copy == 1) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="at_risk"})
         for: 14m
         labels: {severity: page}
         annotations: *problem
 
       - alert: SporeMembersMissing
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="node_down"})
-          or (spore_members_known - spore_members_alive > 0) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="node_down"})
         for: 30m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeDiskAtCap
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="holder_full"})
-          or (spore_accepting == 0 and spore_draining == 0) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="holder_full"})
         for: 30m
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeFileUnreadable
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="file_unreadable"})
-          or (spore_unreadable_paths > 0) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="file_unreadable"})
         for: 1m
         labels: {severity: page}
         annotations: *problem
@@ -79,17 +68,13 @@ groups:
         annotations: *problem
 
       - alert: SporeDrainingForLong
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="drained"})
-          or (spore_draining == 1) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="drained"})
         for: 6h
         labels: {severity: warn}
         annotations: *problem
 
       - alert: SporeCertificateExpiring
-        expr: >-
-          max without (severity) (node:spore_problem:labelled{code="certificate_expiring"})
-          or (spore_certificate_seconds{ephemeral="false"} < 20 * 86400 or spore_certificate_seconds{ephemeral="true"} < 1.5 * 86400) unless on (cluster, node) spore_well
+        expr: max without (severity) (node:spore_problem:labelled{code="certificate_expiring"})
         for: 1h
         labels: {severity: page}
         annotations: *problem

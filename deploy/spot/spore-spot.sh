@@ -29,7 +29,7 @@
 #   SPORE_PACKAGE    what pip installs if there is no bundle, such as git+https://HOST/REPOSITORY@COMMIT
 #   SPORE_INDEX      your own index, with spore-agent and its dependencies. No other index is used, because anyone who
 #                    registered that name there could steal the token
-#   SPORE_PYTHON     the Python (3.11 or later) for SPORE_PACKAGE, SPORE_INDEX and older bundles that include none
+#   SPORE_PYTHON     the Python (3.11 or later) for SPORE_PACKAGE and SPORE_INDEX
 #
 # As root under systemd, it lets the agent delay a shutdown (`spore service delay`), and `start` runs in a transient
 # unit that stops before the network. SYSTEMD_OFFLINE=1 turns both off.
@@ -117,9 +117,9 @@ hand_over() {
 
 # --- interpreter, node name and address ---
 
-# Prints the first Python 3.11 or later among SPORE_PYTHON, the arguments, and the usual names from newest to oldest.
+# Prints the first Python 3.11 or later among SPORE_PYTHON and the usual names from newest to oldest.
 find_python() {
-    for name in ${SPORE_PYTHON:-} "$@" python3.14 python3.13 python3.12 python3.11 python3; do
+    for name in ${SPORE_PYTHON:-} python3.14 python3.13 python3.12 python3.11 python3; do
         if command -v "$name" >/dev/null 2>&1 &&
             "$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             printf '%s\n' "$name"
@@ -127,11 +127,6 @@ find_python() {
         fi
     done
     return 1
-}
-
-# The Pythons for which an unpacked bundle has compiled packages.
-pythons_of() {
-    printf '%s\n' "$1"/wheels/* | sed -n 's/.*-cp3\([0-9]*\)-cp3[0-9]*-[^/]*$/python3.\1/p'
 }
 
 # Prints the node name: at most 63 of a-z, 0-9, '.', '_' and '-', beginning and ending with a letter or digit.
@@ -215,12 +210,12 @@ install_spore() (
     work=$release
     trap 'rm -rf "$work"' EXIT
     chmod 755 "$release"
-    [ -z "${SPORE_BUNDLE:-}" ] || unpack_bundle "$release/bundle"
-    if [ -f "$release/bundle/bin/spore" ]; then
+    if [ -n "${SPORE_BUNDLE:-}" ]; then
+        unpack_bundle "$release/bundle"
         install_tree "$release/bundle"
     else
-        install_wheels
-        work=$release/bundle
+        install_package
+        trap - EXIT # the virtual environment is the release
     fi
     ln -sfn "releases/${release##*/}" "$SPORE_PREFIX/current.$$"
     must "$unwritable" mv -T "$SPORE_PREFIX/current.$$" "$SPORE_PREFIX/current"
@@ -245,7 +240,9 @@ unpack_bundle() {
     [ -e "$archive" ] || fail "the bundle $SPORE_BUNDLE does not exist; correct SPORE_BUNDLE"
     must "the bundle $SPORE_BUNDLE cannot be unpacked" extract "$archive" "$1"
     rm -f "$1.tar.gz"
-    [ -f "$1/bin/spore" ] || [ -d "$1/wheels" ] || fail "$SPORE_BUNDLE is not a bundle of spore; build one with \`make bundle\`"
+    for member in release bin/spore; do
+        [ -s "$1/$member" ] || fail "$SPORE_BUNDLE is not a bundle of spore; build one with \`make bundle\`"
+    done
 }
 
 download() {
@@ -271,8 +268,7 @@ install_tree() {
     libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || libc="no glibc"
     must "the bundle does not run on this machine ($(uname -m), $libc): it needs glibc 2.28 or later, and must be built with \`make bundle MACHINES=$(uname -m)\`" \
         "$1/bin/spore" --version
-    name=$(cat "$1/release" 2>/dev/null) || name="${output##* }-$$" # bundles up to 0.5.0 lack the file
-    release=$SPORE_PREFIX/releases/$name
+    release=$SPORE_PREFIX/releases/$(cat "$1/release")
     say "installing into $release"
     [ ! -d "$1/client" ] || cp "$1"/client/*.whl "$1"
     touch "$1/requirements.txt"
@@ -280,23 +276,16 @@ install_tree() {
     mv -T "$1" "$release" 2>/dev/null || [ -x "$release/bin/spore" ] || fail "$release is damaged; delete it"
 }
 
-# Installs the older kind of bundle, or a package, into a virtual environment.
-install_wheels() {
+# Installs a package into a virtual environment.
+install_package() {
     remedy="use the bundle of \`make bundle\`, which includes Python"
-    # shellcheck disable=SC2046 # one word each
-    python=$(find_python $(pythons_of "$release/bundle")) ||
-        fail "there is no Python 3.11 or later; name one with SPORE_PYTHON, or $remedy"
-    if [ -n "${SPORE_BUNDLE:-}" ]; then
-        set -- --no-index --no-deps --require-hashes --find-links "$release/bundle/wheels" -r "$release/bundle/requirements.txt"
-    else
-        # pip picks the highest version across all its indexes, so override the machine's extra indexes.
-        [ -n "${SPORE_PACKAGE:-}" ] || export PIP_EXTRA_INDEX_URL="$SPORE_INDEX"
-        set -- ${SPORE_INDEX:+--index-url "$SPORE_INDEX"} "${SPORE_PACKAGE:-spore-agent}"
-    fi
+    python=$(find_python) || fail "there is no Python 3.11 or later; name one with SPORE_PYTHON, or $remedy"
+    # pip picks the highest version across all its indexes, so override the machine's extra indexes.
+    [ -n "${SPORE_PACKAGE:-}" ] || export PIP_EXTRA_INDEX_URL="$SPORE_INDEX"
+    set -- ${SPORE_INDEX:+--index-url "$SPORE_INDEX"} "${SPORE_PACKAGE:-spore-agent}"
     say "installing with $python into $release"
     must "$python cannot create a virtual environment; $remedy" "$python" -m venv --without-pip "$release"
     must "the install failed" pip_for "$release" install --quiet --no-compile --disable-pip-version-check "$@"
-    [ ! -d "$release/bundle/client" ] || cp "$release"/bundle/client/*.whl "$release/"
 }
 
 # Makes `spore` a command for this node, if spore is in its default directory and the name is free.
@@ -316,15 +305,10 @@ END
 
 quoted() { printf '%s\n' "$1" | sed "s/'/'\\\\''/g; s/.*/'&'/"; }
 
-# Runs the bundle's pip, or else the system's, for the new environment. Debian's Python cannot install pip into it.
+# Runs the system's pip for the new environment. Debian's Python cannot install pip into it.
 pip_for() {
     target=$1
     shift
-    for pip in "$target"/bundle/wheels/pip-*.whl; do
-        [ -f "$pip" ] || break
-        "$target/bin/python" "$pip/pip" "$@"
-        return
-    done
     if "$python" -m pip --version >/dev/null 2>&1; then
         "$python" -m pip --python "$target/bin/python" "$@"
     elif "$target/bin/python" -m ensurepip >/dev/null 2>&1; then

@@ -18,7 +18,6 @@ tests:
       - {series: 'spore_problem{node="well", about="edited", code="config_not_applied", severity="warning"}', values: "_x11 1x600"}
       - {series: 'spore_at_risk_bytes{node="slow"}', values: "0+100000000x610"}
       - {series: 'spore_members_alive{node="alone"}', values: "5x10 1x600"}
-      - {series: 'spore_well{node="alone"}', values: "0x610"}
       - {series: 'spore_members_known{node="alone"}', values: "5x610"}
       - {series: 'spore_session_received_bytes{node="deaf"}', values: "0+900x100 90000x510"}
       - {series: 'spore_members_known{node="deaf"}', values: "5x610"}
@@ -72,9 +71,6 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'spore_problem{node="well", about="full", code="not_delivered", severity="error"}', values: "1x10"}
-      - {series: 'spore_unreadable_paths{node="older"}', values: "1x10"}
-      - {series: 'spore_unreadable_paths{node="newer"}', values: "1x10"}
-      - {series: 'spore_well{node="newer"}', values: "1x10"}
       - {series: 'spore_problem{node="well", about="private", code="file_unreadable", severity="error"}', values: "1x10"}
       - {series: 'spore_problem{node="well", about="brief", code="file_unreadable", severity="error"}', values: "_x10 1"}
     promql_expr_test:
@@ -83,7 +79,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="SporeNotDelivered", node="full"}', value: 1}
           - {labels: '{alertname="SporeFileUnreadable", node="private"}', value: 1}
-          - {labels: '{alertname="SporeFileUnreadable", node="older"}', value: 1}
   # An alert has the labels of the node that has the problem, also if observers disagree or a node is scraped twice.
   - interval: 1m
     input_series:

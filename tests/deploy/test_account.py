@@ -85,7 +85,6 @@ def test_a_new_agent_is_private_to_the_login_and_an_installed_one_keeps_its_acco
     create(top, SERVICE, "node/", "node/identity/")
     assert chosen(top) == ("spore", "spore", True, False)
     assert chosen(top, user="trainer") == ("trainer", "users", False, True)
-    assert json.loads(account(top, "resolve"))["damaged_logins"] == ["other"]
 
 
 def test_existing_directories_must_suit_the_account_as_they_are(top: Path) -> None:

@@ -1,16 +1,13 @@
-"""Tests how the role and the spot script install both kinds of bundle, using real pip and stubs of spore."""
+"""Tests how the role and the spot script install a bundle or a package, using real pip and stubs of spore."""
 
 import io
 import os
-import shutil
 import subprocess
 import sys
 import tarfile
 import zipfile
-from hashlib import sha256
 from pathlib import Path
 
-import pip
 import pytest
 
 from tests.support.clusters.agents import tool
@@ -38,51 +35,12 @@ def wheel(folder: Path, version: str) -> Path:
     return path
 
 
-def bundle(folder: Path, python: str) -> Path:
-    """Build a bundle that includes an unused compiled package for that Python version."""
-    ours, tag = wheel(folder / "bundle/wheels", "1"), f"cp{python.replace('.', '')}"
-    packed = shutil.make_archive(str(folder / "pip"), "zip", Path(pip.__file__).parent.parent, "pip")
-    Path(packed).rename(ours.with_name("pip-0-py3-none-any.whl"))
-    ours.with_name(f"blake3-1-{tag}-{tag}-manylinux2014_x86_64.whl").touch()
-    digest = sha256(ours.read_bytes()).hexdigest()
-    (folder / "bundle/requirements.txt").write_text(f"spore-agent==1 --hash=sha256:{digest}\n")
-    with tarfile.open(folder / "bundle.tar.gz", "w") as archive:
-        archive.add(folder / "bundle", ".")
-    return folder / "bundle.tar.gz"
-
-
-def pythons(folder: Path, *versions: str) -> str:
-    """Return a PATH that offers this Python under other version names. The file `used` records which one created a
-    venv.
-    """
-    for version in versions:
-        path = folder / f"python{version}"
-        path.write_text(f'#!/bin/sh\n[ "$2" != venv ] || echo {version} >{folder}/used\nexec {sys.executable} "$@"\n')
-        path.chmod(0o755)
-    return f"{folder}:{os.environ['PATH']}"
-
-
 def installed_by_the_script(folder: Path, **env: str) -> str:
     """Run the install script, and return the installed version."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("SPORE_", "PIP_"))}
     env = {**kept, "SPORE_PREFIX": str(folder / "prefix"), **env}
     subprocess.run(["sh", DEPLOY / "spot/spore-spot.sh", "install"], env=env, check=True)
     return subprocess.check_output([folder / "prefix/current/bin/spore"], text=True).strip()
-
-
-@pytest.mark.slow
-def test_the_script_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
-    path = pythons(tmp_path, "3.12", "3.14")
-    assert installed_by_the_script(tmp_path, PATH=path, SPORE_BUNDLE=str(bundle(tmp_path, "3.12"))) == "1"
-    assert (tmp_path / "used").read_text() == "3.12\n"
-
-
-@pytest.mark.slow
-def test_the_role_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
-    paths = [bundle(tmp_path, "3.99"), tmp_path / "release", tmp_path / "current"]
-    command = [sys.executable, "-c", AS_PYTHON_3_10, INSTALL, *paths]
-    subprocess.run(command, env={**os.environ, "PATH": pythons(tmp_path, "3.99")}, check=True)
-    assert (tmp_path / "used").read_text() == "3.99\n"
 
 
 @pytest.mark.slow
@@ -113,7 +71,7 @@ def install_on_stock_image(installer: str, archive: Path) -> subprocess.Complete
     for name in PROGRAMS.split():
         (folder / "bin" / name).symlink_to(tool(name))
     commands: dict[str, list[str | Path]] = {
-        "role": [sys.executable, "-c", AS_PYTHON_3_10, INSTALL, archive, folder / "releases" / RELEASE, "current"],
+        "role": [sys.executable, "-c", AS_PYTHON_3_10, INSTALL, archive, folder / "releases" / RELEASE],
         "script": ["sh", DEPLOY / "spot/spore-spot.sh", "install"],
     }
     env = {"PATH": f"{folder}/bin", "HOME": str(folder), "SPORE_PREFIX": str(folder), "SPORE_BUNDLE": str(archive)}
@@ -136,10 +94,9 @@ def test_both_installers_make_the_same_release_that_every_user_can_read(tmp_path
 @pytest.mark.parametrize(
     ("files", "lost_bytes", "cause"),
     [
-        ({"bin/spore": "#!/bin/sh\nexit 126"}, 0, f"`make bundle MACHINES={os.uname().machine}`"),
-        ({"bin/spore": "#!/bin/sh\n"}, 4, "cannot be unpacked"),
+        ({"release": RELEASE, "bin/spore": "#!/bin/sh\nexit 126"}, 0, f"`make bundle MACHINES={os.uname().machine}`"),
+        ({"release": RELEASE, "bin/spore": "#!/bin/sh\n"}, 4, "cannot be unpacked"),
         ({"README": ""}, 0, "not a bundle of spore"),
-        ({"wheels/blake3-1-cp399-cp399-any.whl": ""}, 0, "includes Python"),
     ],
 )
 def test_an_unusable_bundle_is_refused_with_the_cause_and_leaves_nothing(
@@ -153,14 +110,10 @@ def test_an_unusable_bundle_is_refused_with_the_cause_and_leaves_nothing(
     assert not list(tmp_path.glob("releases/*"))
 
 
-@pytest.mark.parametrize(
-    ("name", "first"),
-    [
-        ("spore-bundle.tar.gz", "release"),
-        (f"spore-{RELEASE}-linux-x86_64.tar.gz", "bin"),
-        (f"spore-{RELEASE}.tar.gz", "requirements.txt"),
-    ],
-)
-def test_the_role_finds_the_release_name_of_every_kind_of_bundle(tmp_path: Path, name: str, first: str) -> None:
-    archive = archive_of(tmp_path / name, {first: RELEASE})
+def test_the_role_reads_the_release_name_from_the_first_member(tmp_path: Path) -> None:
+    archive = archive_of(tmp_path / "renamed.tgz", {"release": RELEASE})
     assert subprocess.check_output([sys.executable, INSTALL, archive], text=True) == f"{RELEASE}\n"
+    archive = archive_of(tmp_path / "wheels.tar.gz", {"requirements.txt": ""})
+    done = subprocess.run([sys.executable, INSTALL, archive], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "`make bundle`" in done.stderr

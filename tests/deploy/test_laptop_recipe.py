@@ -1,4 +1,4 @@
-"""Release 0.5.0's recipe with tunnel.sh for a laptop and one rented machine, over a real SSH connection."""
+"""The recipe with tunnel.sh for a laptop and one rented machine, over a real SSH connection."""
 
 from __future__ import annotations
 

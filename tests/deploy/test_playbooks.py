@@ -66,7 +66,7 @@ chmod a+x ~root
 useradd --create-home --shell /bin/bash --gid users trainer
 useradd --gid users neighbour
 for release in one two; do
-  touch spore-$release.tar.gz
+  printf $release >release && tar --create --gzip --file spore-$release.tar.gz release && rm release
   for host in alpha second third rental; do
     place=opt/$host/releases/$release
     {sys.executable} -m venv --without-pip $place
@@ -221,9 +221,7 @@ def test_a_limited_run_adds_hosts_while_one_of_two_issuers_is_absent(machine: Ma
 @pytest.mark.soak
 def test_an_installation_keeps_its_account_until_it_is_switched(machine: Machine) -> None:
     site = "spore.fleet.site --limit alpha,second"
-    machine.write("released.yml", run("git", "show", "4bfd2900:deploy/ansible/site.yml", cwd=ROOT))
-    machine.shell(f"ln -s {ROOT}/roles roles")
-    machine.play("released.yml --limit alpha,second -e spore_agent_user=spore")
+    machine.play(f"{site} -e spore_agent_user=spore")
     machine.shell("usermod -aG spore neighbour")
     machine.shell("mkdir alpha/files/games", user="neighbour")
     machine.play(f"{site} --tags configure")

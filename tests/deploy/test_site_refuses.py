@@ -13,19 +13,18 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.system
 
 ANSIBLE = ROOT / "deploy/ansible"
+REFUSE_FOLDERS = '! grep -q folders "$2" || exit 2'  # `spore check FILE` of a release that lacks this setting
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "taken"), [({"paths": ["runs/**"]}, True), ({"folders": ["runs/*/"]}, False)])
-def test_a_new_setting_is_not_distributed_until_every_host_is_upgraded(
-    tmp_path: Path, released_code: Path, kind: dict, taken: bool
-) -> None:
+def test_a_new_setting_is_not_distributed_until_every_host_is_upgraded(tmp_path: Path, kind: dict, taken: bool) -> None:
     hosts = {"cluster": "x", "hosts": {"a": {"address": "127.0.0.1"}}, "kinds": {"run": kind}}
     (tmp_path / "my hosts.yaml").write_text(json.dumps(hosts))
-    for name, code in (("old", released_code), ("new", ROOT)):
+    for name, guard in (("old", REFUSE_FOLDERS), ("new", "")):
         program = tmp_path / name / "current/bin/spore"
         program.parent.mkdir(parents=True)
-        program.write_text(f'#!/bin/sh\ncd "{code}" && exec "{sys.executable}" -m node.cli "$@"\n')
+        program.write_text(f'#!/bin/sh\n{guard}\ncd "{ROOT}" && exec "{sys.executable}" -m node.cli "$@"\n')
         program.chmod(0o755)
     steps = (ANSIBLE / "roles/spore_agent/tasks/main.yml").read_text()
     assert steps.index("understood.yml") < steps.index("install.yml") < steps.index("start.yml")

@@ -43,7 +43,6 @@ description:
 options: {}
 """
 
-JOIN_GROUPS = ("admitting", "joining")  # filled by copies of the site.yml of release 0.5.0
 BATCH_SHARE = 0.1  # share of the hosts that may stop at once: 90% keep working, and 1,000 hosts take ten batches
 
 
@@ -63,16 +62,7 @@ class InventoryModule(BaseInventoryPlugin):
             raise AnsibleParserError(str(error)) from error
         reachable = {name: name for name, host in fleet.hosts.items() if ssh_address(host)}
         shared = fleet_variables(fleet, Path(path).resolve(), reachable)
-        for group in (
-            "spore",
-            "issuers",
-            "first_issuer",
-            "persistent",
-            "ephemeral",
-            "excluded",
-            "unreachable",
-            *JOIN_GROUPS,
-        ):
+        for group in ("spore", "issuers", "first_issuer", "persistent", "ephemeral", "excluded", "unreachable"):
             inventory.add_group(group)
         in_order = [name for batch in shared["spore_batches"] for name in batch]
         for name in dict.fromkeys([*in_order, *sorted(fleet.hosts)]):

@@ -55,10 +55,8 @@ class Account:
 
     def is_service(self, entry):
         """Whether the role created an account."""
-        return self.has_service_home(entry) and entry.pw_uid < LOGIN_UID_MIN
-
-    def has_service_home(self, entry):
-        return os.path.normpath(entry.pw_dir) == os.path.normpath(self.directory)
+        has_service_home = os.path.normpath(entry.pw_dir) == os.path.normpath(self.directory)
+        return has_service_home and entry.pw_uid < LOGIN_UID_MIN
 
     def manages_directory(self):
         """Whether the role may set the data directory's owner and mode: it is spore's own, new or an empty volume."""
@@ -118,7 +116,6 @@ def resolve(account):
     launcher += [f"--groups={ids}" if ids else "--clear-groups"]
     launcher += ["env", "--chdir=/", f"HOME={account.home(entry)}"]
     launcher += [f"{name}={owner}" for name in ("USER", "LOGNAME", "SPORE_USER")]
-    changed = [each for each in pwd.getpwall() if account.has_service_home(each) and not account.is_service(each)]
     resolved = {
         "user": account.user,
         "group": account.group,
@@ -133,7 +130,6 @@ def resolve(account):
         "switches": account.switches,
         "owner": owner,
         "launcher": launcher,
-        "damaged_logins": [each.pw_name for each in changed],
     }
     print(json.dumps(resolved))
 

@@ -45,8 +45,8 @@ def publish(request, content):
 
 
 def effects(result):
-    """Return the messages about existing files. An older release has none."""
-    return [effect["message"] + "." for effect in result.get("effects", ())]
+    """Return the messages about existing files."""
+    return [effect["message"] + "." for effect in result["effects"]]
 
 
 if __name__ == "__main__":

@@ -11,6 +11,11 @@
     fail_msg: "there is no bundle at {{ spore_agent_bundle }}; run `make bundle`, or set spore_agent_bundle"
     quiet: true
 
+- name: Check the release in use
+  ansible.builtin.import_tasks: check_release.yml
+  vars:
+    spore_agent_checked_release: current
+
 - name: Check the hosts and their connectivity
   check_mode: false
   block:

@@ -31,7 +31,6 @@
           - "-"
           - "{{ spore_agent_prefix }}/bundle.tar.gz"
           - "{{ spore_agent_prefix }}/releases/{{ spore_agent_release }}"
-          - "{{ spore_agent_prefix }}/current"
         stdin: "{{ lookup('file', 'install.py') }}"
       changed_when: true
 

@@ -29,14 +29,6 @@
     mode: "{{ '0775' if spore_agent_account.shared else '0700' }}"
   when: not spore_agent_found.root
 
-# Earlier releases left the default root to the agent, which created it with mode 755. A symlink is not followed.
-- name: Let the group create directories in the default root
-  ansible.builtin.command:
-    argv: [find, "{{ spore_agent_root }}", -maxdepth, "0", -group, "{{ spore_agent_group }}", -perm, "755", -print, -exec, chmod, g+w, "{}", +]
-  register: spore_agent_opened
-  changed_when: spore_agent_opened.stdout != ''
-  when: spore_root == '' and spore_agent_account.shared and spore_agent_account.is_service
-
 - name: Install the hosts file
   ansible.builtin.copy:
     src: "{{ spore_hosts_path }}"

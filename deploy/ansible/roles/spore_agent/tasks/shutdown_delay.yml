@@ -1,5 +1,5 @@
 ---
-# The same file as `spore service delay` writes, which older releases lack.
+# Writes the same file as `spore service delay`, but supports --check and --diff.
 - name: Read how long logind lets a program delay a shutdown
   ansible.builtin.command:
     argv: [busctl, get-property, org.freedesktop.login1, /org/freedesktop/login1, org.freedesktop.login1.Manager, InhibitDelayMaxUSec]
