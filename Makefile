@@ -162,10 +162,10 @@ bench: $(SYSTEM)  ## run the microbenchmarks, then benchmarks of whole agents
 	$(BIN)/python -m tests.benchmarks.bench_busy_fleet $(FLEET)
 	$(BIN)/python -m tests.benchmarks.bench_old_fleet $(OLD_FLEET)
 
-bench-fleet: $(SYSTEM) ## only the busy fleet of `make bench`, beside 0.5.0 and rsync (root); FLEET="10:6:2:0.5 --loose" selects
+bench-fleet: $(SYSTEM) ## only the busy fleet of `make bench`, beside 0.8.0 and rsync (root); FLEET="10:6:2:0.5 --loose" selects
 	$(BIN)/python -m tests.benchmarks.bench_busy_fleet $(FLEET)
 
-bench-old-fleet: $(SYSTEM) ## only the old fleet of `make bench`, beside 0.6.0 (root, 20 GB); OLD_FLEET="--rows start --keep DIR" selects
+bench-old-fleet: $(SYSTEM) ## only the old fleet of `make bench`, beside 0.8.0 (root, 20 GB); OLD_FLEET="--rows start --keep DIR" selects
 	$(BIN)/python -m tests.benchmarks.bench_old_fleet $(OLD_FLEET)
 
 bench-targets: $(SYSTEM) ## print the main performance figures as one table (root); TARGETS="join eight" selects rows
