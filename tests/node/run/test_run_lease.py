@@ -28,8 +28,8 @@ def test_responses_after_the_end_of_the_run_are_ignored(
             raise CommandError("no agent")
         if len(asked) == holds_until_release:
             lease.release("done", 0, last=True)
-            return {"deadline": 0, "taken_by": "the next writer"}
-        return {"deadline": 0, "taken_by": ""}
+            return {"deadline": 0, "taken_by": "the next writer", "shutdown_warning": "", "shutting_down": False}
+        return {"deadline": 0, "taken_by": "", "shutdown_warning": "", "shutting_down": False}
 
     monkeypatch.setattr(leases, "Client", lambda *_: nullcontext(SimpleNamespace(ask=ask)))
     monkeypatch.setattr(leases, "RETRY_SECONDS", 0)
