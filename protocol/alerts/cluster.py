@@ -10,6 +10,7 @@ from protocol.alerts.records import NodeReport, all_reports, all_sent
 from protocol.alerts.reports import Stated, all_stated, without_commands
 from protocol.alerts.values import NEAR_CAP_POINTS, Event, Inputs, Key, Problem, duration
 from protocol.clock import age_ms
+from protocol.gossip.capabilities import too_old_reason
 from protocol.gossip.members import Membership
 from protocol.gossip.own_row import UNSENT_BYTES_MAX
 from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
@@ -176,7 +177,9 @@ class Survey:
         """Check a persistent node. A suspected one that still has a session is probably only slow."""
         members = self._members
         is_slow = members.is_alive(node) and members.is_connected(node)
-        if not (is_answering(members, node) or is_slow):
+        if members.is_too_old(node) and not members.is_alive(node):
+            self._add(Problem(Event.NODE_DOWN, node, too_old_reason(f"the agent of {node}"), RESTART))
+        elif not (is_answering(members, node) or is_slow):
             remove = shell.command("spore", "remove", node)
             message = f"{node} is down or cannot be reached; if it is lost for good, run `{remove}`"
             self._add(Problem(Event.NODE_DOWN, node, message, RESTART))

@@ -46,7 +46,7 @@ class Unreached:
         self._report = report
         self.why: dict[NodeId, Reason] = {}
         self._logged: dict[NodeId, Reason] = {}  # the last failure of a dial
-        self._too_old: set[NodeId] = set()  # logged separately, because their dials may alternate with our failing ones
+        self.old_peers: set[NodeId] = set()  # refused as too old; their dials may alternate with our failing ones
 
     def failed(self, peer: NodeId, address: str, why: str, reason: str) -> None:
         """Record a failed connection to a peer, and log it if it is new. `reason` classifies a TLS failure, or is
@@ -61,9 +61,9 @@ class Unreached:
     def too_old(self, peer: NodeId) -> None:
         """Record that a peer runs a release before 0.8.0, and log that once."""
         self.why[peer] = too_old_reason("its agent")
-        if peer not in self._too_old:
+        if peer not in self.old_peers:
             self._log(peer)
-        self._too_old.add(peer)
+        self.old_peers.add(peer)
 
     def _log(self, peer: NodeId) -> None:
         self._report(Report("warning", "unreachable", f"{peer} cannot be reached: {self.why[peer]}"))
@@ -71,7 +71,7 @@ class Unreached:
     def reached(self, peer: NodeId) -> None:
         self.why.pop(peer, None)
         self._logged.pop(peer, None)
-        self._too_old.discard(peer)
+        self.old_peers.discard(peer)
 
     def refusing(self) -> list[NodeId]:
         """Return the peers that respond but reject our certificate, or have one from an unknown CA."""

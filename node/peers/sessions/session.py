@@ -58,6 +58,9 @@ class SessionLimits:
     banned_seconds: float = 60.0
     contest_seconds: float = 25.0  # longer than any dial; a later dial means that the peer lost the session
     challenge_seconds: float = 12.0  # the core probes the old instance for 1 s, or up to 9 s under load
+    # While other members report a refused old agent as alive, both sides dial again as soon as a dial has failed.
+    old_dial_seconds: float = 30.0  # the wait before each further dial of it; each adds two lines to its log
+    old_refusal_seconds: float = 5.0  # the wait before each further refusal; shorter than its `hello_seconds`
     yield_seconds: float = 3.0  # how long an incoming dial waits for this node's own, if that one would win
 
 

@@ -242,6 +242,10 @@ class Sessions:
     async def _try_dial(self, peer: NodeId, address: str) -> None:
         assert self._client is not None, "start first"
         await asyncio.sleep(0)  # report even an immediate failure only after `dial` has returned
+        if peer in self.unreached.old_peers:
+            await asyncio.sleep(self._limits.old_dial_seconds)
+            if self._current(peer) is not None:
+                return  # it has been upgraded, and has dialled
         refusal = self._refusal(peer)
         if refusal:
             raise DialError(refusal)
@@ -304,13 +308,18 @@ class Sessions:
         dial.
         """
         self._greeting.add(connection)
+        was_refused = peer in self.unreached.old_peers
         try:
             async with asyncio.timeout(self._limits.hello_seconds):
                 hello = await self._read_hello(connection, peer)
             ours = self._dials.get(peer)
-            if ours is not None and self._own < peer:
+            if ours is not None and self._own < peer and not was_refused:
                 await asyncio.wait({ours}, timeout=self._limits.yield_seconds)
             return hello
+        except _TooOldError:
+            if was_refused:
+                await asyncio.sleep(self._limits.old_refusal_seconds)
+            raise
         except TimeoutError:
             raise _RejectedError(CODE_REFUSED, f"no hello within {self._limits.hello_seconds:.0f} s") from None
         finally:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+
 import aiohttp
 import msgpack
 import pytest
 
 from node.peers.pki.identity import Identity
 from node.peers.sessions.dialer import Unreached
-from node.peers.sessions.session import CODE_REFUSED
+from node.peers.sessions.session import CODE_REFUSED, SessionLimits
 from protocol.effects import Report
 from protocol.errors import Code
 from protocol.events import SessionDown
@@ -16,6 +19,7 @@ from tests.support.components.net import Node, a_fixture, b_fixture, run, until 
 from tests.support.components.sessions import hello_frame, is_up, kinds, raw_session
 
 UPGRADE = "is older than 0.8.0: upgrade it to 0.8.0, then to the current release (docs/reference/upgrading.md)"
+BRIEF = SessionLimits(old_refusal_seconds=0.1)
 OF_0_7_0 = "batches forgetting guests replicas streams subscriptions"
 
 
@@ -31,13 +35,15 @@ def test_an_old_agent_that_dials_is_refused(a: Identity, b: Identity, last_field
     old_hello = msgpack.packb(first_fields + last_fields)
 
     async def story() -> None:
-        async with Node(a) as node:
+        async with Node(a, session_limits=BRIEF) as node:
+            began = time.monotonic()
             for _ in range(3):
                 async with raw_session(node, b) as connection:
                     await connection.send_bytes(old_hello)
                     answer = await connection.receive()
                 assert (answer.type, answer.data) == (aiohttp.WSMsgType.CLOSE, CODE_REFUSED)
                 assert answer.extra == f"your agent {UPGRADE}"
+            assert time.monotonic() - began >= 2 * BRIEF.old_refusal_seconds  # or it would dial without a pause
             assert node.events == []
             check_refused_once(node)
 
@@ -53,6 +59,10 @@ def test_an_old_agent_that_answers_a_dial_is_refused_until_it_is_upgraded(a: Ide
             await until(lambda: SessionDown("a", f"the peer closed it: your agent {UPGRADE}") in old.events)
             await until(lambda: kinds(node.events) == ["DialFailed"])
             check_refused_once(node)
+
+            node.sessions.dial("b", old.address)
+            await asyncio.sleep(0.2)
+            assert kinds(old.events) == ["SessionUp", "SessionDown"]  # the next dial waits
 
             old.hello_features = upgraded_features
             old.sessions.dial("a", node.address)
