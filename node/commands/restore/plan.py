@@ -10,7 +10,8 @@ import stat
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from node.base.files.exclusions import Scope, exclusion, scope_in
+from node.base.files.exclusions import IGNORE_FILE, Scope, exclusion, scope_in
+from node.base.files.paths import name_of
 from node.capture.watch.content import has_content
 from node.commands.restore.local import LocalData
 from node.saves.checkpoints import NEVER_FINISHED
@@ -136,6 +137,9 @@ class Planner:
             return False
         if is_folder and entry is not None and entry.type == "d" and path not in self._checkpoints:
             return False  # its contents decide
+        is_ignore_file = name_of(path) == IGNORE_FILE and not is_folder
+        if is_ignore_file and entry is not None and os.lstat(f"{self._root}/{path}").st_mtime_ns > entry.mtime_ns:
+            return True  # the stored rules may lack a secret that the user has listed since, or may not be UTF-8
         choice = self._local.choose(path, sidecars)
         if choice is Choice.KEEP_AS_OLDER:
             self._plan.backdated.append(path)
