@@ -259,7 +259,6 @@ class _Job:
 
     def _tries(self, rows: list[Row]) -> list[tuple[Row, bool]]:
         """Return the snapshots to try, and for each whether a part of it is acceptable."""
-        # An older agent does not state `was_stored`.
         tries = [(row, self.choice.salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
         if self.choice.follows and self.policy.records:
             reached = Refresh(self.root, self.policy.records).record.state.time

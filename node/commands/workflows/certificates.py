@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from node.agent.enrollment.invitations import Terms, create_token, token_row, token_rows, with_quota
 from node.base.ipc.client import ask
-from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgentError
 from node.commands.workflows.errors import usage_errors
 from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
 from node.peers.pki.certificates import CertificateError, describe
@@ -139,7 +139,7 @@ def other_issuers(directory: Path, node: str) -> list[str]:
 
 def nodes_behind(directory: Path) -> list[str]:
     """Return the nodes that have not renewed since the last rotation step, if the local agent can be asked."""
-    with suppress(CommandError, IdentityError, OSError):
+    with suppress(NoAgentError, AgentResponseError, IdentityError, OSError):
         peers = ask(directory, "peers")
         seen = {row["node"]: row["authorities"] for row in peers if row["state"] != "removed"}
         return behind(Identity.load(directory, now=time.time()), seen)
