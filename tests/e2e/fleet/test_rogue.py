@@ -27,6 +27,7 @@ from node.peers.sessions.dialer import ClientSocket, new_client, open_socket
 from node.peers.sessions.session import SessionLimits
 from protocol import messages as m
 from protocol.chunks import CHUNK_BYTES
+from protocol.gossip.capabilities import FEATURES
 from protocol.values import Member, OfferItem, Record, Rows
 from protocol.wire import codec as wire
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, lines, logged, plain, running, written
@@ -124,7 +125,7 @@ def meet(fleet: LocalFleet, story: Callable[[Rogue], Awaitable[None]], name: str
             try:
                 rogue = Rogue(name, connection, contexts, address)
                 own = Member(name, int(time.time() * 1000) << 16, store=name.encode().ljust(16), excluded=True)
-                await rogue.say(m.Hello("demo", own, time.time_ns(), (0, 0), 1, 1))
+                await rogue.say(m.Hello("demo", own, time.time_ns(), (0, 0), 1, 1, features=" ".join(FEATURES)))
                 await rogue.hears(m.Hello)
                 await story(rogue)
             finally:

@@ -26,6 +26,7 @@ from protocol.alerts.lag import ADVICE_SECONDS
 from protocol.alerts.values import NEAR_CAP_POINTS
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
+from protocol.gossip.capabilities import too_old_reason
 from protocol.gossip.members import Membership
 from protocol.maintenance.recommendations import members_summary
 from protocol.placement.roles import role_notice, scope_notice
@@ -238,6 +239,9 @@ class StatusHandler:
         for node in members.current():
             member = members.row(node)
             host = agent.fleet.host(node)
+            failure = agent.sessions.unreached.why.get(node) or ways.get(node, "")
+            if not failure and members.is_too_old(node):  # two nodes behind NAT never dial each other
+                failure = too_old_reason("its agent")
             rows.append(
                 {
                     "node": node,
@@ -254,7 +258,7 @@ class StatusHandler:
                     "used_bytes": member.used_bytes if member else 0,
                     "capacity_bytes": member.capacity_bytes if member else 0,
                     "expected": members.is_alive(node) or node in missing,
-                    "unreachable": agent.sessions.unreached.why.get(node) or ways.get(node, ""),
+                    "unreachable": failure,
                     "authorities": self._authorities_of(node),
                     "release": agent.sessions.releases.get(node, ""),
                     "policy": "same" if member and member.policy_hash == members.own.policy_hash else "differs",

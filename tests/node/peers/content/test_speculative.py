@@ -236,11 +236,9 @@ def test_speculative_receivers_are_offered_the_artifact_and_others_do_not_fetch_
         assert other.core.inbound.policy.places_here(record) is (node in guessed)
 
 
-def test_only_selected_nodes_of_a_recent_release_get_speculative_uploads() -> None:
+def test_only_selected_nodes_get_speculative_uploads() -> None:
     alpha = cores.Bench().boot().connect("beta").connect("gamma", excluded=True).connect("delta", accepting=False)
-    alpha.connect("old", folders=False)
-    assert receivers_of(alpha, "model/x") == ["beta", "old"]
-    assert [alpha.core.capabilities.is_recent(node) for node in ("beta", "old", "stranger")] == [True, False, False]
+    assert receivers_of(alpha, "model/x") == ["beta"]
 
 
 def test_waste_suspends_speculative_uploads_for_a_while() -> None:
