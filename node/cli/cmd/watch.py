@@ -9,6 +9,7 @@ import click
 from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import (
+    LISTED_MAX,
     ago,
     counted,
     in_bytes,
@@ -76,12 +77,15 @@ def watch(
 
 def _print_watch(row: dict[str, Any], taken: dict[str, Any]) -> None:
     state = "durable" if taken["durable"] else "not durable yet; `spore watch` shows the state"
-    if taken.get("why_code") == Code.NOT_ENOUGH_NODES:
+    if taken["why_code"] == Code.NOT_ENOUGH_NODES:
         state = f"stored here; {plain(taken['why'])}"
     amount = f"{counted(taken['files'], 'file')}, {in_bytes(taken['bytes'])}, " if taken["snapshot"] else ""
     print(f"watching {plain(row['path'])} as {plain(row['name'])}: {amount}{state}")
     if new := [path for path in taken["excluded"] if path not in row["excluded"]]:
         print(f"not protected (likely secrets, and targets of symlinks): {plain(', '.join(new))}")
+    unreadable = [each for each in taken["pending"] if each["why_code"] == Code.IO_ERROR]
+    for each in unreadable[:LISTED_MAX]:
+        print_warning(f"{each['path'] or 'the directory'} {each['why']}")
 
 
 def _print_watches(rows: list[dict[str, Any]], as_json: bool) -> None:
