@@ -71,6 +71,7 @@ class Scanner:
         self._entering = entering
         self._scopes: dict[str, Scope] = {}  # the ignore rules in effect in each directory at its last scan
         self._applied: dict[str, Scope] = {}  # the ignore rules that a directory's listed files are known to pass
+        self._unreadable: dict[str, Reason] = {}  # directories whose last visit failed, so their rules are unknown
         self.secrets: set[str] = set()  # excluded paths that the user is warned about
 
     def scan(self, hints: Hints) -> Changes:
@@ -113,6 +114,7 @@ class Scanner:
     def _begin_full_scan(self) -> None:
         """Forget the secrets, which the scan finds again, and the ignore rules of directories that were removed."""
         self.secrets = set()
+        self._unreadable = {}
         self._scopes = {folder: scope for folder, scope in self._scopes.items() if folder in self._listing.folders}
         self._applied = {folder: scope for folder, scope in self._applied.items() if folder in self._scopes}
 
@@ -133,8 +135,15 @@ class Scanner:
         """Add one directory's differences to `changes`, and return the directories to visit next.
 
         New ignore rules make the visit deep, because they also apply to the subdirectories. A directory that cannot
-        be read is reported and keeps its entries.
+        be read is reported and keeps its entries. So do its subdirectories, because its ignore file may have new rules.
         """
+        self._unreadable.pop(folder, None)
+        above = folder
+        while above and self._unreadable:
+            above = parent_of(above)
+            if above in self._unreadable:
+                changes.unreadable[folder] = self._unreadable[above]
+                return []
         self._entering(folder)  # adds the inotify watch before the listing, so that no later change is missed
         try:
             with self._access.folder(folder) as fd:
@@ -148,7 +157,7 @@ class Scanner:
             is_gone = error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
             if folder and is_gone:  # its parent's scan removes it
                 return [] if is_deep else [_Visit(parent_of(folder), is_deep=False)]
-            changes.unreadable[folder] = unreadable(error)
+            changes.unreadable[folder] = self._unreadable[folder] = unreadable(error)
             return []
         if not found.removed:  # otherwise a newly excluded file may still be listed at the next scan
             self._applied[folder] = scope
