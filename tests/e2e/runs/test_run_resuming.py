@@ -237,3 +237,13 @@ def test_a_command_does_not_start_without_its_ignore_rules(machine: Machine) -> 
     assert not (machine.outputs / "started").exists()
     rules.write_text("token.txt\r\n")
     assert machine.run("rules", command) == 0, machine.said()
+
+
+@set_ups(ci="to")
+def test_a_restore_keeps_ignore_rules_that_were_edited_after_the_snapshot(machine: Machine) -> None:
+    rules = machine.outputs / ".sporeignore"
+    command = shell(machine, "test -e $0/.sporeignore || echo old >$0/.sporeignore; exit 3")
+    assert machine.run("edited-rules", command) == 3, machine.said()
+    rules.write_text("token.txt\n")
+    assert machine.run("edited-rules", command) == 3, machine.said()
+    assert rules.read_text() == "token.txt\n"
