@@ -103,6 +103,16 @@ def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> N
         assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-5000:]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+def test_a_script_resumes_from_the_checkpoint_of_an_older_release(tmp_path: Path, release: str) -> None:
+    env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"}
+    trainers = ROOT / "tests/trainers"
+    command = [TRAINER_PYTHON, trainers / "old_labels.py", trainers / f"old_labels/{release}.tar.xz"]
+    done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-5000:]
+
+
 def compare(tmp_path: Path, scenarios: str, **variables: str) -> None:
     env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"} | variables
     command = [TRAINER_PYTHON, ROOT / "tests/trainers/differential.py", tmp_path, *scenarios.split()]
