@@ -31,7 +31,7 @@ from urllib.parse import quote
 
 from node.base.files.stability import FileIdentity, log_identity
 from node.sqlite.checks import execute, findings
-from node.sqlite.header import HEADER_BYTES, change_counter_of, is_database_header, is_wal_mode
+from node.sqlite.header import HEADER_BYTES, is_database_header, is_wal_mode
 from protocol.errors import Code, SporeError
 from storage.blobstore.mappings import tick_of
 from storage.portable.sqlite_files import remove_database
@@ -119,12 +119,9 @@ class SourceState:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFacts:
-    """Describes a snapshot. `change_counter` is the source's (header bytes 24 to 27); in WAL mode it changes only at
-    checkpoints. `restarts` counts restarts caused by writers. `seconds` excludes the time spent waiting for them.
-    """
+    """Describes a snapshot. `restarts` counts those that writers caused, and `seconds` excludes waiting for them."""
 
     size_bytes: int
-    change_counter: int
     seconds: float
     restarts: int
     source: SourceState
@@ -163,13 +160,13 @@ def snapshot_database(
     try:
         with _only_copy_of(source, min(busy_seconds, INSPECTION_SECONDS_MAX)):
             copy = _Copy(source, destination, pages_per_step, busy_seconds, stop, immutable)
-            state, change_counter = copy.run()
+            state = copy.run()
     except OSError as error:
         raise SnapshotFailedError(
             f"{source} cannot be copied ({error.strerror}); check the disk and the permissions"
         ) from error
     seconds = time.monotonic() - begun_seconds - copy.progress.waited_seconds
-    return SnapshotFacts(destination.stat().st_size, change_counter, seconds, copy.progress.restarts, state)
+    return SnapshotFacts(destination.stat().st_size, seconds, copy.progress.restarts, state)
 
 
 def connect_at_rest(path: Path, stop: Callable[[], bool] = lambda: False, *, locks: bool = False) -> sqlite3.Connection:
@@ -262,17 +259,17 @@ class _Copy:
     immutable: bool = False
     progress: _Progress = field(default_factory=_Progress)
 
-    def run(self) -> tuple[SourceState, int]:
+    def run(self) -> SourceState:
         """Make the copy, and start again a few times if it lost its locks and so may be inconsistent.
 
-        Returns the source's state and change counter from before the copy.
+        Returns the source's state from before the copy.
         """
         for _ in range(RACE_RETRIES_MAX):
             with suppress(_LocksLostError):
                 return self._run_once()
         return self._run_once()
 
-    def _run_once(self) -> tuple[SourceState, int]:
+    def _run_once(self) -> SourceState:
         """Create, fill, check and sync the destination. Any failure deletes it, so that no partial copy remains."""
         header = _read_header(self.source)
         self._create_destination()
@@ -285,7 +282,7 @@ class _Copy:
         except BaseException:
             remove_database(self.destination)
             raise
-        return state, change_counter_of(header)
+        return state
 
     def _copy_without_locks(self, header: bytes) -> SourceState | None:
         """Copy the source as an immutable file if the caller asked for that, or if it is a closed WAL-mode database.

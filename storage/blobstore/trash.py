@@ -33,7 +33,7 @@ from protocol.collector.entries import (
     unnamed_record,
 )
 from protocol.collector.entries import TrashReason as TrashReason  # noqa: PLC0414 - a part of this module's interface
-from protocol.collector.margins import DELETED_KEPT_MS, RESERVED_SAVES, UNKNOWN_RESERVE_BYTES
+from protocol.collector.margins import RESERVED_SAVES, UNKNOWN_RESERVE_BYTES
 from protocol.collector.snapshots import ManifestRows, Retired, TrashedSnapshot
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, called, is_composite, path_key
@@ -51,7 +51,6 @@ from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import make_deletable
 
 SECOND_NS = 1_000_000_000
-KEPT_SECONDS = DELETED_KEPT_MS // 1000
 SYNCED_BYTES_MIN = 1 << 20  # smaller entries are not synced: deleting thousands of files must not stall the disk
 RELOAD_SECONDS = 60.0  # between periodic listings of a shared trash; a shortage of space lists it at once
 MTIME_SLACK_NS = 2 * SECOND_NS  # a directory modified this recently may change again with the same mtime

@@ -173,7 +173,6 @@ def test_an_unchanged_database_is_recognised_and_a_changed_one_too(source: Path,
             os.utime(path, ns=(PAST_NS, PAST_NS))
         later = snapshot_database(source, tmp_path / "staging" / "2")
         assert later.unchanged_since(source)
-        assert (later.change_counter > facts.change_counter) == (journal == "delete")
         writer.end("leave")
         if journal == "wal":
             assert not later.unchanged_since(source)  # the WAL was checkpointed

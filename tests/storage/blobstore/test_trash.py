@@ -14,12 +14,13 @@ from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, SPACE_MARK,
 from storage.blobstore import trash as trash_module
 from storage.blobstore.blobs import whole
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
-from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Dropped, TrashReason
+from storage.blobstore.trash import SECOND_NS, Dropped, TrashReason
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 from tests.support.disks.blobstores import Bench, record_of, some_bytes
 from tests.support.disks.trash import KIB, SIZE, dropped, listed, stored
 
+KEPT_SECONDS = margins.DELETED_KEPT_MS // 1000
 HOUR_NS = 3600 * SECOND_NS
 
 
