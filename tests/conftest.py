@@ -56,7 +56,7 @@ settings.load_profile("no deadlines")
 
 @pytest.fixture(scope="session")
 def released_code(tmp_path_factory):
-    """A directory with the packages of the first release."""
+    """A directory with the packages of the last release."""
     return released.unpacked(tmp_path_factory.mktemp("released"))
 
 

@@ -1,4 +1,4 @@
-"""Measures a busy self-play fleet: this checkout, release 0.5.0 (4bfd2900), and trainers that pull with rsync.
+"""Measures a busy self-play fleet: this checkout, the last release, and trainers that pull with rsync.
 
 Players store games of 20 kB, every trainer wants them all, and the other hosts store nothing. The lag is the time from
 the last game until every trainer's plain files have every game. Each trainer also checks each copy once a minute.
@@ -45,7 +45,7 @@ from tests.support.paths import ROOT
 from tests.support.programs.third_party import WITH_ONLY_LOOPBACK
 from tests.support.servers.sshd import sshd_in
 
-RELEASE = "4bfd2900"
+RELEASE = "released"
 CONTENDERS = ("checkout", RELEASE, "rsync")
 SHAPES = ("10:6:2:0.5", "42:17:12:5")
 FIRST_COPIES_SECONDS_MAX = 240
@@ -56,7 +56,7 @@ CPU = "CPU ms"
 WRITES = "kB written"
 TRAFFIC = ("bytes", "loopback")
 COUNTERS = {
-    "messages sent": "spore_session_sent_messages",  # the release lacks this one
+    "messages sent": "spore_session_sent_messages",
     "kB of messages sent": "spore_session_sent_bytes",
     "commits": "spore_commit_groups",
     "committed effects": "spore_commit_effects",
@@ -262,7 +262,7 @@ def measure(contender: str, shape: busy.Shape, options: argparse.Namespace) -> F
             return measure_rsync(stack, shape, options, folder)
         release = None
         if contender == RELEASE:
-            release = unpacked(folder, commit=RELEASE)
+            release = unpacked(folder)
             compileall.compile_dir(release, quiet=1)  # or all agents would compile it at once
         return measure_agents(stack, shape, options, release)
 

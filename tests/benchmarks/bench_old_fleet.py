@@ -1,11 +1,11 @@
-"""Measures a self-play fleet with a long history: this checkout and release 0.6.0 (fec13d79), in turns. Needs root.
+"""Measures a self-play fleet with a long history: this checkout and the last release, in turns. Needs root.
 
     rental   from `spore join` until a rental has the model and a durable game, and its costs; also in a new fleet
     churn    the busier trainer's CPU time and memory without play, while a rental is replaced every minute
     lag      the longest time until both trainers have a game, while ten players write 100 files a second
     start    from the restart of a trainer until it has a waiting game; then `spore status`
 
-Each run gets a throwaway copy of a planted history. Rentals join as the self-play guide of their release says.
+Each run gets a throwaway copy of a planted history. Rentals join as the self-play guide says.
 Prints the table again after each run, and asserts no times.
 """
 
@@ -36,12 +36,13 @@ from node.cli.demo.local_fleet import LocalFleet, LocalFleetError
 from tests.benchmarks.bench_busy_fleet import rounded
 from tests.benchmarks.peers import cpu_of
 from tests.support.clusters.agents import process_id
-from tests.support.clusters.released import BEFORE_AGES, unpacked
-from tests.support.clusters.rental_fleet import GUEST, MEMBER, TRAINERS, RentalFleet, game_path, rental_fleet
+from tests.support.clusters.released import unpacked
+from tests.support.clusters.rental_fleet import GUEST, TRAINERS, RentalFleet, game_path, rental_fleet
 from tests.support.paths import ROOT
 from tests.tools import old_fleet
 
-TOKENS = {"checkout": (*GUEST, "--uses", "10000", "--ttl", "30d"), BEFORE_AGES: MEMBER}
+RELEASES = ("checkout", "released")
+TOKEN = (*GUEST, "--uses", "10000", "--ttl", "30d")
 ROWS = ("rental", "churn", "lag", "start")  # a restart comes last, because it has after-effects
 RENTALS_MEASURED = 3
 AFTER_GAME_SECONDS = 3  # a rental's costs include this much of the work that it defers
@@ -233,7 +234,7 @@ class Run:
 
 def measure(history: Path, code: Path, rows: Sequence[str], options: argparse.Namespace, figures: Figures) -> None:
     with old_fleet.throwaway_copy(history) as copy, rental_fleet(copy, code) as fleet:
-        run = Run(fleet, fleet.token(TOKENS["checkout" if code == ROOT else BEFORE_AGES]), options, figures)
+        run = Run(fleet, fleet.token(TOKEN), options, figures)
         run.start_trainers()
         for row in rows:
             for name in TRAINERS:
@@ -288,7 +289,7 @@ def check_agreement(histories: Mapping[str, Path]) -> None:
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
-    parser.add_argument("--releases", nargs="+", choices=TOKENS, default=list(TOKENS))
+    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=list(RELEASES))
     parser.add_argument("--files", type=int, default=1_000_000, help="kept game files; a million need 20 GB")
     parser.add_argument("--rentals", type=int, default=10_000, help="former rentals")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the planted history there, and reuse it")
@@ -317,9 +318,9 @@ def main() -> None:
             histories = {"new": scratch / "new", **histories}
             old_fleet.play(histories["new"], 0, 0)
         codes = {"checkout": ROOT}
-        if BEFORE_AGES in options.releases:
-            codes[BEFORE_AGES] = unpacked(scratch / BEFORE_AGES, commit=BEFORE_AGES)
-            compileall.compile_dir(codes[BEFORE_AGES], quiet=1)
+        if "released" in options.releases:
+            codes["released"] = unpacked(scratch / "released")
+            compileall.compile_dir(codes["released"], quiet=1)
         results: dict[str, Figures] = defaultdict(lambda: defaultdict(list))
         for _, age, release in product(range(options.rounds), histories, options.releases):
             rows = ["rental"] if age == "new" else [row for row in ROWS if row in options.rows]

@@ -1,6 +1,6 @@
-"""Compares this work tree with a commit: `spore transfer` against a local S3 server, and the start of an agent.
+"""Compares this work tree with the last release: `spore transfer` against a local S3 server, and the start of an agent.
 
-    python -m tests.benchmarks.bench_release_buckets 7074e55a
+    python -m tests.benchmarks.bench_release_buckets
 
 The runs alternate, and each is timed from the start of the process. Prints the median ratio of the times; below 1, the
 work tree is faster. The server is one that tests/setup/stores.sh installs.
@@ -23,7 +23,7 @@ from pathlib import Path
 from node.cli.demo import local_fleet
 from node.cli.demo.local_fleet import LocalFleet
 from tests.benchmarks.bench_buckets import MIB, create_files
-from tests.support.clusters.released import PACKAGES, sources
+from tests.support.clusters.released import PACKAGES, unpacked
 from tests.support.paths import ROOT
 from tests.support.servers.buckets import Store
 from tests.support.servers.s3_servers import SERVERS, real_store
@@ -70,20 +70,17 @@ def agent_start(code: Path) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("commit")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--mib", type=int, default=256, help="the size of the large file")
     parser.add_argument("--files", type=int, default=1000, help="the number of files of 10 KiB")
-    parser.add_argument("--server", choices=SERVERS, default="garage", help="release 0.2 cannot upload to Ceph")
+    parser.add_argument("--server", choices=SERVERS, default="garage")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that agents and files are removed
     local_fleet.POLL_SECONDS = 0.01  # the resolution of an agent's start time
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     with tempfile.TemporaryDirectory(prefix="spore-buckets-") as folder:
         base = Path(folder)
-        for name, content in sources(arguments.commit, *PACKAGES).items():
-            (base / "old" / name).parent.mkdir(parents=True, exist_ok=True)
-            (base / "old" / name).write_bytes(content)
+        unpacked(base / "old")
         for code in (base / "old", ROOT):
             subprocess.run([sys.executable, "-m", "compileall", "-q", *PACKAGES], cwd=code, check=True)
         compare(agent_start, base / "old", 2 * arguments.rounds)

@@ -1,4 +1,4 @@
-"""Compares `put` and watched files with v0.1.0: `python tests/benchmarks/bench_released.py [ROUNDS]`."""
+"""Compares `put` and watched files with the last release: `python tests/benchmarks/bench_released.py [ROUNDS]`."""
 
 import re
 import statistics
@@ -24,12 +24,7 @@ def measured(code: Path) -> list[int]:
 
 def main(rounds: int = 5) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        old = unpacked(Path(folder))
-        (old / "tests/benchmarks").mkdir(parents=True)
-        script = (ROOT / "tests/benchmarks/bench_agents.py").read_text()
-        (old / "tests/benchmarks/bench_agents.py").write_text(
-            script.replace("node.cli.demo.local_fleet", "node.local_fleet")
-        )
+        old = unpacked(Path(folder), "tests")
         runs: dict[Path, list[list[int]]] = {old: [], ROOT: []}
         for number in range(rounds):
             for code in (ROOT, old) if number % 2 else (old, ROOT):

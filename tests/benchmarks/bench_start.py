@@ -1,4 +1,4 @@
-"""The CPU time that an agent and a command need to start, beside release 0.2.0.
+"""The CPU time that an agent and a command need to start, beside the last release.
 
     python -m tests.benchmarks.bench_start [--rounds 7]
 
@@ -24,7 +24,7 @@ from pathlib import Path
 from node.base.ipc.errors import CommandError
 from node.cli.demo.local_fleet import LocalFleet
 from tests.support.clusters.agents import running
-from tests.support.clusters.released import BEFORE_STREAMS, PACKAGES, unpacked
+from tests.support.clusters.released import PACKAGES, unpacked
 from tests.support.paths import ROOT
 
 SPORE = [sys.executable, "-m", "node.cli"]
@@ -80,7 +80,7 @@ def main() -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, **starters}
     seconds: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as name, running(hosts, only=("a", "b")) as fleet:
-        codes = {"old": unpacked(Path(name, "released"), commit=BEFORE_STREAMS), "new": ROOT}
+        codes = {"old": unpacked(Path(name, "released")), "new": ROOT}
         for package in (code / package for code in codes.values() for package in PACKAGES):
             compileall.compile_dir(package, quiet=1)  # as an installation does
         for node in starters:
@@ -90,7 +90,7 @@ def main() -> None:
     for row, values in seconds.items():
         ratio = statistics.median(new / old for old, new in zip(values["old"], values["new"], strict=True))
         old, new = statistics.median(values["old"]), statistics.median(values["new"])
-        print(f"{row}: {new:.2f} s of CPU, 0.2.0 {old:.2f} s, ratio {ratio:.2f}")
+        print(f"{row}: {new:.2f} s of CPU, released {old:.2f} s, ratio {ratio:.2f}")
 
 
 if __name__ == "__main__":

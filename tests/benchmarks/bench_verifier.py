@@ -1,4 +1,4 @@
-"""Measures the cost of verification for a run, beside release 0.4.0, which has no verifier.
+"""Measures the cost of verification for a run, beside the last release.
 
     python -m tests.benchmarks.bench_verifier [--gib 10] [--rounds 3] [--notice-saves 4 24] [--save-mib 128]
 
@@ -25,7 +25,6 @@ from tests.support.clusters.released import keep_released, unpacked
 from tests.support.clusters.rented import Machine, token_of
 from tests.support.paths import ROOT
 
-WITHOUT_VERIFIER = "66611251"
 NOTICE_SECONDS = 5
 MIB = 1 << 20
 TRAINER = "trap '' TERM; echo started; until [ -e $0/../go ]; do sleep 0.01; done; mv $0/../next/* $0"
@@ -96,7 +95,7 @@ def main() -> None:
     parser.add_argument("--save-mib", type=int, default=128)
     asked = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        builds = [("now", ROOT), ("0.4.0", unpacked(Path(folder), commit=WITHOUT_VERIFIER))]
+        builds = [("now", ROOT), ("released", unpacked(Path(folder)))]
         figures: dict[tuple[str, str], list[float]] = {}
         for _ in range(asked.rounds):
             builds.reverse()

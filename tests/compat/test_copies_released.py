@@ -1,4 +1,4 @@
-"""Transfers and mirrors between release 0.2 and the work tree, on real agents."""
+"""Transfers and mirrors between the last release and the work tree, on real agents."""
 
 import json
 import os
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 
 @pytest.mark.slow
 def test_a_half_upgraded_fleet_transfers_and_mirrors(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", "spore_command.py", commit=released.BEFORE_STREAMS)
+    code = released.unpacked(tmp_path / "code", "spore_command.py")
     data = tmp_path / "data"
     with s3_store() as store:
         url = store.new_bucket()
@@ -31,7 +31,7 @@ def test_a_half_upgraded_fleet_transfers_and_mirrors(tmp_path: Path) -> None:
                     store.env, *places, "--nodes", "*", "--json", directory=fleet.nodes["new"].folder
                 ).report()
 
-            small = some_files(10) | {"0 empty": b""}  # the releases list an empty object in different places
+            small = some_files(10) | {"0 empty": b""}
             files = small | some_files(0, a=64, b=64)  # each node begins one of the large files
             report = transfer(fill(data / "up", files), url)
             assert {row["node"] for row in report["benchmark_results"]} == {"new", "old"}

@@ -1,12 +1,11 @@
-"""The released versions run in the development environment. Without a library they would fail, or do less."""
+"""The last release runs in the development environment. Without a library it would fail, or do less."""
 
 import re
 import tomllib
 
 import pytest
 
-from tests.support.clusters import released
-from tests.support.clusters.released import sources
+from tests.support.clusters.released import COMMIT, sources
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -17,20 +16,8 @@ def names_of(requirements: list[str]) -> set[str]:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    "commit",
-    [
-        released.WITH_DIRECTORIES,
-        released.BEFORE_STREAMS,
-        released.WITH_STREAMS,
-        released.BEFORE_HOLDS,
-        released.BEFORE_CATALOG,
-        released.BEFORE_ROLES,
-        released.BEFORE_AGES,
-    ],
-)
-def test_the_dev_extra_installs_every_dependency_of_a_release(commit: str) -> None:
-    then = tomllib.loads(sources(commit, "pyproject.toml")["pyproject.toml"].decode())["project"]
+def test_the_dev_extra_installs_every_dependency_of_the_last_release() -> None:
+    then = tomllib.loads(sources(COMMIT, "pyproject.toml")["pyproject.toml"].decode())["project"]
     now = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     installed = names_of([*now["dependencies"], *now["optional-dependencies"]["dev"]])
     assert names_of(then["dependencies"]) - installed == set()

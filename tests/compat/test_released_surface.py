@@ -1,6 +1,6 @@
-"""Tests that every release's public interface still exists: commands, options, fields, settings and names.
+"""Tests that the last release's public interface still exists: commands, options, fields, settings and names.
 
-The same function extracts each table from a release and from this tree, so no list needs maintenance. Additions
+The same function extracts each table from the release and from this tree, so no list needs maintenance. Additions
 are allowed. An existing entry must not disappear, change its type, or require more arguments.
 """
 
@@ -18,7 +18,7 @@ import pytest
 import yaml
 
 from tests.support.clusters.agents import GENEROUS_SECONDS, running, started, written
-from tests.support.clusters.released import BEFORE_HOLDS, RELEASES, checked_out, keep_released, python, released_spore
+from tests.support.clusters.released import checked_out, keep_released, python, released_spore
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
@@ -82,11 +82,10 @@ def requests() -> Table:
 
     return {
         command: {
-            "needs": [name for name, argument in arguments.items() if argument.default is ...],
-            **{name: argument.type.__name__ for name, argument in arguments.items()},
+            "needs": [name for name, argument in route.arguments.items() if argument.default is ...],
+            **{name: argument.type.__name__ for name, argument in route.arguments.items()},
         }
         for command, route in ROUTES.items()
-        for arguments in [getattr(route, "arguments", route)]  # the release has the arguments without a route
     }
 
 
@@ -100,7 +99,7 @@ def settings() -> Table:
 def metrics() -> Table:
     import node.agent.health.metrics as module
 
-    return dict.fromkeys([*module.GAUGES, *getattr(module, "RUN_GAUGES", ())], True)
+    return dict.fromkeys([*module.GAUGES, *module.RUN_GAUGES], True)
 
 
 def python_names() -> Table:
@@ -126,22 +125,6 @@ def python_names() -> Table:
     return {name: described(getattr(spore, name)) for name in spore.__all__}
 
 
-# For each import of the functions above: a file that identifies an older release, and that release's import.
-FORMER_IMPORTS = {
-    "node.cli.app": {"node/cli/commands.py": "node.cli.commands"},
-    "node.base.ipc.routes import ROUTES": {
-        "node/admin/requests.py": "node.admin.requests import COMMANDS as ROUTES",
-        "node/ipc/routes.py": "node.ipc.routes import ROUTES",
-        "node/ipc/requests.py": "node.ipc.requests import ROUTES",
-    },
-    "node.agent.health.metrics": {"node/metrics.py": "node.metrics", "node/agent/metrics.py": "node.agent.metrics"},
-}
-# The differences between 0.3.1 and every later release. Command lines for 0.3.1 still work.
-SINCE_0_3_1 = {
-    "/commands/run/--dir/repeated was False and is True",
-    "/commands/logs/folder is gone",  # only the name of the positional argument has changed
-    "/commands/logs/arguments was ['folder'] and is ['subject']",
-}
 # An editable install would supply a module that the release lacks, and the test would compare this tree with itself.
 ONLY_RELEASED_MODULES = """
 import os, sys
@@ -150,18 +133,15 @@ for name, module in list(sys.modules.items()):
 """
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
-def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    folder = tmp_path_factory.mktemp(request.param, numbered=False)
-    yield checked_out(folder, request.param)
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    folder = tmp_path_factory.mktemp("release")
+    yield checked_out(folder)
     shutil.rmtree(folder)
 
 
 def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table:
     functions = "\n".join(inspect.getsource(table) for table in tables)
-    for current, former in FORMER_IMPORTS.items():
-        then = next((name for file, name in former.items() if (release / file).exists()), current)
-        functions = functions.replace(current, then)
     calls = ", ".join(f"{table.__name__!r}: {table.__name__}()" for table in tables)
     lines = [
         "from __future__ import annotations",
@@ -176,14 +156,11 @@ def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table
 
 @pytest.mark.ci
 def test_nothing_from_the_released_interface_was_removed(release: Path) -> None:
-    tables = [commands, requests, settings, metrics]
-    if (release / "client").exists():
-        tables.append(python_names)
+    tables = [commands, requests, settings, metrics, python_names]
     released = tables_of_release(release, tables)
     assert all(len(table) > 10 for table in released.values())
     today = {table.__name__: table() for table in tables}
-    expected = SINCE_0_3_1 if release.name == BEFORE_HOLDS else set()
-    assert set(lost(released, json.loads(json.dumps(today)))) == expected
+    assert lost(released, json.loads(json.dumps(today))) == []
 
 
 # --- tables extracted from other files ---
@@ -241,11 +218,11 @@ def shape(value: Any) -> Any:
     return KINDS.get(type(value))
 
 
-@pytest.mark.ci(cases=["77f4cbb", RELEASES[-1][:7]])
+@pytest.mark.ci
 @pytest.mark.processes
 def test_every_response_field_of_released_agents_still_exists(release: Path) -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
-    with running(hosts, only=("b",), linger_seconds=None, min_copies=2) as fleet:
+    with running(hosts, only=("b",), min_copies=2) as fleet:
         keep_released(fleet, release, "a")
         started(fleet, "a")
         for node, name in (("a", "one"), ("b", "two")):  # each has one of two required copies, so both are at risk

@@ -1,4 +1,4 @@
-"""A run that moves between nodes of release 0.3.1 and upgraded ones."""
+"""A run that moves between nodes of the last release and upgraded ones."""
 
 from __future__ import annotations
 
@@ -39,10 +39,8 @@ def agree_on(fleet: LocalFleet, node: str) -> str:
     return str(current)
 
 
-@pytest.mark.slow(cases=[released.BEFORE_HOLDS, released.BEFORE_ROLES])
-@pytest.mark.parametrize("commit", [released.BEFORE_HOLDS, released.BEFORE_ROLES, released.BEFORE_AGES])
-def test_both_releases_continue_each_other_and_a_hold_survives_the_older_writer(commit: str, tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", "spore_command.py", commit=commit)
+def test_both_releases_continue_each_other_and_a_hold_survives_the_older_writer(tmp_path: Path) -> None:
+    code = released.unpacked(tmp_path / "code", "spore_command.py")
     with running(only=("b", "c")) as fleet:
         released.keep_released(fleet, code, "a")
         started(fleet, "a")

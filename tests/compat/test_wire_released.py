@@ -1,27 +1,43 @@
-"""Tests a refusal's free space against the codecs of released versions."""
+"""The last release and this tree read each other's messages."""
 
 from pathlib import Path
 
 import pytest
 
-from protocol import messages as m
-from protocol.errors import Limit
 from protocol.wire.codec import decode, encode
 from tests.support.clusters import released
+from tests.support.core.wire_messages import MESSAGES
 
-pytestmark = [pytest.mark.system, pytest.mark.release("upgrades")]
+pytestmark = pytest.mark.system
 
-CODECS = {released.COMMIT: "protocol.wire", released.BEFORE_AGES: "protocol.wire.codec"}
+ECHO = """
+import sys
+from protocol.wire.codec import decode, encode
+for line in sys.stdin:
+    print(encode(decode(bytes.fromhex(line))).hex())
+"""
+SAMPLES = """
+from protocol.wire.codec import encode
+from tests.support.core.wire_messages import MESSAGES
+for message in MESSAGES.values():
+    print(encode(message).hex())
+"""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", CODECS)
-def test_a_released_codec_drops_the_field_and_keeps_the_room_in_the_text(commit: str, tmp_path: Path) -> None:
-    take = m.take_of(7, ["", m.with_room("this node holds its limit of 5 bytes", -5)])
-    echo = f"from {CODECS[commit]} import decode, encode; print(encode(decode(bytes.fromhex(input()))).hex())"
-    code = released.unpacked(tmp_path, commit=commit)
-    frame = released.python(code, "-c", echo, stdin=encode(take).hex())
-    assert take.room_bytes == (None, -5)
-    assert decode(bytes.fromhex(frame)) == m.Take(7, take.refused, take.missing)
-    why = m.refusal_in(decode(bytes.fromhex(frame)), 1)
-    assert (why.room_bytes, why.limit) == (-5, Limit.DISK)
+def echoed(code: Path, frames: list[str]) -> list[str]:
+    """Return the frames after the release has decoded and encoded them."""
+    return released.python(code, "-c", ECHO, stdin="\n".join(frames)).split()
+
+
+@pytest.mark.ci
+def test_the_release_reads_every_message_of_this_tree(released_code: Path) -> None:
+    frames = [encode(message).hex() for message in MESSAGES.values()]
+    assert [encode(decode(bytes.fromhex(frame))).hex() for frame in echoed(released_code, frames)] == frames
+
+
+@pytest.mark.ci
+def test_this_tree_keeps_every_field_of_the_messages_of_the_release(tmp_path: Path) -> None:
+    code = released.unpacked(tmp_path, "tests/support")
+    frames = released.python(code, "-c", SAMPLES).split()
+    assert len(frames) > 20
+    assert echoed(code, [encode(decode(bytes.fromhex(frame))).hex() for frame in frames]) == frames

@@ -12,7 +12,7 @@ import pytest
 
 from node.cli.demo.local_fleet import LocalFleet
 from node.config import HOSTS_FILE_NAME
-from tests.support.clusters import released, wrong_rules
+from tests.support.clusters import wrong_rules
 from tests.support.clusters.agents import GENEROUS_SECONDS, copies_below, durable, running, started
 from tests.support.clusters.attempts import TRAINER, step_in
 from tests.support.clusters.backups import arrived, fleet_with, keys_of
@@ -41,9 +41,8 @@ def train(fleet, project: Path, count: int, resume=False) -> str:
     if resume:
         (project / "resume").touch()
     node, outputs = fleet.nodes["a"], str(project / "outputs")
-    release = node.prefix if node.prefix[:1] == ("env",) else ("env",)
-    spore = [*release, f"SPORE_DIR={node.folder}", sys.executable, "-m", "node.cli"]
-    trainer = [sys.executable, "-P", "-c", TRAINER, outputs, "run"]  # -P: import nothing from an older release
+    spore = ["env", f"SPORE_DIR={node.folder}", sys.executable, "-m", "node.cli"]
+    trainer = [sys.executable, "-c", TRAINER, outputs, "run"]
     done = fleet.run([*spore, "run", "--name", "run", "--dir", outputs, "--keep-last", "1", "--", *trainer])
     assert done.returncode == 3, done.stderr
     return done.stdout
@@ -158,23 +157,6 @@ def test_a_wrong_rule_loses_no_durable_save(rule, kept_share, tmp_path):
         fleet.until(has_all, "every save is restored", GENEROUS_SECONDS)
 
 
-@pytest.mark.release("upgrades", cases=["old *"])
-@pytest.mark.soak
-@pytest.mark.parametrize("old", ["a", "b"], ids=["old writer", "old holder"])
-def test_a_half_upgraded_cluster_goes_back_to_a_retired_save(old, tmp_path):
-    with running(NODES, only=("c",), min_copies=2) as fleet:
-        released.keep_released(fleet, released.unpacked(tmp_path / "old", commit=released.BEFORE_CATALOG), old)
-        started(fleet, "a", "b")
-        train(fleet, tmp_path, 3)
-        retired(fleet, "c", "run", 2)
-        first = listed_saves(fleet, "c", 3)[0]
-        assert f"{old} was not asked" in fleet.spore("c", "restore", "run", "--list", "--all").stderr
-        assert "older release" in fleet.spore(old, "runs", "run").stdout
-        restore(fleet, "c", "run", "--rollback", first["snapshot"])
-        assert "begins at 1" in train(fleet, tmp_path, 1, resume=True)
-        assert purge(fleet, "c", "watch/run") == [old]
-
-
 @pytest.mark.soak
 def test_a_bucket_keeps_retired_saves_and_the_run_goes_back_to_one(store: Store, tmp_path):
     with Machine(tmp_path / "1", store.env) as machine:
@@ -193,27 +175,6 @@ def test_a_bucket_keeps_retired_saves_and_the_run_goes_back_to_one(store: Store,
         run.restore("--rollback", ids[step])
         assert run.start() == f"step-{step}.pt"
         run.end()
-
-
-@pytest.mark.release("upgrades")
-@pytest.mark.soak
-def test_the_last_release_does_not_see_a_retired_save_in_a_bucket_and_continues_the_run(store: Store, tmp_path):
-    code = released.unpacked(tmp_path / "old", commit=released.BEFORE_CATALOG)
-    with Machine(tmp_path / "1", store.env) as machine, Machine(tmp_path / "2", store.env) as other:
-        run = Run(machine, f"{store.new_bucket()}/runs")
-        run.start()
-        run.save(*range(1, 9))
-        run.end()
-        oldest = json.loads(run.spore("runs", "solo", "--json"))["history"]["oldest_retired"]["snapshot"]
-        old = ["env", "-C", str(code), *(f"{key}={value}" for key, value in store.env.items())]
-        listing = [*old, sys.executable, "-m", "node.cli", "restore", "solo", "--list", "--to", run.url]
-        listing += ["--dir", str(other.data)]
-        assert oldest not in LocalFleet.run(listing).stdout
-        run.restore("--hold", "paper", "--snapshot", oldest)
-        assert oldest in LocalFleet.run(listing).stdout
-        command = ["cp", other.outputs / "step-8.pt", other.outputs / "step-9.pt"]
-        assert other.start("solo", command, "--to", run.url, prefix=old).wait() == 0, other.said()
-        assert run.listed()[0]["step"] == 9
 
 
 @pytest.mark.soak

@@ -31,7 +31,7 @@ def main() -> int:
     parser.add_argument("--default-intervals", action="store_true", help="do not shorten the agents' intervals")
     parser.add_argument("--guests", action="store_true", help="the players join with `--guest --role selfplay`")
     parser.add_argument(
-        "--released", nargs="+", default=[], choices=("learner", "holder"), help="these hosts run release 0.6.0"
+        "--released", nargs="+", default=[], choices=("learner", "holder"), help="these hosts run the last release"
     )
     parser.add_argument(
         "--nfs",

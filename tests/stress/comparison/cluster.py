@@ -69,7 +69,7 @@ class Cluster:
         self.database_host = database_host
         self._nfs = nfs
         self.guests = GUEST_WRITES if has_guests else {}
-        self.released: set[str] = set()  # the sites of the last release, whose programs only read
+        self.released: set[str] = set()  # the sites of the last release
         self.rentals = {RENTAL, *self.guests}
         self.roots = {site: directory / "roots" / site for site in SITES}
         if nfs:
@@ -114,7 +114,7 @@ class Cluster:
 
     def keep_released(self, directory: Path, hosts: Sequence[str]) -> None:
         self.released = set(hosts)
-        released.keep_released(self.fleet, released.unpacked(directory, commit=released.BEFORE_AGES), *hosts)
+        released.keep_released(self.fleet, released.unpacked(directory), *hosts)
 
     def upgrade(self) -> None:
         """Stop the agents of the last release. They run this one from their next start."""
@@ -125,8 +125,7 @@ class Cluster:
 
     def writers(self, kind: Kind) -> list[str]:
         """Return the sites whose programs write a kind."""
-        upgraded = [site for site in WRITERS if site not in self.released]
-        return [site for site in upgraded if kind.is_per_node or kind.name in self.guests.get(site, KINDS)]
+        return [site for site in WRITERS if kind.is_per_node or kind.name in self.guests.get(site, KINDS)]
 
     def close(self) -> None:
         """Kill the agents, so that the roots stay as the last comparison found them."""

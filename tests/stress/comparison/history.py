@@ -287,7 +287,7 @@ class History:
         """Run `spore rm --expire` on all kinds. Call this after a comparison."""
         limit = time.time() - OLD_DAYS * DAY_SECONDS
         old = [item for item in self.reference.items.values() if item.exists and item.written_at < limit]
-        site = self.random.choice([site for site in SITES if site not in self.cluster.rentals | self.cluster.released])
+        site = self.random.choice([site for site in SITES if site not in self.cluster.rentals])
         self._run_rm(site, old, "*", "--expire", f"{OLD_DAYS}d")
 
     def _run_rm(self, site: str, items: Iterable[Item], *arguments: str) -> None:
@@ -307,7 +307,7 @@ class History:
 
     def empty_holder(self) -> None:
         """A site deletes all files that it has neither written nor asked for."""
-        site = self.random.choice([site for site in ("holder", "actor") if site not in self.cluster.released])
+        site = self.random.choice(("holder", "actor"))
         self.journal.note(f"{site} deletes the copies that it merely holds")
         for item in self.reference.items.values():
             if item.is_merely_held_on(site) and site not in item.changed_by:

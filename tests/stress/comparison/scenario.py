@@ -90,7 +90,7 @@ def _begin(history: History, turns: Turns) -> None:
         )
     late = random.choice(["actor", RENTAL, "holder", *SHARED_HOSTS])
     unready = SITE_OF[late] if late == history.cluster.database_host else late
-    writers = [site for site in WRITERS if site != unready and site not in history.cluster.released]
+    writers = [site for site in WRITERS if site != unready]
     first = random.choice(writers)
     history.add_unnumbered(first, random.choice([k for k in EXPIRING_KINDS if first in history.cluster.writers(k)]))
     turns.copy_old_disk(absent=late)
@@ -111,10 +111,7 @@ def _play_round(history: History) -> None:
         history.start(history.cluster.database_host)
     absent = history.random.choice(SHARED_HOSTS)
     history.start(*(host for host in history.cluster.down if host != absent))
-    released = history.cluster.released
-    history.journal.expect_none(
-        lambda: [each for each in reference.differences() if each.site not in released], STEADY_SECONDS
-    )
+    history.journal.expect_none(reference.differences, STEADY_SECONDS)
     history.journal.note("all sites equal the plain directory")
     for item in reference.items.values():
         item.changed_by.clear()
@@ -125,7 +122,6 @@ def _finish(history: History) -> None:
     cluster = history.cluster
     reference = history.reference
     journal = history.journal
-    has_older_hosts = bool(cluster.released)
     cluster.upgrade()
     history.start(*cluster.down)
     journal.expect_none(lambda: reference.differences() or cluster.undelivered(), STATUS_SECONDS)
@@ -135,5 +131,4 @@ def _finish(history: History) -> None:
         journal.note(f"{item.path} has expired", item.path)
         reference.delete(item, spares_original=True)
     journal.expect_none(lambda: reference.differences() or cluster.undelivered() or cluster.tracebacks())
-    if not has_older_hosts:
-        journal.expect_none(cluster.conflict_copies)
+    journal.expect_none(cluster.conflict_copies)

@@ -26,8 +26,6 @@ class Turns:
 
     def copy_old_disk(self, absent: str) -> None:
         """Give the learner's files to the other consumers too. A host that starts after a deletion would keep them."""
-        if "learner" in self.cluster.released:
-            return
         for kind in map(KINDS.get, COPIED_KINDS):
             item = self.history.add_unnumbered("learner", kind)
             item.is_copied = True
@@ -56,7 +54,7 @@ class Turns:
     def _is_settled(self, item: Item) -> bool:
         """Whether an item is a cluster-wide file or directory that every consumer has."""
         is_plain = item.kind.propagates and not (item.kind.is_live or item.kind.is_per_node)
-        return is_plain and not item.changed_by and not self.cluster.released
+        return is_plain and not item.changed_by
 
     def _other_writer(self, item: Item, deleter: str) -> str | None:
         """Choose another site that has an item, and whose next version would replace it everywhere."""

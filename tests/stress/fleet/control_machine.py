@@ -1,7 +1,6 @@
 """The Ansible control machine: a checkout of the project, an SSH key and an operator's shell, without internet.
 
-The bundle with Python is built before the sandbox is entered, because that needs conda-forge. Inside, `make bundle`
-builds the older kind from wheels that were downloaded in advance.
+The bundle is built before the sandbox is entered, because that needs conda-forge.
 """
 
 from __future__ import annotations
@@ -99,6 +98,24 @@ class ControlMachine:
         (bundle,) = newest.parent.glob(f"spore-{release}*.tar.gz")
         newest.symlink_to(bundle.name)
 
+    def build_edited(self, build: str, module: str, old: str, new: str) -> None:
+        """Select another release: the first bundle with one edit. `make bundle` cannot run without conda-forge."""
+        release = f"{self.bundled.partition('-')[0]}-{build}"
+        tree = self.work / release
+        tree.mkdir()
+        run("tar", "--extract", "--file", str(self.bundle), cwd=tree)
+        (path,) = tree.glob(f"lib/python3*/site-packages/{module}")
+        text = path.read_text()
+        assert old in text, f"{module} has no {old!r}"
+        path.write_text(text.replace(old, new, 1))
+        shutil.rmtree(path.with_name("__pycache__"))  # Python does not compare these caches with their source
+        others = [each.name for each in tree.iterdir() if each.name != "release"]
+        (tree / "release").write_text(release)
+        archive = self.checkout / f"dist/spore-{release}.tar.gz"
+        run("tar", "--create", "--gzip", "--file", str(archive), "release", *others, cwd=tree, seconds=600)
+        shutil.rmtree(tree)
+        self.use(release)
+
     def check_out(self, commit: str) -> Path:
         """Extract an earlier commit into the work directory, under its name."""
         archive = str(self.work / f"{commit}.tar")
@@ -129,7 +146,6 @@ class ControlMachine:
                 **os.environ,
                 "HOME": str(self.home),
                 "TZ": "PST8",  # the hosts use UTC
-                "BUNDLE": f"--wheels {self.wheels}",
                 "PIP_NO_INDEX": "1",
                 "PIP_FIND_LINKS": str(self.wheels),
                 "ANSIBLE_NOCOLOR": "1",

@@ -17,7 +17,7 @@ class Form:
     hosts: tuple[str, ...] = MACHINES[:5]  # taken from the guide's hosts file
     spare: tuple[str, ...] = ("zeta", "eta")
     with_systemd: tuple[str, ...] = ("alpha", "beta", "gamma", "delta", "zeta")
-    needs_wheels: bool = True  # to build the older kind of bundle
+    needs_wheels: bool = False  # to build the last release's older kind of bundle
 
 
 REALISTIC_SETUP = (
@@ -50,14 +50,13 @@ SHORT = (
 UPGRADE = (
     usage.the_hosts_file_describes_a_self_play_fleet,
     upgrade.the_released_playbook_installs_the_fleet,
-    upgrade.the_page_repairs_the_account_that_the_release_has_changed,
     upgrade.a_rental_joins_through_the_released_script_and_the_loop_starts,
     usage.one_listed_rental_is_down,
     upgrade.the_hosts_that_answer_are_upgraded_and_keep_their_accounts,
     upgrade.a_later_run_upgrades_the_host_that_was_absent,
     upgrade.the_rental_ends_with_a_notice_and_its_successor_has_the_new_release,
     upgrade.the_page_switches_the_agents_to_the_login_user,
-    upgrade.an_own_playbook_installs_the_listed_rental_and_the_new_settings,
+    upgrade.an_own_playbook_installs_the_listed_rental,
     usage.the_login_user_has_an_unchanged_account_and_gives_up_sudo,
     *LOGIN_USERS_WORK,
     upgrade.a_run_on_a_rental_that_vanishes_continues_on_a_switched_host,
@@ -91,13 +90,13 @@ FORMS = {
         hosts=("alpha", "gamma", "epsilon"),
         spare=("beta", "eta", "theta"),
         with_systemd=("alpha", "gamma"),
-        needs_wheels=False,
     ),
     "upgrade": Form(
         UPGRADE,
         hosts=("alpha", "gamma", "delta", "epsilon"),
         spare=("beta", "zeta", "eta", "theta"),
         with_systemd=("alpha", "gamma", "delta"),
+        needs_wheels=True,
     ),
     "full": Form(FULL),
     "up": Form((sequence.the_page_takes_five_addresses_to_a_verified_cluster,)),

@@ -10,7 +10,7 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from protocol.gossip.members import AUDITED_MS
@@ -28,7 +28,7 @@ WORKERS = 2
 GAME_SECONDS = 2.0
 LARGE_GAMES = 480  # over 9 MiB: such a database has only a stream, and no whole versions
 EXPORT_CHECK_SECONDS = 3.0  # long enough for the agent to accept the temporary file
-DELIVERY_SECONDS = 300.0  # an agent may be restarting, and release 0.5.0 delivers a small database once a minute
+DELIVERY_SECONDS = 300.0  # an agent may be restarting
 TRAINING_SECONDS = 8.0  # an agent rebuilds a migrated replica once it has been unread for 5 s
 
 
@@ -98,15 +98,13 @@ class Loop:
         missing = {host: games.difference(found) for host, games in self.promised.items()}
         return {host: len(games) for host, games in missing.items() if games}
 
-    def read_all_games(
-        self, trainers: Iterable[str] = TRAINERS, read: Callable[[str], list[str]] | None = None
-    ) -> None:
+    def read_all_games(self, trainers: Iterable[str] = TRAINERS) -> None:
         """Wait until the trainers read the games of all past players, and a new game of each present one."""
         for host in self.players():
             self.promise_new_games(host)
 
         def faults() -> list[str]:
-            found = {trainer: read(trainer) if read else self.call(trainer, "games") for trainer in trainers}
+            found = {trainer: self.call(trainer, "games") for trainer in trainers}
             missing = {trainer: self.missing_games(games) for trainer, games in found.items()}
             return [f"{trainer} lacks the games {counts}" for trainer, counts in missing.items() if counts]
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "deployment.md"
-UPGRADING = PAGE.parents[1] / "reference" / "upgrading.md"
 SECTION = re.compile(r"^## (.+)\n((?:(?!## ).*\n?)*)", re.MULTILINE)
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TYPED = re.compile(r"^(?:\$|([a-z]+)#) (.+)$", re.MULTILINE)
@@ -38,9 +37,3 @@ def hosts_file() -> str:
     """Return the example hosts file."""
     blocks = re.findall(r"^```yaml\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     return str(blocks[0])
-
-
-def script(heading: str) -> str:
-    """Return the first `sh` block after a heading of the upgrade page."""
-    _, text = UPGRADING.read_text().split(f"# {heading}\n")
-    return str(re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)[0])

@@ -152,12 +152,11 @@ def a_changed_hosts_file_is_taken_up_without_a_restart(fleet: Fleet) -> None:
 
 
 def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
-    """The new release comes in the older kind of bundle."""
     load = Load(fleet, "gamma")
     load.start()
     before = fleet.release("alpha")
-    _edit(fleet, "node/__init__.py", '"""', '"""Another release. ')
-    for _ in fleet.follow("Upgrade"):
+    fleet.control.build_edited("another", "node/__init__.py", '"""', '"""Another release. ')
+    for _ in fleet.follow("Upgrade", without=("make ",)):
         pass
     promised = load.stop()
     assert {fleet.release(host.name) for host in fleet.hosts} == {fleet.control.bundled}
@@ -172,19 +171,14 @@ def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
     running = {host.name: (fleet.release(host.name), fleet.started(host.name)) for host in fleet.hosts}
     line, bad = "    logger = _logger(directory)\n", '    raise SystemExit("a bad release")\n'
     good = fleet.control.bundled
-    _edit(fleet, "node/agent/daemon.py", line, bad)
-    fleet.control.shell("make -C ../.. bundle")
+    fleet.control.build_edited("bad", "node/agent/daemon.py", line, bad)
     result = fleet.play("upgrade.yml", fails=True)
-    _edit(fleet, "node/agent/daemon.py", bad, line)
     fleet.control.use(good)
     assert "no other host was changed" in result.output, result.output[-5_000:]
     for name, (release, started) in running.items():
         assert fleet.release(name) == release
         touched = fleet.started(name) != started
         assert touched == (name == FIRST), f"{name} was{'' if touched else ' not'} restarted"
-    for host in fleet.hosts:  # dependencies are hard-linked between the two releases
-        (numpy,) = (host.root / "opt/spore/releases" / good).glob("lib/python3*/site-packages/numpy/__init__.py")
-        assert numpy.stat().st_nlink >= 2, numpy
     assert not fleet.status(FIRST)["draining"]
     fleet.until("it sees the others again", lambda: fleet.sees_all_hosts(FIRST))
 
@@ -354,11 +348,3 @@ def _chown_to_agent(path: Path, host: TestHost) -> None:
     """Change the file's owner to the agent's user on that host."""
     folder = (host.root / "var/lib/spore").stat()
     os.chown(path, folder.st_uid, folder.st_gid)
-
-
-def _edit(fleet: Fleet, name: str, old: str, new: str) -> None:
-    """Edit the source on the control machine, so that the next bundle is a different release."""
-    path = fleet.control.checkout / name
-    text = path.read_text()
-    assert old in text, f"{name} has no {old!r}"
-    path.write_text(text.replace(old, new, 1))

@@ -1,12 +1,10 @@
-"""The steps that install the fleet of `usage` with release 0.5.0, and upgrade it while the self-play loop runs.
+"""The steps that install the fleet of `usage` with the last release, and upgrade it while the self-play loop runs.
 
 delta is a further player, which misses the upgrade. The agents begin with the account `spore`, except on alpha.
 """
 
 from __future__ import annotations
 
-import json
-import shlex
 import shutil
 import sys
 import time
@@ -16,72 +14,49 @@ from typing import TypeVar
 
 import yaml
 
-from tests.stress.fleet import page
 from tests.stress.fleet.fleet import HOSTS_FILE, Fleet
 from tests.stress.fleet.hosts import LOGIN
 from tests.stress.fleet.loop import LARGE_GAMES, TRAINERS, TRAINING_SECONDS
 from tests.stress.fleet.training import Training
-from tests.stress.fleet.usage import ABSENT, RENTAL, example_kinds, rent, set_kinds
+from tests.stress.fleet.usage import ABSENT, RENTAL, rent
+from tests.support.clusters.released import COMMIT, VERSION
 from tests.support.programs.self_play_programs import MODEL, OLD_SCHEMA
 
 Result = TypeVar("Result")
-RELEASE = "4bfd2900"
-VERSION = "0.5.0"
-NEWER_SETTINGS = ("replicas", "publishers")
+WITH_OWN_ACCOUNT = ("gamma", "delta", "epsilon")
 # The login user can write into the root of an agent with its own account only after this.
 SHARE_THE_ROOT = f"""set -e
 usermod --append --groups spore {LOGIN}
 cd /var/lib/spore/files
 install -d -o spore -g spore -m 2775 data data/games models
 """
-# Release 0.5.0 delivers below `peers/`, and stops updating a replica that a reader has changed.
-READ_ONLY_TRAINER = """
-import glob, json, sqlite3
-games = []
-for path in glob.glob("project/peers/**/*.db", recursive=True):
-    database = sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=30)
-    games += [game for (game,) in database.execute("SELECT game_id FROM games")]
-    database.close()
-print(json.dumps(games))
-"""
 
 
 def the_released_playbook_installs_the_fleet(fleet: Fleet) -> None:
-    """On alpha, the operator takes that guide's advice to run the agent as the user who trains."""
-    kinds = example_kinds()
-    for kind in kinds.values():
-        for setting in NEWER_SETTINGS:
-            kind.pop(setting, None)
-    set_kinds(fleet, kinds)
+    """It installs the release's older kind of bundle, which has no Python of its own."""
     fleet.edit_host("delta", "provider: lambda, role: training", "provider: runpod, role: selfplay, ephemeral: true")
-    fleet.edit_host("alpha", f"user: {LOGIN}", "user: root")
-    variables = fleet.control.playbooks / "host_vars/alpha.yml"
-    variables.parent.mkdir()
-    variables.write_text(f"spore_agent_user: {LOGIN}\n")
+    (fleet.control.playbooks / "host_vars").mkdir()
+    variables = [fleet.control.playbooks / f"host_vars/{name}.yml" for name in WITH_OWN_ACCOUNT]
+    for file in variables:
+        file.write_text("spore_agent_user: spore\n")
 
-    old = fleet.control.check_out(RELEASE)
+    old = fleet.control.check_out(COMMIT)
     fleet.control.shell(". .venv/bin/activate")
     fleet.control.shell("cd deploy/ansible")
     fleet.control.shell(f"{sys.executable} {old}/deploy/bundle.py")
     inventory = fleet.control.playbooks / HOSTS_FILE
     fleet.control.shell(f"env -C {old}/deploy/ansible PYTHONPATH={old} ansible-playbook -i {inventory} site.yml")
     assert all(fleet.release(host.name).startswith(VERSION) for host in fleet.hosts)
-    for name in ("gamma", "delta", "epsilon"):
+    for file in variables:
+        file.unlink()  # an installed agent keeps its account
+    for name in WITH_OWN_ACCOUNT:
         fleet.on(name, SHARE_THE_ROOT)
-
-
-def the_page_repairs_the_account_that_the_release_has_changed(fleet: Fleet) -> None:
-    assert "nologin" in fleet.on("alpha", f"getent passwd {LOGIN}")
-    fleet.on("alpha", f"set -e\n{page.script('Repairing a changed account')}")
-    fleet.edit_host("alpha", "user: root", f"user: {LOGIN}")
-    fleet.play("site.yml --limit alpha")
-    assert fleet.release("alpha").startswith(VERSION)
 
 
 def a_rental_joins_through_the_released_script_and_the_loop_starts(fleet: Fleet) -> None:
     for file in ("dist/spore-bundle.tar.gz", "deploy/spot/spore-spot.sh"):
-        shutil.copy(fleet.control.work / RELEASE / file, fleet.host("zeta").home)
-    token = fleet.as_user("alpha", "spore token --ephemeral").strip()
+        shutil.copy(fleet.control.work / COMMIT / file, fleet.host("zeta").home)
+    token = fleet.as_user("alpha", "spore token --ephemeral --role selfplay").strip()
     variables = f"SPORE_TOKEN={token} SPORE_BUNDLE=spore-bundle.tar.gz SPORE_NODE={RENTAL}"
     fleet.as_user("zeta", f"{variables} sh spore-spot.sh start")
     fleet.until("the rental is ready", lambda: fleet.as_user("zeta", "sh spore-spot.sh ready && echo ready"), 300.0)
@@ -128,9 +103,8 @@ def the_page_switches_the_agents_to_the_login_user(fleet: Fleet) -> None:
     assert {fleet.account(host.name) for host in fleet.hosts} == {LOGIN}
 
 
-def an_own_playbook_installs_the_listed_rental_and_the_new_settings(fleet: Fleet) -> None:
+def an_own_playbook_installs_the_listed_rental(fleet: Fleet) -> None:
     """It uses the installed collection and an INI inventory. The switched hosts keep their account."""
-    set_kinds(fleet, example_kinds())
     absent = fleet.host(ABSENT)
     absent.set_connected(True)
     fleet.spare.remove(absent)
@@ -151,7 +125,6 @@ def an_own_playbook_installs_the_listed_rental_and_the_new_settings(fleet: Fleet
     login = f"--user {LOGIN} --key-file {control.key} --ssh-common-args='-o StrictHostKeyChecking=accept-new'"
     control.shell(f"env -C {own} {control.other_ansible()} playbook -i hosts.ini {login} gpus.yml")
     assert {fleet.account(host.name) for host in fleet.hosts} == {LOGIN}
-    fleet.as_user("alpha", "spore config apply")  # for the unlisted rental
 
     fleet.loop.set_up(ABSENT)
     fleet.loop.play(ABSENT)
@@ -170,9 +143,8 @@ def a_run_on_a_rental_that_vanishes_continues_on_a_switched_host(fleet: Fleet) -
 
 
 def _train_once(fleet: Fleet) -> None:
-    """Run the part of the loop that release 0.5.0 supports: read all games, and promote a model."""
-    command = shlex.join(["python3", "-c", READ_ONLY_TRAINER])
-    fleet.loop.read_all_games(TRAINERS[:1], lambda trainer: json.loads(fleet.as_user(trainer, command)))
+    """Read all games, and promote a model."""
+    fleet.loop.read_all_games(TRAINERS[:1])
     fleet.loop.promote(TRAINERS[0], loaded_as=MODEL)
 
 

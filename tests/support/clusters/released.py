@@ -1,6 +1,6 @@
-"""Runs the released version from packages extracted from the git history.
+"""Runs the last release from packages extracted from the git history.
 
-It needs no installation: the `dev` extra has the dependencies that only releases use, and Python imports packages from
+It needs no installation: the `dev` extra has its dependencies, and Python imports packages from
 the directory in which it is started.
 """
 
@@ -16,7 +16,8 @@ from node.cli.demo.local_fleet import LocalFleet
 from tests.support.paths import ROOT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
-COMMIT = "622cda06"  # release 0.8.0
+COMMIT = "622cda06"
+VERSION = "0.8.0"
 WITH_DIRECTORIES = "4df170a"  # the last build of 0.1.0
 BEFORE_STREAMS = "7074e55a"  # release 0.2.0
 WITH_STREAMS = "8068889e"  # release 0.3.0
@@ -46,7 +47,7 @@ def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:
     return folder
 
 
-def checked_out(folder: Path, commit: str) -> Path:
+def checked_out(folder: Path, commit: str = COMMIT) -> Path:
     """Extract all of a release except its tests into this directory. The client's symlinks need `tar`."""
     archive = subprocess.check_output(["git", "archive", commit, "--", ".", ":!tests"], cwd=ROOT)
     subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)

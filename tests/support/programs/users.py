@@ -24,7 +24,7 @@ from node.base.host.http_request import http_request
 from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holds, running, stopped, written
 from tests.support.clusters.recipes import validator
-from tests.support.clusters.released import BEFORE_AGES, sources
+from tests.support.clusters.released import COMMIT, sources
 from tests.support.clusters.versions import runs
 from tests.support.disks.folders import write_folder
 from tests.support.programs.checkpoints import STATE, saved
@@ -127,14 +127,13 @@ def alert_router(code: Path, folder: Path) -> Values:
     """Give each fault to a node of its own, and return the labels by which Alertmanager routes each alert."""
     observer = target_of("observer")
     samples = [Sample("spore_members_known", observer, 9), Sample("spore_members_alive", observer, 8)]
-    lists_problems = "spore_problem" in (code / RULES).read_text()
     for node, gauges in {"observer": [], **FAULTS}.items():
         is_up = node != "node_down"
         samples.append(Sample("up", target_of(node), is_up))
         samples += [gauge._replace(labels={**gauge.labels, **target_of(node)}) for gauge in gauges]
-        if lists_problems and is_up:
+        if is_up:
             samples.append(Sample("spore_well", target_of(node), 0))
-        if lists_problems and node in FAULTS:
+        if node in FAULTS:
             samples.append(Sample("spore_problem", observer | {"code": node, "about": node, "severity": "error"}, 1))
     alerts = firing(code / RULES, samples)
     values: Values = {"files": [(each["name"], each["code"]) for each in alerts if "name" in each]}
@@ -156,7 +155,7 @@ SHARDS = ("config.json", "model_rank0.pt", "model_rank1.pt", "optimizer_rank0.pt
 
 @dataclass(frozen=True)
 class Installation:
-    """A cluster whose agents, commands and Python client are all of one release."""
+    """A cluster that is used through the commands and the Python client in `code`."""
 
     code: Path
     fleet: LocalFleet
@@ -184,18 +183,22 @@ def contents(path: Path) -> object:
 
 
 @contextmanager
-def installed(code: Path, **changes: Mapping[str, Any]) -> Iterator[Installation]:
-    """Start the trainers a and b and the player c. `changes` adds hosts, or settings of these."""
+def installed(code: Path, agents: Path | None = None, **changes: Mapping[str, Any]) -> Iterator[Installation]:
+    """Start the trainers a and b and the player c. `changes` adds hosts, or settings of these.
+
+    The agents run the code in `agents`, by default that of the commands.
+    """
+    agents = agents or code
     hosts: dict[str, Any] = {"a": {"role": "training"}, "b": {"role": "training"}, "c": {"role": "selfplay"}}
     hosts = {name: {"provider": name, **hosts.get(name, {}), **changes.get(name, {})} for name in {**hosts, **changes}}
-    with running(hosts, {"kinds": KINDS}, prefix=("env", "-C", str(code))) as fleet:
-        assert {runs(fleet, node) for node in hosts} == {code}
+    with running(hosts, {"kinds": KINDS}, prefix=("env", "-C", str(agents))) as fleet:
+        assert {runs(fleet, node) for node in hosts} == {agents}
         yield Installation(code, fleet)
 
 
-def trainer(code: Path, folder: Path) -> Values:
+def trainer(code: Path, folder: Path, agents: Path | None = None) -> Values:
     """Store models, saves and rollouts, and read them on another node."""
-    with installed(code) as user:
+    with installed(code, agents) as user:
         return _use_model(user, folder) | _use_saves(user, folder) | _use_rollouts(user, folder)
 
 
@@ -264,16 +267,13 @@ def operator(code: Path, folder: Path) -> Values:
         text = http_request(HTTPConnection("127.0.0.1", port, GENEROUS_SECONDS), "GET", "/metrics", 1 << 20).body
     scraped = [sample for family in text_string_to_metric_families(text.decode()) for sample in family.samples]
     gauges = {sample.name: sample.value for sample in scraped}
-    (folder / "rules.yml").write_bytes(sources(BEFORE_AGES, RULES)[RULES])
+    (folder / "rules.yml").write_bytes(sources(COMMIT, RULES)[RULES])
     alerts = firing(folder / "rules.yml", [Sample(s.name, s.labels | target_of("a"), s.value) for s in scraped])
     return values | {
         "alive": (members["alive"], gauges["spore_members_alive"]),
         "down and known": (members["down"], gauges["spore_members_known"]),
-        "absent and expected": (
-            members.get("absent", members["down"]),
-            gauges.get("spore_members_expected", gauges["spore_members_known"]),
-        ),
-        "alerts by the rules of 0.6.0": sorted(alert["alertname"] for alert in alerts),
+        "absent and expected": (members["absent"], gauges["spore_members_expected"]),
+        "alerts by the rules of the release": sorted(alert["alertname"] for alert in alerts),
     }
 
 
@@ -284,8 +284,8 @@ def _check_stray_file(user: Installation) -> Values:
     fleet.until(lambda: fleet.ask("c", "status")["unprotected"]["files"], "c has found it", GENEROUS_SECONDS)
 
     def is_reported() -> bool:
-        problems = fleet.ask("a", "status").get("problems")
-        return problems is None or any(problem["code"] == "files_unprotected" for problem in problems)
+        problems = fleet.ask("a", "status")["problems"]
+        return any(problem["code"] == "files_unprotected" for problem in problems)
 
     fleet.until(is_reported, "a has heard of it", GENEROUS_SECONDS)
     return {
