@@ -1,6 +1,7 @@
 /* Lets time pass for all processes that load this library. moved_clock.py builds it, and writes the file of jumps.
  *
- * The wall clock and the monotonic clock jump together. A file's times include only the jumps before it was written.
+ * The wall clock and the monotonic clock jump together, but the monotonic clock never falls behind the real one.
+ * A file's times include only the jumps before it was written.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -37,6 +38,11 @@ static int64_t ahead_seconds(void) {
     return count ? table->jumps[count - 1].total_seconds : 0;
 }
 
+static int64_t monotonic_ahead_seconds(void) {
+    int64_t seconds = ahead_seconds();
+    return seconds > 0 ? seconds : 0;
+}
+
 /* Returns the sum of the jumps before a time, which is either real or moved. */
 static int64_t ahead_seconds_at(struct timespec at, int is_moved) {
     for (int64_t index = table->count - 1; index >= 0; index--) {
@@ -51,8 +57,8 @@ static int64_t ahead_seconds_at(struct timespec at, int is_moved) {
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int result = REAL(clock_gettime)(clock, now);
-    if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE || clock == CLOCK_MONOTONIC)
-        now->tv_sec += ahead_seconds();
+    if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE) now->tv_sec += ahead_seconds();
+    if (clock == CLOCK_MONOTONIC) now->tv_sec += monotonic_ahead_seconds();
     return result;
 }
 
@@ -72,7 +78,7 @@ int gettimeofday(struct timeval *now, void *zone) {
 /* Waits with a deadline */
 
 static struct timespec real_deadline(const struct timespec *moved) {
-    int64_t seconds = moved->tv_sec - ahead_seconds();
+    int64_t seconds = moved->tv_sec - (moved->tv_sec > WALL_SECONDS_MIN ? ahead_seconds() : monotonic_ahead_seconds());
     return (struct timespec){seconds > 0 ? seconds : 0, moved->tv_nsec};
 }
 

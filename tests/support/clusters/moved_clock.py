@@ -36,6 +36,14 @@ class MovedClock:
 
     def advance(self, seconds: int) -> None:
         assert seconds > 0
+        self._jump(seconds)
+
+    def begin_at(self, unix_seconds: int) -> None:
+        """Set the wall clock, also to the past. Call this before any process starts."""
+        assert not self._count
+        self._jump(unix_seconds - int(time.time()))
+
+    def _jump(self, seconds: int) -> None:
         assert self._count < JUMPS_MAX
         self.ahead_seconds += seconds
         with self._jumps.open("r+b") as file:

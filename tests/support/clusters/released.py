@@ -18,16 +18,6 @@ from tests.support.paths import ROOT
 PACKAGES = ("protocol", "storage", "node", "simulations")
 COMMIT = "622cda06"
 VERSION = "0.8.0"
-WITH_DIRECTORIES = "4df170a"  # the last build of 0.1.0
-BEFORE_STREAMS = "7074e55a"  # release 0.2.0
-WITH_STREAMS = "8068889e"  # release 0.3.0
-BEFORE_HOLDS = "679cbc42"  # release 0.3.1
-BEFORE_CATALOG = "66611251"  # release 0.4.0
-BEFORE_ROLES = "4bfd2900"  # release 0.5.0
-BEFORE_AGES = "fec13d79"  # release 0.6.0
-BEFORE_SOURCE_SYNCS = "517e7541"  # release 0.7.0
-# Every commit that users have installed. Add each new release.
-RELEASES = (COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG, BEFORE_ROLES, BEFORE_AGES, BEFORE_SOURCE_SYNCS)
 
 
 def sources(commit: str, *paths: str) -> dict[str, bytes]:
@@ -38,9 +28,9 @@ def sources(commit: str, *paths: str) -> dict[str, bytes]:
         return {name: file.read() for name, file in files if file is not None}
 
 
-def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:
+def unpacked(folder: Path, *more: str) -> Path:
     """Extract the released packages, and the paths in `more`, into this directory."""
-    for name, content in sources(commit, *PACKAGES, *more).items():
+    for name, content in sources(COMMIT, *PACKAGES, *more).items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
