@@ -125,13 +125,15 @@ def _folder_globs(glob: str) -> list[str]:
 
 def _index_globs(glob: str) -> list[str]:
     """Return globs that spell out the index files which a glob would match but for their leading dot."""
-    folder, slash, name = (f"{glob}/*" if glob.endswith("**") else glob).rpartition("/")
+    ends_with_globstar = glob.rpartition("/")[2] == "**"
+    folder, slash, name = (f"{glob}/*" if ends_with_globstar else glob).rpartition("/")
     return [folder + slash + index for index in INDEX_FILES if fnmatchcase(index, name)]
 
 
 def _expression(globs: Iterable[str], flags: int) -> re.Pattern[str]:
     """Compile globs to one regex, which matches in half the time of wcmatch's own matcher."""
-    escaped = [_BRACKET.sub(_escaped_bracket, glob) for glob in globs]
+    literal = [glob.replace("\\", "\\\\") for glob in globs]  # wcmatch would read a backslash as an escape
+    escaped = [_BRACKET.sub(_escaped_bracket, glob) for glob in literal]
     expressions, _excluded = wcmatch.glob.translate(escaped, flags=flags | wcmatch.glob.GLOBSTAR, limit=0)
     return re.compile("|".join(expressions) or "(?!)")
 

@@ -14,6 +14,8 @@ from node.capture.root.patterns import KindPatterns
         ("a/*.*", "a/.metadata", "a/.other"),
         ("a/**", "a/b/.zarray", "a/.b/.zarray"),
         ("*/a", "b/a", ".metadata/a"),
+        ("a\\b.db", "a\\b.db", "ab.db"),
+        ("ckpt/step**", "ckpt/step1", "ckpt/step1/.metadata"),
     ],
 )
 def test_a_glob_matches_only_what_the_manual_says(glob: str, matching: str, other: str) -> None:
