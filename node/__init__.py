@@ -17,6 +17,6 @@ Each subpackage imports only from those below it in this table:
 | `config` | parses and checks the hosts file |
 | `base` | wraps the operating system, the local socket and the terminal |
 
-To add a command, write a module in `cli.cmd` and list it in `cli.app`. To add a request, add a route to
-`base.ipc.routes` and a method to a handler in `agent.api.handlers`.
+To add a command, write a module in `cli.cmd` and list it in `cli.app`. To add a request, add a method to a
+handler in `agent.api.handlers`, and mark it with `base.ipc.routes.command` or `owner_command`.
 """

@@ -78,7 +78,7 @@ def commands() -> Table:
 
 def requests() -> Table:
     """Return the arguments of each command of the socket API."""
-    from node.base.ipc.routes import ROUTES
+    from node.agent.api.service import ROUTES
 
     return {
         command: {
@@ -142,6 +142,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table:
     functions = "\n".join(inspect.getsource(table) for table in tables)
+    functions = functions.replace("node.agent.api.service", "node.base.ipc.routes")  # where 0.8.0 has `ROUTES`
     calls = ", ".join(f"{table.__name__!r}: {table.__name__}()" for table in tables)
     lines = [
         "from __future__ import annotations",

@@ -1,5 +1,5 @@
 """Serves the local socket `DIR/agent.sock`, through which the command line and programs use a running agent.
 
 `server` accepts clients, and `connection` reads their requests. `service` routes each request to one of the `handlers`
-according to `node.base.ipc.routes.ROUTES`. `responses` has the types of the results.
+according to its `ROUTES`. `responses` has the types of the results.
 """

@@ -24,7 +24,6 @@ from node.base.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.base.ipc.folder_names import names_folder, shown
 from node.base.ipc.interface import JsonObject, PutRequest, SocketApi
 from node.base.ipc.requests import BadRequestError, Id, Request, read_request
-from node.base.ipc.routes import ROUTES
 from protocol.errors import Code, Reason, code_of, reason_of, with_codes
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError
@@ -127,7 +126,7 @@ class Connection:
         if not line.strip():
             return
         try:
-            request = read_request(line)
+            request = read_request(line, self._api.routes)
             if request.destructive and self._user:
                 message = f"only the agent's user and root may {request.command}; use sudo"
                 raise BadRequestError(
@@ -247,7 +246,7 @@ class Connection:
         await asyncio.sleep(0)  # do not overtake an earlier small put, which waits one loop iteration
         with self._answering(request.id):
             command, arguments = request.command, self._arguments(request)
-            selector = ROUTES[command].reads
+            selector = request.route.reads
             if selector is not None and (warning := await self._api.refresh(arguments.get(selector) or "")):
                 self._warnings[request.id] = warning
             # `rm` resolves the name itself, and the name of a `take` does not include the kind.
@@ -263,7 +262,7 @@ class Connection:
                 self._answer(request.id, await result)
 
     def _arguments(self, request: Request) -> dict[str, Any]:
-        return {**request.arguments, **({"user": self._user} if ROUTES[request.command].takes_user else {})}
+        return {**request.arguments, **({"user": self._user} if request.route.takes_user else {})}
 
     async def _get(self, request_id: Id, check: bool, **arguments: Any) -> None:
         facts, blocks = await self._api.route("get")(**arguments)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from types import SimpleNamespace
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from node.agent.agent import Agent
@@ -13,6 +12,7 @@ from node.agent.api.handlers.arrival import ArrivalHandler
 from node.agent.api.handlers.broadcast import BroadcastHandler
 from node.agent.api.handlers.config import ConfigHandler
 from node.agent.api.handlers.conflict import ConflictHandler
+from node.agent.api.handlers.dashboard import DashboardHandler, Page
 from node.agent.api.handlers.directories import DirectoryHandler
 from node.agent.api.handlers.erasure import ErasureHandler
 from node.agent.api.handlers.find import FindHandler
@@ -45,14 +45,53 @@ from node.agent.api.handlers.watch import WatchHandler
 from node.agent.api.lookup import live_versions, refresh
 from node.base.ipc.folder_names import record_name
 from node.base.ipc.interface import AgentApi
-from node.base.ipc.routes import ROUTES
+from node.base.ipc.routes import routes_of
 from protocol.names import is_folder
 
-Page = Callable[[bool, int], Awaitable[Mapping[str, Any]]]
+ROUTES = routes_of(
+    AdoptionHandler,
+    AlertsHandler,
+    ArrivalHandler,
+    BroadcastHandler,
+    ConfigHandler,
+    ConflictHandler,
+    DashboardHandler,
+    DirectoryHandler,
+    ErasureHandler,
+    FindHandler,
+    GetHandler,
+    HeldHandler,
+    HistoryHandler,
+    InputsHandler,
+    ListingHandler,
+    NodeHandler,
+    OutputHandler,
+    PolicyHandler,
+    ProgressHandler,
+    PutHandler,
+    RangesHandler,
+    RemovalHandler,
+    ResolveHandler,
+    RetiredHandler,
+    RiskHandler,
+    RunsHandler,
+    SafetyHandler,
+    ShareHandler,
+    StatusHandler,
+    SyncHandler,
+    TakeHandler,
+    TokenHandler,
+    TransportHandler,
+    TrashHandler,
+    UnprotectedHandler,
+    WatchHandler,
+)
 
 
 class Service(AgentApi):
     """The API of one running agent. `notices` returns the preemption status, and `page` opens the dashboard."""
+
+    routes = ROUTES
 
     def __init__(self, agent: Agent, notices: Callable[[], Mapping[str, Any]] = dict, page: Page | None = None) -> None:
         self._agent = agent
@@ -73,7 +112,7 @@ class Service(AgentApi):
             "broadcast": BroadcastHandler(agent, policy, directories),
             "config": ConfigHandler(agent),
             "conflict": conflict,
-            "dashboard": SimpleNamespace(page=page),
+            "dashboard": DashboardHandler(page),
             "directories": directories,
             "erasure": ErasureHandler(agent),
             "find": FindHandler(agent),

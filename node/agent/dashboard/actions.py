@@ -10,6 +10,7 @@ import socket
 from collections.abc import AsyncGenerator
 
 from node.agent.api.connection import Connection
+from node.agent.api.service import ROUTES
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import AgentApi
 from node.base.ipc.requests import read_request
@@ -23,7 +24,7 @@ BLOCK_BYTES = 64 << 10
 def checked(body: bytes) -> bytes:
     """Return the body as one request line. Raises ApiError if it is invalid or the dashboard does not allow it."""
     line = body.replace(b"\n", b" ")  # prevents smuggling a second request
-    command = read_request(line).command
+    command = read_request(line, ROUTES).command
     if command not in OFFERED:
         raise ApiError(f"the dashboard does not offer {command}; use the command line", EXIT_USAGE)
     return line + b"\n"

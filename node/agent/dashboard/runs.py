@@ -94,7 +94,7 @@ async def _output(api: AgentApi, name: str, user: int) -> JsonObject:
     """Return the last lines of the first host, or why there are none."""
     try:
         async with asyncio.timeout(OUTPUT_SECONDS):
-            log = await api.route("run_log")(name, 0, OUTPUT_LINES, None, user)
+            log = await api.route("run_log")(run=name, host=0, lines=OUTPUT_LINES, after=None, user=user)
     except ApiError as error:
         return {"lines": [], "why": error.message}
     except TimeoutError:

@@ -1,10 +1,13 @@
-"""The interface that the socket server and the dashboard call. `node.base.ipc.routes` lists the commands."""
+"""The interface that the socket server and the dashboard call."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Annotated, Any, Protocol
+
+from node.base.ipc.routes import PUT_BYTES_MAX, Copies, Route, Seconds
+from protocol.clock import HLC_MAX
 
 JsonObject = dict[str, Any]
 
@@ -13,26 +16,32 @@ JsonObject = dict[str, Any]
 class PutRequest:
     """The arguments of `put`. `name` does not include the kind, nor the node for a per-node kind."""
 
-    kind: str
-    name: str
-    size: int
-    mode: int = 0o644
-    wait_copies: int = 0  # 0: respond as soon as the artifact is accepted
-    domains: int = 0
-    timeout_seconds: float = 0.0  # 0: no timeout
-    origin: str = ""  # for an adopted artifact, the node that first accepted it; `name` is then the full name
-    hlc: int = 0  # for an adopted artifact, its original timestamp
-    digest: str = ""  # for an adopted artifact, the expected digest in hex
-    meta: str = ""  # JSON, a list of pairs
+    kind: str  # a kind of the hosts file
+    name: str  # the name below the kind
+    size: Annotated[int, PUT_BYTES_MAX]  # the number of bytes that follow
+    mode: Annotated[int, 0o777] = 0o644  # permission bits; 420 is 0644
+    wait_copies: Copies = 0  # remote copies to wait for
+    domains: Copies = 0  # failure domains to wait for; 0: as many as possible
+    timeout_seconds: Seconds = 0.0  # the longest wait; 0: no limit
+    origin: str = ""  # for adoption: the node that accepted it. `name` is then the full name
+    hlc: Annotated[int, HLC_MAX] = 0  # for adoption: its timestamp
+    digest: str = ""  # for adoption: its digest in hexadecimal. `meta` is then the record's whole metadata
+    # A JSON list of pairs. `["mtime", NANOSECONDS]` is the modification time. With `["rotated", 1]`, this node's copy
+    # may be evicted once newer checkpoints of its series are durable. `["source", PATH]` is the absolute source path,
+    # percent-encoded; only its hash is stored. `["on_disk", "28,29,30"]` needs `source`, and lists the step numbers in
+    # its directory, so that a full cluster knows which steps the trainer has deleted.
+    meta: str = ""
     outside: bool = False  # ignored
-    snapshot: bool = False  # the content is a snapshot of a live SQLite database, which receivers check
-    folder: bool = False  # the content is a directory in the format of `storage.archive`
-    share: str = ""  # JSON; the directory is one host's share of a checkpoint
-    files: list[Any] | None = None  # the offset and length of each range that the client passes as a descriptor
+    snapshot: bool = False  # the content is a SQLite snapshot, which receivers check
+    folder: bool = False  # the content is a directory archive
+    share: str = ""  # a JSON object with `job`, `save` and `keep_last`: the archive is a share
+    files: list[Any] | None = None  # pairs of an offset and a length: the ranges that are passed as descriptors
 
 
 class SocketApi(Protocol):
     """The handlers behind a socket."""
+
+    routes: Mapping[str, Route]
 
     def route(self, command: str) -> Callable[..., Any]:
         """Return the method that handles a command. It returns an awaitable, or an asynchronous iterator of rows."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from node.base.ipc.address import LINE_BYTES_MAX
 from node.base.ipc.errors import EXIT_USAGE, ApiError
-from node.base.ipc.routes import COMMANDS, OWNERS_ONLY, PUT_BYTES_MAX, Argument
+from node.base.ipc.routes import PUT_BYTES_MAX, Argument, Route
 from protocol.errors import Code, Reason
 
 ID_CHARACTERS_MAX = 100  # an id is echoed in every line of the response
@@ -23,23 +23,26 @@ class Request:
 
     id: Id
     command: str
+    route: Route
     arguments: Mapping[str, Any]
 
     @property
     def destructive(self) -> bool:
-        return self.command in OWNERS_ONLY or bool(self.arguments.get("rebuild") or self.arguments.get("origin"))
+        return self.route.owners_only or bool(self.arguments.get("rebuild") or self.arguments.get("origin"))
 
 
 class BadRequestError(ApiError):
     """A line is not a valid request. `skip_bytes` is the size of the content that follows it, or None if unknown."""
 
-    def __init__(self, message: str, request_id: Id = None, skip_bytes: int | None = 0) -> None:
-        super().__init__(message, EXIT_USAGE)
+    def __init__(
+        self, message: str, request_id: Id = None, skip_bytes: int | None = 0, exit_code: int = EXIT_USAGE
+    ) -> None:
+        super().__init__(message, exit_code)
         self.request_id = request_id
         self.skip_bytes = skip_bytes
 
 
-def read_request(line: bytes) -> Request:
+def read_request(line: bytes, routes: Mapping[str, Route]) -> Request:
     """Parse and validate one line. Raises BadRequestError."""
     if len(line) > LINE_BYTES_MAX:
         raise BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after the line")
@@ -54,9 +57,12 @@ def read_request(line: bytes) -> Request:
         message = f"an id must be a number or a string of at most {ID_CHARACTERS_MAX} characters"
         raise BadRequestError(message, None, _content_bytes(fields))
     try:
-        return Request(request_id, *_command(fields))
+        return Request(request_id, *_command(fields, routes))
     except ValueError as error:
         raise BadRequestError(error.args[0], request_id, _content_bytes(fields)) from None
+    except ApiError as error:  # `routes` has its own refusal
+        message = Reason(error.code, error.message)
+        raise BadRequestError(message, request_id, _content_bytes(fields), error.exit_code) from None
 
 
 def _usable_id(request_id: Any) -> bool:
@@ -72,17 +78,20 @@ def _content_bytes(fields: dict[str, Any]) -> int | None:
     return size if type(size) is int and 0 <= size <= PUT_BYTES_MAX else None
 
 
-def _command(fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the command and all of its arguments. Raises ValueError with a message for the client."""
+def _command(fields: dict[str, Any], routes: Mapping[str, Route]) -> tuple[str, Route, dict[str, Any]]:
+    """Return the command, its route and all of its arguments. Raises ValueError with a message for the client."""
     command = fields.get("do")
-    arguments = COMMANDS.get(command) if isinstance(command, str) else None
-    if arguments is None:
-        message = f"there is no command {str(command)[:40]!r}; use one of {', '.join(COMMANDS)}"
-        raise ValueError(Reason(Code.UNSUPPORTED_REQUEST, message))
+    try:
+        route = routes[command if isinstance(command, str) else ""]
+    except KeyError:
+        message = f"there is no command {str(command)[:40]!r}; use one of {', '.join(routes)}"
+        raise ValueError(Reason(Code.UNSUPPORTED_REQUEST, message)) from None
+    arguments = route.arguments
     for name in fields:
         if name not in arguments and name not in ("id", "do"):
             raise ValueError(Reason(Code.UNSUPPORTED_REQUEST, f"{command} takes no {name[:40]!r}; leave it out"))
-    return str(command), {name: _read(command, fields.get(name), name, arguments[name]) for name in arguments}
+    values = {name: _read(command, fields.get(name), name, arguments[name]) for name in arguments}
+    return str(command), route, values
 
 
 def _read(command: Any, value: Any, name: str, argument: Argument) -> Any:

@@ -10,10 +10,10 @@ import os
 import sys
 import tempfile
 import threading
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from node.agent.api import saves
 from node.agent.api.extent_reader import Block
@@ -23,6 +23,7 @@ from node.agent.api.server import ApiServer
 from node.agent.api.stream_rows import StreamRows
 from node.base.ipc.address import SOCKET_NAME
 from node.base.ipc.errors import ApiError
+from node.base.ipc.routes import Route, Seconds, Size, command, routes_of
 from node.base.render.text import counted, moment
 from node.commands.without_agent.view import StoreView
 from node.reader.content import Copy
@@ -66,19 +67,26 @@ def serving(store: StoreView) -> Iterator[Path]:
             loop.run_until_complete(loop.shutdown_asyncgens())
 
 
+class _StoreRoutes(dict[str, Route]):
+    def __missing__(self, command: str) -> Route:
+        raise ApiError(f"{command} needs an agent", code=Code.INVALID_REQUEST)
+
+
 class StoreRequests:
-    """Each public coroutine is the request of that name. "Durable" means that the directories have every part."""
+    """Each command takes the same arguments as an agent's, whose handlers are too slow to import here.
+
+    "Durable" means that the directories have every part.
+    """
 
     def __init__(self, store: StoreView) -> None:
+        self.routes: Mapping[str, Route] = _StoreRoutes(routes_of(StoreRequests))
         self._store = store
         self._view = store.streams
         self._rows = StreamRows(store.streams, store.may_be_whole)
         self._retired: dict[str, Record] = {}  # the records that `retired` has listed, by name and by digest
 
     def route(self, command: str) -> Callable[..., Any]:
-        handler: Callable[..., Any] | None = getattr(self, command, None)
-        if handler is None:
-            raise ApiError(f"{command} needs an agent", code=Code.INVALID_REQUEST)
+        handler: Callable[..., Any] = getattr(self, command)
         return handler
 
     async def refresh(self, pattern: str) -> str:
@@ -90,7 +98,8 @@ class StoreRequests:
 
     # --- listings ---
 
-    async def runs(self, name: str, user: int) -> list[Row]:
+    @command
+    async def runs(self, user: int, name: str = "") -> list[Row]:
         if name:
             self._require(name)
         rows = []
@@ -111,6 +120,7 @@ class StoreRequests:
             return Reason(Code.NOT_FOUND, text)
         return NO_REASON if is_whole else LACKS_PARTS
 
+    @command
     async def watches(self, user: int, only: str = "") -> list[Row]:
         return list(map(self._newest, self._store.directories()))
 
@@ -125,11 +135,13 @@ class StoreRequests:
             )
             raise ApiError(message, code=Code.NOT_FOUND)
 
+    @command
     async def snapshots(self, name: str) -> Sequence[object]:
         self._require(name)
         return [{**row, "available": row["durable"]} for row in await self._rows.snapshots(name)]
 
-    async def retired(self, name: str, timeout_seconds: float) -> Row:
+    @command
+    async def retired(self, name: str, timeout_seconds: Seconds = 0.0) -> Row:
         """One directory may still list a snapshot as kept that another one has retired."""
         reader = self._store.reader
         covered = filter(self._view.retirements.covers, reader.records.values())
@@ -139,30 +151,50 @@ class StoreRequests:
         rows = retired_rows(self._view, found, lambda record: len(reader.copies(record.digest)))
         return {"snapshots": rows, "no_room": {}, "not_asked": {}}
 
+    @command
     async def saves(self, name: str) -> Sequence[object]:
         return await self._rows.saves(name)
 
-    async def save_files(self, name: str, version: str, user: int) -> Sequence[object]:
+    @command
+    async def save_files(self, name: str, user: int, version: str = "") -> Sequence[object]:
         save = self._save(name, version)
         return saves.file_rows(save, await saves.read_files(self._content, save))
 
     def _save(self, name: str, version: str) -> Save:
         return next(save for save in self._view.saves(name) if save.digest.hex() == version)
 
-    async def run_log(self, run: str, host: int, lines: int, after: None, user: int) -> Row:
+    @command
+    async def run_log(
+        self,
+        run: str,
+        user: int,
+        host: Annotated[int, 999_999] = 0,
+        lines: int = 50,
+        after: dict[str, Any] | None = None,
+    ) -> Row:
         """Every run counts as finished, because no further output can arrive."""
         pieces = await OutputReader(self._view, self._content).read(output_stream(run, host), lines, after, user)
         state = FINISHED if pieces or run in self._store.directories() else ""
         return {"state": state, "hosts": hosts_of(self._view, run), "pieces": pieces}
 
-    async def restored(self, **_: object) -> Row:
+    @command
+    async def restored(self, name: str, path: str, snapshot: str, user: int) -> Row:
         """There is no node that could remember the destination."""
         return {}
 
     # --- content ---
 
+    @command
     async def part(
-        self, name: str, snapshot: str, digest: str, start: int, end: int, artifact: bool, damaged: bool, user: int
+        self,
+        name: str,
+        snapshot: str,
+        user: int,
+        digest: str = "",
+        start: Size = 0,
+        end: Size = 0,
+        artifact: bool = False,
+        damaged: bool = False,
     ) -> tuple[Row, Blocks]:
         """Send a verified part or index. With `damaged`, send what is left of a part, whose files have own hashes."""
         position = Position.parse(snapshot)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.ipc.routes import OWNERS_ONLY
+from node.agent.api.service import ROUTES
 from node.cli.demo.local_fleet import LocalFleet, free_ports
 from tests.support.clusters.agents import running
 from tests.support.components.command_line import spore
@@ -95,7 +95,7 @@ def test_a_bundle_without_tunnels_is_refused(sshd: Sshd) -> None:
 
 
 def test_other_users_cannot_make_the_agent_run_ssh(home: LocalFleet, sshd: Sshd) -> None:
-    assert {"open_ssh_tunnel", "close_ssh_tunnel"} <= OWNERS_ONLY
+    assert all(ROUTES[command].owners_only for command in ("open_ssh_tunnel", "close_ssh_tunnel"))
     assert spore("invite", "--ssh", "-F config gpu", "--tunnel-port", *free_ports(1)).exit_code == 0
     home.kill("a")
     (home.nodes["a"].folder / "identity/ssh_tunnels.json").chmod(0o660)

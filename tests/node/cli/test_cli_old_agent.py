@@ -5,16 +5,16 @@ from pathlib import Path
 import pytest
 
 import spore as client
+from node.agent.api.service import ROUTES
 from node.base.ipc.client import ask
 from node.base.ipc.responses import PROBE
-from node.base.ipc.routes import COMMANDS
 from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
 from tests.support.error_codes import printed_code
 
 
 @pytest.fixture(params=["with codes", "without codes"])
 def old_agent(agent: Agent, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Agent:
-    monkeypatch.delitem(COMMANDS, PROBE)
+    monkeypatch.delitem(ROUTES, PROBE)
     if request.param == "without codes":
         monkeypatch.setattr(
             "node.agent.api.connection.error_line",

@@ -5,6 +5,7 @@ import fnmatch
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NamedTuple
 
+from node.agent.api.service import ROUTES
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import JsonObject, PutRequest
 from protocol.chunks import digest_of
@@ -47,6 +48,8 @@ class WaitRequest(NamedTuple):
 
 class FakeApi:
     """Implements `node.base.ipc.interface.AgentApi`. Kinds are `model` and, per node, `game`."""
+
+    routes = ROUTES
 
     def __init__(self) -> None:
         self.held: dict[str, bytes] = {}

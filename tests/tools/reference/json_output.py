@@ -4,7 +4,7 @@ import ast
 import re
 from collections.abc import Iterator
 
-from node.base.ipc.routes import ROUTES
+from node.agent.api.service import ROUTES
 from node.cli.app import spore
 from tests.tools.reference.json_types import described, object_type, objects_in
 from tests.tools.reference.markdown import page, table

@@ -3,50 +3,87 @@
 import ast
 from collections.abc import Iterator
 
-from node.base.ipc.routes import ROUTES, Argument
+from node.agent.api.service import ROUTES
+from node.base.ipc.routes import Argument
 from tests.tools.reference.json_types import SCALARS, described, short_name
 from tests.tools.reference.markdown import page, table
-from tests.tools.reference.source import name_of, source
+from tests.tools.reference.source import Source, name_of, source
 
 INTRODUCTION = "Each heading is a value of `do` in the [socket API](socket-api.md#requests)."
-ROUTING_TABLE = "node/base/ipc/routes.py"
+HANDLERS = "node/agent/api/handlers/"
+SECTIONS = {
+    "Artifacts": """
+        put put_directory put_held descriptors get take latest arrival resolve here ls browse read files contents where
+        versions find counts progress rm rm_run expire matching rm_listed trash erase undelete missing adopt_records
+        adopt_survivors adopt_stream
+    """,
+    "Safety": """
+        wait outside flush safe place unknown_content drain risk unprotected verify
+    """,
+    "Watched directories": """
+        watch unwatch watches snapshot snapshots retired hold release rollback part restored
+    """,
+    "Multi-host checkpoints": """
+        share_host share saves save_files
+    """,
+    "Runs": """
+        runs run_state run_begin run_hold run_attempt run_inputs run_started run_report run_resumption run_fit
+        run_checkpoints run_expect run_read run_meet run_output run_log run_end
+    """,
+    "Placement": """
+        plan pin broadcast delivery age recommend
+    """,
+    "Transfers": """
+        sync lend limit tunnel transfer targets
+    """,
+    "Nodes": """
+        status peers alerts alert_test events page token invite open_ssh_tunnel close_ssh_tunnel tokens update_token
+        revoke_token config config_history config_effects config_apply revoke renew remove
+    """,
+}
+
+
+def _handler(command: str) -> tuple[Source, ast.AsyncFunctionDef]:
+    file = source(f"{HANDLERS}{ROUTES[command].handler}.py")
+    classes = [statement for statement in file.tree.body if isinstance(statement, ast.ClassDef)]
+    (method,) = [member for each in classes for member in each.body if name_of(member) == command]
+    return file, method
 
 
 def response_type(command: str) -> ast.expr:
     """Return the return annotation of a command's handler."""
-    if command == "page":  # the daemon owns the dashboard
-        path, method = "node/agent/daemon.py", "_page"
-    else:
-        path, method = f"node/agent/api/handlers/{ROUTES[command].handler}.py", command
-    classes = [statement for statement in source(path).tree.body if isinstance(statement, ast.ClassDef)]
-    (handler,) = [member for each in classes for member in each.body if name_of(member) == method]
-    return handler.returns
+    return _handler(command)[1].returns
 
 
 def generate() -> str:
-    file = source(ROUTING_TABLE)
-    routes = dict(zip(file.value("ROUTES").keys, file.value("ROUTES").values, strict=True))
+    assert sorted(" ".join(SECTIONS.values()).split()) == sorted(ROUTES), "list each command once in SECTIONS"
     parts = [INTRODUCTION]
-    for heading, keys in file.grouped(routes).items():
+    for heading, commands in SECTIONS.items():
         parts.append(f"## {heading}")
-        for key in keys:
-            parts += _command(key, arguments=routes[key].args[1])
-    return page("Socket commands", f"`{ROUTING_TABLE}` and the handlers' types", parts)
+        for command in commands.split():
+            parts += _command(command)
+    return page("Socket commands", f"the signatures in `{HANDLERS}`", parts)
 
 
-def _command(key: ast.Constant, arguments: ast.Dict) -> Iterator[str]:
-    file, route = source(ROUTING_TABLE), ROUTES[key.value]
-    action = file.comment(key)
-    assert action, f"the route {key.value} needs a comment"
-    rows = []
-    for name in arguments.keys:
-        argument = route.arguments[name.value]
-        meaning = file.comment(name) if name.lineno > key.lineno else ""
-        rows.append((f"`{name.value}`", _type(argument), _default(argument), meaning))
-    yield f"### {key.value}"
+def _meanings(command: str) -> dict[str, str]:
+    """Return the comment on each parameter."""
+    if command == "put":
+        file = source("node/base/ipc/interface.py")
+        return {name_of(field): file.comment(field) for field in file.definition("PutRequest").body}
+    file, method = _handler(command)
+    return {parameter.arg: file.comment(parameter) for parameter in (*method.args.args, *method.args.kwonlyargs)}
+
+
+def _command(command: str) -> Iterator[str]:
+    file, method = _handler(command)
+    route, meanings = ROUTES[command], _meanings(command)
+    action = file.comment(method.decorator_list[0])
+    assert action, f"the mark of {command} needs a comment"
+    rows = [(f"`{name}`", _type(each), _default(each), meanings[name]) for name, each in route.arguments.items()]
+    yield f"### {command}"
     yield f"{action} Only the agent's user and root may send it." if route.owners_only else action
     yield table(("argument", "type", "default", "meaning"), rows)
-    yield f"Response: {_response(response_type(key.value))}."
+    yield f"Response: {_response(method.returns)}."
 
 
 def _type(argument: Argument) -> str:

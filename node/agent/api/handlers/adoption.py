@@ -11,6 +11,7 @@ from node.agent.agent import Agent
 from node.agent.api.handlers.backup import HINT
 from node.agent.api.lookup import ask_core
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.routes import Size, owner_command, reads_all_names
 from node.base.ipc.runs import RUNNING
 from node.external.backup.streams.archive import Inventory
 from node.reader.backups.ssh_index import noted
@@ -42,7 +43,13 @@ class AdoptionHandler:
 
     agent: Agent
 
-    async def adopt_records(self, records: list[Any], left_ms: int) -> list[RecordStanding]:
+    @owner_command  # Like `missing`, for the records of streams. Adds those whose content the cluster has.
+    @reads_all_names
+    async def adopt_records(
+        self,
+        records: list[Any],  # records as lines of a snapshot document
+        left_ms: Size = 0,  # as for `missing`
+    ) -> list[RecordStanding]:
         """Record the parts whose content the fleet has, and control records. Returns the standing of each."""
         known = [_checked(noted(line) if isinstance(line, str) else None) for line in records]
         verdicts = [self._judge(record, left_ms) for record in known]
@@ -76,11 +83,21 @@ class AdoptionHandler:
         for first in range(0, len(records), RECORDS_AT_ONCE):
             await ask_core(self.agent, partial(e.AdoptRecords, records=tuple(records[first : first + RECORDS_AT_ONCE])))
 
-    async def adopt_survivors(self, root: str) -> list[AdoptionRow]:
+    @owner_command  # Stores the replicas that have outlived this node's store, if no live node has their data.
+    async def adopt_survivors(
+        self,
+        root: str,  # a real path; nothing happens unless it is this node's root
+    ) -> list[AdoptionRow]:
         own_root = await asyncio.to_thread(self.agent.store.root.resolve)
         return await self.agent.absent_content.adopt_root() if root == str(own_root) else []
 
-    async def adopt_stream(self, name: str) -> AdoptedStream:
+    # On a node without peers, adds the snapshots that its buckets have of a stream, and copies its holds and lease in
+    # both directions. Fails if a bucket cannot be listed.
+    @owner_command
+    async def adopt_stream(
+        self,
+        name: str,  # the stream, such as `watch/run7`
+    ) -> AdoptedStream:
         """Record the snapshots that this node's buckets have of a stream. No content is downloaded.
 
         The stream's holds and lease are copied in both directions.

@@ -12,6 +12,7 @@ from node.agent.agent import Agent
 from node.agent.api.lookup import newest_matching, newest_of
 from node.agent.delivery.on_disk import find
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Seconds, Selector, command
 from protocol import shell
 from protocol.errors import Code
 from protocol.names import called
@@ -30,7 +31,13 @@ class ArrivalHandler:
 
     agent: Agent
 
-    async def arrival(self, glob: str, after: str, timeout_seconds: float) -> r.Arrival:
+    @command  # Waits until the root has a new version of the match that was saved last.
+    async def arrival(
+        self,
+        glob: Selector,  # ranked as by `get --newest`
+        after: str = "",  # the `version` of the previous answer
+        timeout_seconds: Seconds = 0.0,  # the longest wait; 0: no limit
+    ) -> r.Arrival:
         with suppress(TimeoutError), self.agent.delivery_monitor.changes_of(glob.rstrip("/")) as changed:
             async with asyncio.timeout(timeout_seconds or None):
                 return await self._wait(glob, after, changed)

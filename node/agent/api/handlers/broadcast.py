@@ -11,6 +11,7 @@ from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.lookup import ask_core, newest_file
 from node.agent.api.snapshots import described, holdings_of, split_holders
 from node.base.ipc.errors import ApiError
+from node.base.ipc.routes import Selector, command
 from node.capture.live import marks
 from protocol import events as e
 from protocol.clock import stamp_ms
@@ -33,7 +34,8 @@ class BroadcastHandler:
     policy: PolicyHandler
     directories: DirectoryHandler
 
-    async def broadcast(self, name: str) -> r.Delivery:
+    @command  # Sends an artifact to every eligible node.
+    async def broadcast(self, name: Selector) -> r.Delivery:
         """Declare that every eligible node must hold the newest version of this name."""
         name = await self.directories.as_archive(name)
         record, kind = newest_file(self.agent, name), self.agent.fleet.kind_of(name)
@@ -44,7 +46,8 @@ class BroadcastHandler:
                     await self.policy.pin(name, holder.node, True)
         return await self.delivery(name)
 
-    async def delivery(self, name: str) -> r.Delivery:
+    @command  # Reports a broadcast's progress.
+    async def delivery(self, name: Selector) -> r.Delivery:
         """Report which nodes have the newest version of a name, which are fetching it, and why others are skipped."""
         record = newest_file(self.agent, name)
         kind = self.agent.fleet.kind_of(name)

@@ -12,6 +12,7 @@ from node.agent.api.config_effects import effects_of
 from node.agent.enrollment.configuration import text_digest, why_not_issuer
 from node.agent.enrollment.installed_config import read_hosts_file
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Seconds, command, owner_command, reads_all_names
 from node.config import inspect_fleet
 from node.peers.pki.signed import unpack
 from protocol.errors import Code
@@ -29,7 +30,11 @@ class ConfigHandler:
 
     agent: Agent
 
-    async def config(self, version: str) -> ConfigText:
+    @command  # Returns this node's hosts file and a published version.
+    async def config(
+        self,
+        version: str = "",  # a number or the beginning of an id; the current version by default
+    ) -> ConfigText:
         """Return this node's hosts file, and a published version (the current one by default) with its parent."""
         history = self.agent.enrollment.configuration.history
         found = history.find(version) if version else history.current
@@ -48,15 +53,28 @@ class ConfigHandler:
             }
         return facts
 
+    @command  # Lists the published versions.
     async def config_history(self) -> list[ConfigRow]:
         return [self._row(version) for version in self.agent.enrollment.configuration.history.versions]
 
-    async def config_effects(self, packed: str) -> list[ConfigEffect]:
+    @command  # Counts the existing files that a hosts file would delete or strand.
+    @reads_all_names
+    async def config_effects(
+        self,
+        packed: str,  # as for `config_apply`
+    ) -> list[ConfigEffect]:
         """Count the files that a hosts file would delete or strand. An invalid one cannot be published, so has none."""
         inspection = await asyncio.to_thread(inspect_fleet, _unpacked(packed))
         return await effects_of(self.agent, inspection.fleet) if inspection.fleet else []
 
-    async def config_apply(self, packed: str, base: str, note: str, timeout_seconds: float) -> ConfigChange:
+    @owner_command  # Validates, signs and publishes a hosts file.
+    async def config_apply(
+        self,
+        packed: str,  # the file, compressed with zlib, in base64
+        base: str = "",  # fail with `conflict` unless this node's file still has this `base`
+        note: str = "",  # the reason, for the history
+        timeout_seconds: Seconds = 0.0,  # how long to wait for the live nodes; here 0 does not wait
+    ) -> ConfigChange:
         """Publish a hosts file, if this node's file still has the digest `base`, and wait for the live nodes."""
         text = _unpacked(packed)
 

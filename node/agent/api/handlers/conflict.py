@@ -18,6 +18,7 @@ from node.agent.api.snapshots import described, stream_names
 from node.base.files.stability import has_log, probe_file
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
+from node.base.ipc.routes import Selector, command
 from node.capture.directories.marks import original_of
 from node.capture.live import marks
 from protocol import effects as f
@@ -91,7 +92,8 @@ class ConflictHandler:
         shown = known.place(os.path.relpath(target, root))
         return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
 
-    async def here(self, name: str) -> r.Here:
+    @command  # Stores the newest version at its path in this node's root.
+    async def here(self, name: Selector) -> r.Here:
         """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
         name = name if self.agent.core.ctx.excluded else await self.directories.as_archive(name)
         record = newest_file(self.agent, name)

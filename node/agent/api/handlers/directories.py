@@ -21,6 +21,7 @@ from node.agent.api.snapshots import described
 from node.agent.api.waiting import wait_for_holders, wait_for_version
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
+from node.base.ipc.routes import Copies, Seconds, command
 from node.capture.directories import marks
 from node.capture.directories.choice import Request, why_archive
 from protocol.chunks import Hasher
@@ -42,17 +43,21 @@ class DirectoryHandler:
     agent: Agent
     puts: PutHandler
 
+    # Reads a directory of many files and stores it as a snapshot. After an empty response, the client must `put` an
+    # archive.
+    @command
     async def put_directory(
         self,
-        kind: str,
-        artifact: str,
-        source: str,
+        kind: str,  # a kind of the hosts file
+        artifact: str,  # the name below the kind
+        source: str,  # the directory's real path, percent-encoded
+        # The XOR, over it and its subdirectories, of the 6-byte big-endian BLAKE2b of the text `DEVICE INODE`.
         mark: int,
-        wait_copies: int,
-        domains: int,
-        timeout_seconds: float,
-        explain: bool,
         user: int,
+        explain: bool = False,  # respond with `why_archive` instead of an empty object
+        wait_copies: Copies = 0,  # as for `put`
+        domains: Copies = 0,  # as for `put`
+        timeout_seconds: Seconds = 0.0,  # as for `put`
     ) -> r.Put | r.Archive | Empty:
         """Store a directory that the agent reads itself. An empty response asks the client to send an archive."""
         from node.capture.directories.source import NeedsArchive

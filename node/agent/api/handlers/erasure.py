@@ -14,6 +14,7 @@ from node.agent.api.snapshots import newest_record
 from node.agent.dbsearch.queries import QueryFailedError
 from node.agent.maintenance import trash
 from node.base.ipc.errors import ApiError
+from node.base.ipc.routes import owner_command, reads_all_names
 from node.capture.context import procedures
 from node.capture.streams.writer import ask_all
 from protocol.errors import Code, Reason
@@ -34,7 +35,13 @@ class ErasureHandler:
 
     agent: Agent
 
-    async def erase(self, names: list[Any]) -> list[r.NameReason]:
+    # Erases deleted names from every trash and backup, and lists the nodes and backups that may still have copies.
+    @owner_command
+    @reads_all_names
+    async def erase(
+        self,
+        names: list[Any],  # full names
+    ) -> list[r.NameReason]:
         """Erase names that are deleted. Returns the nodes and backups that may still have copies."""
         agent = self.agent
         if agent.core.members.own.ephemeral or agent.core.ctx.scope is not None:

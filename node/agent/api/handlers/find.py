@@ -18,6 +18,7 @@ from node.agent.api.snapshots import in_one_piece, newest_record, visible_artifa
 from node.agent.dbsearch.queries import is_usable
 from node.agent.dbsearch.search import Database, Search
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Seconds, Selector, command
 from node.capture.live import marks
 from node.capture.live.stored_pages import open_copy_of
 from node.sqlite.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, QueryResult, RowQuery
@@ -67,8 +68,15 @@ class FindHandler:
 
     agent: Agent
 
+    @command  # Finds the databases that contain a row.
     async def find(
-        self, key: str, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
+        self,
+        key: str,  # the row's id; a number as its digits
+        user: int,
+        glob: Selector | None = None,
+        rows: str = "",  # `TABLE.COLUMN`; none: each kind's setting
+        fetch: bool = False,  # fetch databases that no holder can search
+        timeout_seconds: Seconds = 60.0,  # Stop and list the unsearched databases; 0: no limit.
     ) -> r.Find:
         if not is_usable(key):
             raise ApiError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters and must be valid text", EXIT_USAGE)
@@ -93,8 +101,14 @@ class FindHandler:
             "complete": not sums.unsearched_count,
         }
 
+    @command  # Counts the rows of each database.
     async def counts(
-        self, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
+        self,
+        user: int,
+        glob: Selector | None = None,
+        rows: str = "",  # as for `find`
+        fetch: bool = False,  # as for `find`
+        timeout_seconds: Seconds = 60.0,  # as for `find`
     ) -> AsyncIterator[r.DatabaseRow]:
         search = self._search(fetch, timeout_seconds)
         async for page in self._searched(search, self._questions(rows, None), glob, user):

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from functools import cached_property, partial
 from glob import escape
-from typing import TYPE_CHECKING, BinaryIO, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, BinaryIO, TypeVar, cast
 
 from node.agent.agent import Agent
 from node.agent.api import responses as r
@@ -26,6 +26,7 @@ from node.agent.api.saves import meant_save, members_of, read_shared
 from node.agent.api.snapshots import is_directory_artifact, newest_record
 from node.agent.api.step_directories import digest_of, files_of_step, newest_artifact_or_step, read_step
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import SIZE_MAX, Selector, command
 from node.capture.directories.marks import is_directory
 from node.capture.live import marks
 from node.peers.content.range_reader import SourceFailedError
@@ -85,19 +86,26 @@ class GetHandler:
     def _downloads(self) -> Downloads:
         return Downloads(self.agent)
 
+    # Fetches an artifact. A directory is sent as tar. For a multi-host checkpoint, `blake3` is empty and the agent
+    # verifies each chunk.
+    @command
     async def get(
         self,
-        name: str,
-        version: str,
-        newest: bool,
+        name: Selector,
         user: int,
-        at: float = 0.0,
-        host: int = -1,
-        only: list[object] | None = None,
+        version: str = "",  # a digest prefix; none: the newest
+        newest: bool = False,  # treat `name` as a glob, and fetch the match that was saved last
+        check: bool = False,  # hash the bytes while sending, and end with an error on a mismatch
+        at: Annotated[float, SIZE_MAX] = 0.0,  # a Unix time: the last version or snapshot from before it
+        host: int = -1,  # For a multi-host checkpoint: the host whose file is meant where the hosts' files differ.
+        only: list[object] | None = None,  # for a multi-host checkpoint: the paths to fetch
+        # Send the bytes straight from the holders, without staging them; a file in a directory then has an empty
+        # `blake3`. The row has `verified` if the agent checks each chunk that it sends.
         direct: bool = False,
-        resume: str = "",
+        by_parts: bool = False,  # the row may name the `snapshot` of a live file or of a directory of many files
+        resume: str = "",  # the digest of an interrupted download
+        # Its `[start, end]` byte ranges that you have, ascending; they are left out if the row has `resumed`.
         skip: list[object] | None = None,
-        by_parts: bool = False,
     ) -> tuple[r.Get, Blocks]:
         caller = _Caller(user, direct, resume, _ascending(skip or []), by_parts)
         reader = self._downloads.reader
@@ -252,7 +260,8 @@ class GetHandler:
             return not await downloads.can_stage(2 * record.size)  # the destination may be on the same disk
         return True
 
-    async def contents(self, name: str) -> AsyncIterator[ContentRow]:
+    @command  # Lists the files of a directory artifact.
+    async def contents(self, name: Selector) -> AsyncIterator[ContentRow]:
         """List the entries of a directory artifact, sorted by path."""
         for entry in await self._entries(name):
             yield {

@@ -17,6 +17,7 @@ from node.agent.api import responses as r
 from node.agent.api.handlers.put import PutHandler
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
+from node.base.ipc.routes import command
 from node.saves.private_directory import volume_of_hook
 from protocol.errors import Code, reason_of
 from protocol.maintenance.headroom import needed_bytes
@@ -35,7 +36,17 @@ class HeldHandler:
     agent: Agent
     puts: PutHandler
 
-    async def put_held(self, kind: str, artifact: str, path: str, inode: int, meta: str, user: int) -> r.Put:
+    # Stores a checkpoint by hard links, until it is durable. Fails with `not_found` if it cannot; then use `put`.
+    @command
+    async def put_held(
+        self,
+        kind: str,  # a kind of the hosts file
+        artifact: str,  # the name below the kind
+        path: str,  # the absolute path of a file or directory
+        inode: int,  # its inode as the client sees it
+        user: int,
+        meta: str = "",  # as for `put`
+    ) -> r.Put:
         """Store the file or directory at `path`. The code NOT_FOUND means that the client must send it instead."""
         from node.capture.watch.threads import in_thread
 

@@ -12,6 +12,7 @@ from node.agent.api.run_history import id_of
 from node.agent.api.run_saves import meant_saves
 from node.agent.api.snapshots import record_at
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Selector, command
 from node.capture.context import procedures
 from protocol import shell
 from protocol.composites import is_index
@@ -40,7 +41,14 @@ class HistoryHandler:
     agent: Agent
     retired: RetiredHandler
 
-    async def hold(self, name: str, label: str, snapshot: str, user: int) -> PlacedHold:
+    @command  # Keeps a snapshot until its label is released.
+    async def hold(
+        self,
+        name: Selector,
+        label: str,  # up to 64 letters, digits and `_.=+-`
+        user: int,
+        snapshot: str = "",  # the snapshot's id; by default, the current one
+    ) -> PlacedHold:
         """Keep a snapshot, or the current one, until its label is released."""
         if not LABEL.fullmatch(label):
             message = f"{label[:80]!r} is not a valid label; use up to 64 letters, digits and _.=+-, as in paper-v1"
@@ -67,7 +75,13 @@ class HistoryHandler:
         confirmed = outcome is HoldOutcome.CONFIRMED
         return {"name": short_name(name), "snapshot": snapshot, "label": label, "confirmed": confirmed}
 
-    async def release(self, name: str, label: str, user: int) -> ReleasedHold:
+    @command  # Ends a hold.
+    async def release(
+        self,
+        name: str,
+        label: str,  # as given to `hold`
+        user: int,
+    ) -> ReleasedHold:
         """End the holds with a label. The retention policy then applies to their snapshots again."""
         view, held = self.agent.core.streams, [hold for hold in self._held(name) if hold.label == label]
         if not held:
@@ -92,7 +106,13 @@ class HistoryHandler:
         message = f"{short_name(name)} is an input of {run}; it is released once that run has finished or is deleted"
         raise ApiError(message, code=Code.CONFLICT)
 
-    async def rollback(self, name: str, snapshot: str, user: int) -> RolledBack:
+    @command  # Makes a snapshot of a run the current one. Fails with `conflict` while the run is live.
+    async def rollback(
+        self,
+        name: Selector,
+        snapshot: str,  # the snapshot's id
+        user: int,
+    ) -> RolledBack:
         """Make a snapshot or a multi-host save of a run the current one. The next attempt continues it."""
         protection = partial(holding.protection, cause=Cause.ROLLED_BACK, since_ms=self.agent.now_ms())
         async with self.retired.revived(name, snapshot, user, protection):

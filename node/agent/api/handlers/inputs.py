@@ -9,6 +9,7 @@ from node.agent.agent import Agent
 from node.agent.api.snapshots import as_file, is_directory_artifact, newest_record
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.folder_names import record_name
+from node.base.ipc.routes import command
 from node.base.ipc.runs import require_run_name
 from node.capture.context import procedures
 from protocol.clock import version_ms
@@ -45,7 +46,15 @@ class InputsHandler:
 
     agent: Agent
 
-    async def run_inputs(self, run: str, names: list[Any], token: str, newest: bool, job: str) -> list[InputRow]:
+    @command  # Chooses and records the versions of a run's inputs.
+    async def run_inputs(
+        self,
+        run: str,
+        names: list[Any],  # watched directories and artifacts
+        token: str = "",  # the lease's token; without it, the response has the choice of the job's first host
+        newest: bool = False,  # do not keep the recorded versions
+        job: str = "",  # the id of a job with several hosts
+    ) -> list[InputRow]:
         """Return the version of each name that the run uses.
 
         The holder of the run's lease passes its `token`, and so records a version for each name that has none, or with

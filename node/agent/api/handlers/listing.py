@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Annotated, cast
 
 from node.agent.agent import Agent
 from node.agent.api import responses as r
@@ -27,6 +27,7 @@ from node.agent.api.snapshots import (
     visible_artifacts,
 )
 from node.agent.api.step_directories import digest_of, files_of_step, newest_artifact_or_step
+from node.base.ipc.routes import Selector, command
 from node.capture.directories.marks import original_of, written_on
 from protocol.clock import modified_ns
 from protocol.composites import artifact_name
@@ -52,19 +53,30 @@ class ListingHandler:
     agent: Agent
     transport: TransportHandler
 
-    async def ls(self, glob: str | None) -> AsyncIterator[r.ListRow]:
+    @command  # Lists artifacts.
+    async def ls(self, glob: Selector | None = None) -> AsyncIterator[r.ListRow]:
         async for page in visible_artifacts(self.agent, glob):
             for listed in page:
                 yield self._row(listed)
 
-    async def browse(self, glob: str | None, after: str, limit: int) -> list[r.ListRow]:
+    @command  # Lists one page of artifacts, by name.
+    async def browse(
+        self,
+        glob: Selector | None = None,
+        after: str = "",  # the last name of the previous page
+        limit: Annotated[int, 1_000] = 100,  # the page size, at most 1,000
+    ) -> list[r.ListRow]:
         found = await listed_after(self.agent.manifest.queries, glob, after, limit)
         names = await stream_names(self.agent, glob, after, limit) if limit else []
         found = [each for each in found if not is_replaced(self.agent, each.record, names)]
         found += [each async for each in listed_streams(self.agent, names)]
         return [self._row(listed) for listed in _first_names(found, limit)]
 
-    async def latest(self, glob: str) -> r.ListRow:
+    @command  # Finds the match that was saved last.
+    async def latest(
+        self,
+        glob: Selector,  # ranked as by `get --newest`
+    ) -> r.ListRow:
         name = await newest_artifact_or_step(self.agent, glob)
         files = await files_of_step(self.agent, name)
         records = files.values() or [newest_of(self.agent, name)]
@@ -78,7 +90,8 @@ class ListingHandler:
             row["copies"] = min(each["copies"] for each in rows)
         return row
 
-    async def versions(self, name: str) -> list[r.KeptRow]:
+    @command  # Lists the kept versions.
+    async def versions(self, name: Selector) -> list[r.KeptRow]:
         rows: list[r.KeptRow] = []
         kept = await kept_versions(self.agent, name)
         ends = protection_ends(self.agent.core.streams, called(name), kept)
@@ -94,7 +107,8 @@ class ListingHandler:
                 await asyncio.sleep(0)  # a snapshot may have thousands of parts
         return rows
 
-    async def where(self, name: str) -> r.Where:
+    @command  # Lists an artifact's holders.
+    async def where(self, name: Selector) -> r.Where:
         agent, members = self.agent, self.agent.core.members
         if (newest := newest_record(agent, name)) is None:
             raise not_found(name)

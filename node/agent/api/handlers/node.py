@@ -12,6 +12,7 @@ from node.agent.agent import Agent
 from node.agent.api.lookup import ask_core
 from node.agent.enrollment.invitations import token_rows
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.routes import command, owner_command, reads_all_names
 from node.peers.pki.identity import IdentityError
 from node.peers.pki.rotation import state
 from node.peers.pki.tokens import TokenStoreDamagedError
@@ -32,6 +33,7 @@ class NodeHandler:
 
     agent: Agent
 
+    @owner_command  # Revokes a node's certificates.
     async def revoke(self, node: str) -> Revocation:
         self._check_other(node)
         since = int(time.time())
@@ -53,6 +55,7 @@ class NodeHandler:
                 return {row["id"] for row in rows if row["state"] == "valid" and node in row["nodes"]}
         return None
 
+    @command  # Renews this node's certificate.
     async def renew(self) -> Renewal:
         """Reload the identity, which `spore rotate` may have changed, then renew the certificate."""
         agent = self.agent
@@ -63,7 +66,13 @@ class NodeHandler:
         identity = agent.contexts.identity
         return {"node": agent.node, "not_after": identity.facts.not_after, **state(identity)}
 
-    async def remove(self, node: str, keep_token: bool = False) -> NodeRemoval:
+    @owner_command  # Removes a node permanently.
+    @reads_all_names
+    async def remove(
+        self,
+        node: str,
+        keep_token: bool = False,  # the token that it joined with stays usable
+    ) -> NodeRemoval:
         """Remove a node permanently. It is revoked first, so that an agent that still runs there cannot reconnect.
 
         With `keep_token`, the token that it joined with stays usable.

@@ -7,12 +7,13 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict
 
 from node.agent.agent import Agent
 from node.agent.api.artifacts import read_part
 from node.agent.api.output_reader import OutputReader, Piece
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.routes import Seconds, Size, command
 from node.base.ipc.runs import require_run_name
 from node.capture.streams.output import OutputSession
 from node.capture.streams.writer import StreamError, wait_for_copies
@@ -84,19 +85,21 @@ class OutputHandler:
     def _reader(self) -> OutputReader:
         return OutputReader(self._agent.core.streams, partial(read_part, self._agent))
 
+    @command  # Appends to the output of a run's command.
     async def run_output(
         self,
         run: str,
-        host: int,
-        attempt: str,
-        text: str,
-        writer: str,
-        position: int,
-        unfinished: str | None,
-        more: bool,
-        ended: bool,
-        timeout_seconds: float,
         user: int,
+        host: Annotated[int, 999_999] = 0,  # the host's number
+        *,
+        attempt: str,  # as `token` for `run_begin`
+        text: str = "",  # whole lines
+        writer: str = "",  # hexadecimal digits that identify the sender, so that text that it repeats is stored once
+        position: Size = 0,  # the number of characters that this writer has sent before `text`
+        unfinished: str | None = None,  # replaces the lines after them that may still be redrawn
+        more: bool = False,  # more text follows at once, so do not commit yet
+        ended: bool = False,  # the command has ended
+        timeout_seconds: Seconds = 0.0,  # the longest wait for copies after `ended`
     ) -> Empty:
         """Append text, and commit it unless `more` follows. After `ended`, wait for its copies until the timeout."""
         if not re.fullmatch(r"[0-9a-f]{8,64}", attempt):
@@ -156,7 +159,15 @@ class OutputHandler:
                 return
             await asyncio.sleep(POLL_SECONDS)
 
-    async def run_log(self, run: str, host: int, lines: int, after: dict[str, Any] | None, user: int) -> RunLog:
+    @command  # Reads one host's output. It has a piece for each attempt, and another after each restart of its agent.
+    async def run_log(
+        self,
+        run: str,
+        user: int,
+        host: Annotated[int, 999_999] = 0,  # the host's number
+        lines: int = 50,  # the number of last lines, or -1 for all
+        after: dict[str, Any] | None = None,  # instead of `lines`: the `end` that was last read of each `session`
+    ) -> RunLog:
         if after is not None and any(type(position) is not int or position < 0 for position in after.values()):
             raise ApiError("run_log: 'after' must map each session to the 'end' of its last piece", EXIT_USAGE)
         lease = self._agent.runs.lease(require_run_name(run))

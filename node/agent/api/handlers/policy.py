@@ -13,6 +13,7 @@ from node.agent.api.lookup import ask_core, newest_of
 from node.agent.api.snapshots import copies_of, holdings_of, newest_record, stream_names
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
+from node.base.ipc.routes import Selector, command
 from node.config import few_issuers
 from node.external.backup.uploaders import price_between
 from protocol import events as e
@@ -54,7 +55,8 @@ class PolicyHandler:
 
     agent: Agent
 
-    async def plan(self, name: str) -> r.Plan:
+    @command  # Explains an artifact's placement.
+    async def plan(self, name: Selector) -> r.Plan:
         record = newest_of(self.agent, name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
@@ -140,7 +142,11 @@ class PolicyHandler:
             holds=member.store in held,
         )
 
-    async def age(self, glob: str | None) -> list[r.AgeRow]:
+    @command  # Reports the age of each kind's newest data.
+    async def age(
+        self,
+        glob: Selector | None = None,  # a prefix filter
+    ) -> list[r.AgeRow]:
         """Report the age and the missing copies of the newest version, per artifact kind and per name prefix."""
         rows: dict[str, r.AgeRow] = {}
         for newest in await self._newest():
@@ -188,6 +194,7 @@ class PolicyHandler:
             "stale": missing,
         }
 
+    @command  # Suggests moves and corrections.
     async def recommend(self) -> list[RecommendationRow]:
         """Suggest copies, moves and configuration changes, each with its reason."""
         agent = self.agent
@@ -212,7 +219,13 @@ class PolicyHandler:
             for each in dict.fromkeys(replace(each, name=artifact_name(each.name)) for each in (*missing, *advice))
         ]
 
-    async def pin(self, name: str, node: str, pinned: bool) -> PinState:
+    @command  # Keeps a copy on a node.
+    async def pin(
+        self,
+        name: Selector,
+        node: str = "",  # the node; none: this one
+        pinned: bool = True,  # false removes the pin
+    ) -> PinState:
         node = node or self.agent.node
         check_node(node)
         check_name(name)

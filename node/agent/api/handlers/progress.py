@@ -14,6 +14,7 @@ from node.agent.api import responses as r
 from node.agent.api.lookup import newest_of
 from node.agent.api.snapshots import records_of
 from node.agent.api.step_directories import files_of_step
+from node.base.ipc.routes import Copies, command
 from node.capture.watch.shares.registry import incompleteness
 from node.peers.content.progress import Progress
 from protocol.composites import count_artifacts
@@ -50,7 +51,12 @@ class ProgressHandler:
             if not steps:
                 del self._steps[called(name)]
 
-    async def progress(self, name: str = "", copies: int = 0) -> r.Progress:
+    @command  # Reports the replication progress of an artifact or of the whole backlog.
+    async def progress(
+        self,
+        name: str = "",  # the full name; none: all pending artifacts and repairs
+        copies: Copies = 0,  # the remote copies to measure against; 0: as the policy requires
+    ) -> r.Progress:
         """Report on one artifact, or without `name` on the backlog. Each remote copy counts once in `bytes_total`.
 
         `copies` is the number of remote copies that the caller waits for; 0 means as many as durability needs.

@@ -33,6 +33,7 @@ from node.agent.api.put_source import (
 from node.agent.api.waiting import wait_for_holders
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import PutRequest
+from node.base.ipc.routes import Size, command, reads_all_names
 from node.capture.root.cut_files import cut_meta
 from node.capture.root.incoming_puts import PUT_BYTES_MIN, IncomingPut
 from node.capture.streams.writer import discard_unused, release, wal_space
@@ -77,6 +78,7 @@ class PutHandler:
         self._puts.shutdown(wait=False, cancel_futures=True)
         self._sources.shutdown(wait=False, cancel_futures=True)
 
+    @command  # Accepts an artifact, and optionally waits for copies.
     async def put(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> r.Put:
         kind, name = self._name(request)
         if request.size > INLINE_BYTES_MAX and request.size > self.agent.core.members.own.capacity_bytes > 0:
@@ -161,6 +163,7 @@ class PutHandler:
                 response["warning"] = waited["warning"]
         return {**response, "replaced": replaced} if replaced and record.name == name else response
 
+    @command  # Says whether `put` accepts `files`.
     async def descriptors(self) -> Descriptors:
         """Say whether a put may have `files`. That needs Linux."""
         return {"usable": sys.platform == "linux"}
@@ -257,7 +260,14 @@ class PutHandler:
                 await discard_unused(self.agent, accepted.source.place)
         return _response(record, answer.copies or int(not self.agent.core.ctx.excluded))
 
-    async def missing(self, records: list[Any], left_ms: int) -> list[RecordStanding]:
+    @command  # Says which records are worth adopting.
+    @reads_all_names
+    async def missing(
+        self,
+        records: list[Any],  # lists of name, timestamp, origin, hexadecimal digest, and metadata pairs
+        # When the disk last received deletions, in ms since 1970; 0: the records were never replicated.
+        left_ms: Size = 0,
+    ) -> list[RecordStanding]:
         try:
             known = [_described(row) for row in records]
         except (WireError, ValueError, TypeError) as error:

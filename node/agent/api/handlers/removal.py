@@ -27,6 +27,7 @@ from node.agent.api.snapshots import (
 from node.agent.maintenance.trash import ask_each, glob_matches, is_glob
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.folder_names import record_names
+from node.base.ipc.routes import Seconds, Selector, command, owner_command, reads_all_names
 from node.capture.context import procedures
 from node.capture.directories.marks import is_directory
 from node.capture.live import marks
@@ -64,7 +65,12 @@ class RemovalHandler:
     agent: Agent
     ends_inputs: bool = False  # a purge must erase a leaked secret even from the input of an unfinished run
 
-    async def rm(self, name: str, version: str) -> r.Removed:
+    @owner_command  # Deletes a name or one version.
+    async def rm(
+        self,
+        name: Selector,
+        version: str = "",  # a digest prefix: delete only this version
+    ) -> r.Removed:
         names = record_names(self.agent.manifest, name)
         if version:
             await trash_logged(
@@ -131,12 +137,22 @@ class RemovalHandler:
         newest = (newest_record(agent, name) or index).digest.hex()
         return {"name": name, "state": "expired", "digest": index.digest.hex(), "newest": newest, "set_apart": []}
 
-    async def rm_run(self, name: str, **options: Any) -> list[r.RemovedRun]:
-        """Apply the `options` of a `cleanup.Request` to a run. Returns no row if they do not select it."""
+    @owner_command  # Deletes a run or its older saves. Returns no row if the arguments do not select the run.
+    async def rm_run(
+        self,
+        name: str,
+        history: bool = False,  # only its older saves
+        version: str = "",  # with `history`: only the save with this id or digest prefix
+        finished: bool = False,  # only if it has finished
+        older_seconds: Seconds = 0.0,  # with `finished`: the minimum age
+        purge: bool = False,  # also empty its trash
+        dry_run: bool = False,  # delete nothing
+    ) -> list[r.RemovedRun]:
+        """Apply a `cleanup.Request` to a run."""
         agent = self.agent
         view = agent.core.streams
         run = stream_of(name)
-        request = cleanup.Request(**options)
+        request = cleanup.Request(history, version, finished, older_seconds, purge, dry_run)
         if view.members.own.ephemeral or view.ctx.scope is not None:
             raise ApiError("only a persistent host may clean up runs; run this there", code=Code.PERMISSION_DENIED)
         catching_up = catch_up(view, procedures.AgentTimer(agent), CATCH_UP_MS)
@@ -178,7 +194,12 @@ class RemovalHandler:
         failed = await ask_each(self.agent, partial(confirm, self.agent, "emptied", [run, last]))
         return [{"name": node, "why": why} for node, why in failed.items()]
 
-    async def expire(self, glob: str, older_seconds: float) -> r.RemovedMany:
+    @owner_command  # Deletes names whose newest version is old.
+    async def expire(
+        self,
+        glob: Selector,
+        older_seconds: Seconds,  # the minimum age
+    ) -> r.RemovedMany:
         """Delete the matching artifacts not written for `older_seconds`, unless they are rewritten meanwhile."""
         before_ms = self.agent.now_ms() - int(older_seconds * 1000)
         rows = [row async for row in self.matching(glob, older_seconds)]
@@ -186,7 +207,13 @@ class RemovalHandler:
         kept = [row["name"] for row in rows if row["match"] == "newest"]
         return {**facts, "kept": kept[:REFUSALS_MAX]} if kept else facts
 
-    async def rm_listed(self, artifacts: list[Any], inputs: bool = False) -> r.RemovedMany:
+    @owner_command  # Deletes the listed names, unless they have changed.
+    @reads_all_names
+    async def rm_listed(
+        self,
+        artifacts: list[Any],  # lists of `name`, `digest` and `folder`, as `matching` returned them
+        inputs: bool = False,  # also the watched directories that runs hold as inputs
+    ) -> r.RemovedMany:
         listed = []
         for artifact in artifacts:
             match artifact:
@@ -196,7 +223,13 @@ class RemovalHandler:
                     raise ApiError("rm_listed: each artifact must be a list of name, digest and folder", EXIT_USAGE)
         return await replace(self, ends_inputs=inputs)._remove_all(listed)
 
-    async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[r.MatchRow]:
+    @command  # Lists the artifacts that `spore rm` would delete.
+    async def matching(
+        self,
+        pattern: Selector,  # a name, a glob or a prefix
+        # List the artifacts that `expire` would delete; `pattern` is then a glob.
+        older_seconds: Seconds | None = None,
+    ) -> AsyncIterator[r.MatchRow]:
         if older_seconds is not None:
             async for record in self._older(pattern, self.agent.now_ms() - int(older_seconds * 1000)):
                 yield self._row(record, "newest" if self._outlives_expiry(record) else "glob")

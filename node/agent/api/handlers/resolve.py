@@ -19,6 +19,7 @@ from node.agent.api import responses as r
 from node.agent.api.put_source import source_meta
 from node.agent.api.snapshots import is_folder_snapshot, is_plain, newest_record, newest_snapshot, stream_names
 from node.base.ipc.folder_names import record_name
+from node.base.ipc.routes import Selector, command
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
 from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, InvalidNameError, called, folder_name, kept_name
 from protocol.values import Record
@@ -36,7 +37,13 @@ class ResolveHandler:
 
     agent: Agent
 
-    async def resolve(self, text: str, path: str, exists: bool) -> r.Resolved:
+    @command  # Finds the full name for a path or a suffix. Every other request takes exact names.
+    async def resolve(
+        self,
+        text: Selector,  # what the user typed
+        path: str = "",  # that text as an absolute path, with no symlink before its last component
+        exists: bool = False,  # the path exists, so a file that is not ingested yet resolves too
+    ) -> r.Resolved:
         """Return the full name for what a user typed. `path` is that text as an absolute path, which `exists` or not.
 
         A known name, even a deleted one, comes first, then a path, then a suffix. Otherwise the name is empty.

@@ -17,6 +17,7 @@ from node.agent.api.lookup import ask_core
 from node.agent.api.retired_rows import retired_rows, with_its_step
 from node.agent.maintenance import trash
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Seconds, command
 from node.capture.context import procedures
 from node.reader.backups.ssh_index import noted
 from protocol.collector.buckets import STEPS_MAX
@@ -65,7 +66,13 @@ class RetiredHandler:
         self._puts = puts
         self._searches: dict[str, _Search] = {}
 
-    async def retired(self, name: str, timeout_seconds: float) -> RetiredListing:
+    # Lists the retired snapshots and saves that a node or a bucket still has. `part` then serves them, without ranges.
+    @command
+    async def retired(
+        self,
+        name: str,
+        timeout_seconds: Seconds = 0.0,  # for each node; 0: 30 seconds
+    ) -> RetiredListing:
         search = await self._search(name, timeout_seconds or trash.PAGE_SECONDS)
         view = self._agent.core.streams
 

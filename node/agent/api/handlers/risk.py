@@ -11,6 +11,7 @@ from node.agent.api import responses as r
 from node.agent.api.snapshots import newest_snapshot
 from node.agent.health.only_copies import only_copies
 from node.base.ipc.address import CLUSTER_RISKS_MAX
+from node.base.ipc.routes import Internal, command, reads_all_names
 from protocol import shell
 from protocol.clock import age_ms
 from protocol.composites import INHERITED_MARK
@@ -39,7 +40,13 @@ class RiskHandler:
 
     agent: Agent
 
-    async def risk(self, cluster: bool, limit: int | None = None) -> list[r.RiskRow]:
+    @command  # Lists the at-risk artifacts.
+    @reads_all_names
+    async def risk(
+        self,
+        cluster: bool = False,  # cover the whole cluster
+        limit: Internal[int | None] = None,
+    ) -> list[r.RiskRow]:
         """List this node's under-replicated artifacts, up to `limit`, or with `cluster` those of all nodes."""
         if cluster:
             listed = self._by_stream(self._with_backups(await self.cluster_risk(), cluster))

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict
 
 from node.agent.agent import Agent
 from node.agent.api.handlers.watch import WatchHandler
@@ -15,6 +15,7 @@ from node.agent.api.stream_rows import StreamRows
 from node.agent.health.run_fit import fit_of
 from node.agent.preemption import system
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.routes import PUT_BYTES_MAX, Seconds, command
 from node.base.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
 from node.capture.context.polling import poll_time
 from node.capture.streams import retiring
@@ -87,7 +88,12 @@ class RunsHandler:
     agent: Agent
     notices: Callable[[], Mapping[str, Any]]
 
-    async def runs(self, name: str = "", user: int = 0) -> list[RunRow | RunDetails]:
+    @command  # Lists the runs of the cluster.
+    async def runs(
+        self,
+        name: str = "",  # list only this run, with its attempts
+        user: int = 0,
+    ) -> list[RunRow | RunDetails]:
         """List all runs, or the run `name` with its attempts. A deleted run is left out."""
         monitor = self.agent.run_monitor
         if name:
@@ -108,7 +114,12 @@ class RunsHandler:
         describer = StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
         return describer.run(health, {**WatchHandler(self.agent).row(health.name, 0)}, user)
 
-    async def run_state(self, run: str, timeout_seconds: float) -> RunState:
+    @command  # Catches up with the peers' records, and describes a run.
+    async def run_state(
+        self,
+        run: str,
+        timeout_seconds: Seconds = 0.0,  # the longest wait
+    ) -> RunState:
         """Catch up with the other nodes' records, and then report what is known of a run."""
         leases = self.agent.runs
         caught_up = await leases.caught_up(require_run_name(run), timeout_seconds)
@@ -128,20 +139,27 @@ class RunsHandler:
             "deleted_ms": last_deletion_ms(self.agent.core.streams, run),
         }
 
-    async def run_begin(self, run: str, token: str, force: bool) -> RunNews:
+    @command  # Takes the lease, or fails with `conflict` if the run has a live writer.
+    async def run_begin(
+        self,
+        run: str,
+        token: str,  # random hexadecimal digits that identify the writer
+        force: bool = False,  # replace a silent writer although too few nodes answer
+    ) -> RunNews:
         await self.agent.runs.acquire(require_lease_name(run), _token(token), force)
         return self._news(run, "")
 
+    @command  # Announces the watch that the lease's holder starts next, and protects the snapshot that it may displace.
     async def run_attempt(
         self,
-        run: str,
-        token: str,
+        run: str,  # the name of the run's or the host's lease
+        token: str,  # as given to `run_begin`
         name: str,
-        path: str,
-        program: str,
-        again: bool,
-        force: bool,
-        checkpoints: list[Any] | None = None,
+        path: str,  # its absolute path, without symlinks
+        program: str = "",  # becomes the snapshots' `command`; at most 40 bytes
+        again: bool = False,  # the run had finished
+        force: bool = False,  # a snapshot counts as safe even if most persistent nodes are unreachable
+        checkpoints: list[Any] | None = None,  # the globs of `--checkpoints`
     ) -> RunNews:
         """Announce the watch `name` that the holder of a lease starts next, and protect what it may displace."""
         tenure = self.agent.runs.tenures.get(require_lease_name(run))
@@ -169,24 +187,48 @@ class RunsHandler:
         with as_api_error(StreamError):
             await retiring.decide(self.agent, stream, policy.decisions())
 
+    @command  # Scans the directory. The resulting snapshot is protected as the start of the command.
     async def run_started(self, name: str, user: int) -> Empty:
         """Note that a command starts next, so that the snapshot which it starts from is protected."""
         await self.agent.watches.find(name, user).begin_command(SCAN_SECONDS)
         return {}
 
-    async def run_report(self, run: str, token: str, command_line: str, checkpoint: str, user: int) -> Empty:
+    @command  # Records that the lease's holder starts its command now.
+    async def run_report(
+        self,
+        run: str,
+        token: str,  # as given to `run_begin`
+        user: int,
+        command_line: str = "",  # shown with the attempt
+        checkpoint: str = "",  # the path of the checkpoint that the command starts with
+    ) -> Empty:
         """Record that the holder of a run's lease starts its command now."""
         lease = self.agent.runs.lease(require_run_name(run))
         if lease is not None and text_in(lease.meta, "token") == _token(token):
             await self.agent.run_monitor.begin(run, token, command_line, checkpoint, user)
         return {}
 
-    async def run_resumption(self, run: str, token: str, edited: str, started_over: bool, unseeded: bool) -> Empty:
+    @command  # Records how the command has continued, for `spore runs` and the alerts.
+    async def run_resumption(
+        self,
+        run: str,
+        token: str,  # as given to `run_begin`
+        edited: str = "",  # the names of the source files that have changed since its checkpoint
+        started_over: bool = False,  # it repeats the work of a checkpoint
+        unseeded: bool = False,  # a later attempt will start over for lack of a seed; this stays set
+    ) -> Empty:
         """Record that the command has resumed with edited source files, has started over, or needs a seed."""
         self.agent.run_monitor.note_resumption(require_run_name(run), _token(token), edited, started_over, unseeded)
         return {}
 
-    async def run_fit(self, run: str, save_bytes: int, interval_seconds: float) -> Fit:
+    @command  # Compares a run's saves with the uplink, the holders' space and the quota.
+    async def run_fit(
+        self,
+        run: str,
+        # Assume that this node writes saves of this size; 0: use the run's own.
+        save_bytes: Annotated[int, PUT_BYTES_MAX] = 0,
+        interval_seconds: Seconds = 0.0,  # the time between such saves
+    ) -> Fit:
         """Compare a run's saves with what they can use. With `save_bytes`, assume that this node writes such saves."""
         health = None if save_bytes else self.agent.run_monitor.health(require_run_name(run))
         if health is None or health.current is None:
@@ -195,13 +237,20 @@ class RunsHandler:
             )
         return fit_of(self.agent, run, health.node, health.current.size_bytes, health.interval_ms, health.hosts)
 
+    @command  # Scans the directory, and lists its last 256 whole checkpoints.
     async def run_checkpoints(self, name: str, user: int) -> list[RunCheckpoint]:
         """List the checkpoints of a watched directory with their depths, by which `spore run` ranks them."""
         known = await self.agent.watches.find(name, user).checkpoints(SCAN_SECONDS)
         return [{"path": path, "saved_ns": each.saved_ns, "depth": each.depth} for path, each in known.items()]
 
+    @command  # Scans the directory, and begins to observe whether another program reads one of some files.
     async def run_expect(
-        self, name: str, files: list[Any], user: int, checkpoint: str | None = None, depths: bool = False
+        self,
+        name: str,  # the watch's name or path
+        files: list[Any],  # up to 256 paths in its directory
+        user: int,
+        checkpoint: str | None = None,  # the one that the command is given; the first files belong to it
+        depths: bool = False,  # once the command has loaded it, its saves count as newer whatever their steps
     ) -> Empty:
         """Begin to observe whether another program reads one of some files in a watched directory."""
         if len(files) > READ_FILES_MAX or any(type(path) is not str or path_problem(path) for path in files):
@@ -209,8 +258,16 @@ class RunsHandler:
         await self.agent.watches.find(name, user).expect_command(Choice(files, checkpoint, depths), SCAN_SECONDS)
         return {}
 
+    # Says whether one was read. `scanning` means to ask again, and `doubtful` that a long scan may have hidden the
+    # read.
+    @command
     async def run_read(
-        self, name: str, user: int, saved: str | None = None, automatic: bool = False, declined: bool = False
+        self,
+        name: str,  # the watch's name or path
+        user: int,
+        saved: str | None = None,  # the first checkpoint that the command has saved
+        automatic: bool = False,  # automatic resume has passed it a checkpoint
+        declined: bool = False,  # automatic resume has passed it none, and has told the user why
     ) -> RunRead:
         """Say whether the command has resumed. `saved` is its first save, which the agent may not have listed yet."""
         watch = self.agent.watches.find(name, user)
@@ -222,7 +279,16 @@ class RunsHandler:
             "continued_series": watch.registration.descent.get("series", []),
         }
 
-    async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
+    # Renews the lease, and waits up to two seconds for news. A lease that is not renewed for ten seconds ends as
+    # `interrupted`.
+    @command
+    async def run_hold(
+        self,
+        run: str,
+        token: str,  # as given to `run_begin`
+        stopping: bool = False,  # the command was asked to stop; a stopping agent waits for its last save
+        deadline: Annotated[float, 1e12] = 0.0,  # the preemption deadline that the caller knows, in Unix time
+    ) -> RunNews:
         """Renew a lease. Responds early if the run is claimed or taken, or the notice's deadline is not `deadline`.
 
         Only a new request answers a claim, because the writer may have died while this one waits.
@@ -241,7 +307,13 @@ class RunsHandler:
                 break
         return self._news(run, taken_by)
 
-    async def run_meet(self, run: str, token: str, note: str) -> list[SeatRow]:
+    @command  # Puts a note into one host's lease, which is named `RUN/seat-N`, and lists the leases of all hosts.
+    async def run_meet(
+        self,
+        run: str,  # the name of the host's lease
+        token: str,  # as given to `run_begin`
+        note: str,  # up to 1,800 ASCII characters for the other hosts
+    ) -> list[SeatRow]:
         """Put a note into the lease of the seat `run`, and list all seats of its run."""
         if SEAT not in require_lease_name(run) or not note.isascii() or len(note) > NOTE_BYTES_MAX:
             raise ApiError(
@@ -260,7 +332,16 @@ class RunsHandler:
             for lease in await self.agent.manifest.queries.beginning(LEASES + run.partition(SEAT)[0] + SEAT)
         ]
 
-    async def run_end(self, run: str, token: str, state: str, exit_code: int, last: bool, user: int) -> RunEnd:
+    @command  # Records how the run ended. A node without peers first sends its alerts.
+    async def run_end(
+        self,
+        run: str,
+        token: str,  # as given to `run_begin`
+        state: str,  # `finished`, `failed`, `preempted`, `stopped` or `unsafe`
+        user: int,
+        exit_code: Annotated[int, 255] = 0,  # the exit code of `spore run`
+        last: bool = False,  # the agent's user stops it next, so it need not wait for more writes
+    ) -> RunEnd:
         """Release a lease. `last` announces that the caller stops the agent next, and that nothing else is running."""
         if state not in END_STATES:
             raise ApiError(f"run_end: 'state' must be one of {', '.join(END_STATES)}", EXIT_USAGE)

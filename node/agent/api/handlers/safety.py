@@ -29,6 +29,7 @@ from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from node.agent.safety.unknown_content import unadopted
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.folder_names import record_name
+from node.base.ipc.routes import Copies, Internal, Seconds, Selector, command, owner_command, reads_all_names
 from node.capture.root.barrier import ingest_barrier
 from node.external.bucket_jobs.job_watcher import existing_mounts
 from protocol import events as e
@@ -69,7 +70,15 @@ class SafetyHandler:
     unprotected: UnprotectedHandler
     progress: ProgressHandler
 
-    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float, give_up: bool = False) -> r.Wait:
+    @command  # Waits for remote copies.
+    async def wait(
+        self,
+        name: Selector,
+        copies: Copies,  # remote copies to wait for
+        domains: Copies = 0,  # failure domains to wait for; 0: as many as possible
+        timeout_seconds: Seconds = 0.0,  # the longest wait; 0: no limit
+        give_up: bool = False,  # fail with `not_enough_nodes` if too few nodes are up and accept replicas
+    ) -> r.Wait:
         def wait_for(name: str, seconds: float) -> Awaitable[r.Wait]:
             return self._wait(name, copies, domains, seconds, give_up)
 
@@ -131,7 +140,12 @@ class SafetyHandler:
                 answer["warning"] = f"{warning}; {answer['warning']}" if "warning" in answer else warning
         return answer
 
-    async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
+    @command  # Waits until every bucket that takes the artifact has it.
+    async def outside(
+        self,
+        name: Selector,
+        timeout_seconds: Seconds = 0.0,  # the longest wait; 0: no limit
+    ) -> r.BackedUp:
         first, *others = await self._for_each_artifact(name, timeout_seconds, self._outside)
         first["outside"] += [url for answer in others for url in answer["outside"]]
         return first
@@ -161,7 +175,11 @@ class SafetyHandler:
                     return copy, late
             raise
 
-    async def flush(self, deadline_seconds: float) -> r.Flush:
+    @command  # Uploads the at-risk artifacts now.
+    async def flush(
+        self,
+        deadline_seconds: Seconds,  # the latest time to respond
+    ) -> r.Flush:
         self.agent.external.retry_failed()
         until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
         watched = self.agent.watches.snapshot_all(self.agent.loop.time() + deadline_seconds * INGEST_SHARE, False)
@@ -174,7 +192,14 @@ class SafetyHandler:
     def _at_risk(self) -> Totals:
         return totals([pending.record for pending in self.agent.core.backlog.own_open()])
 
-    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> r.Drain:
+    @owner_command  # Prepares the node to stop.
+    @reads_all_names
+    async def drain(
+        self,
+        copies: Copies = 0,  # required remote copies; 0: as the policy requires
+        deadline_seconds: Seconds = 3600.0,  # the latest time to respond
+        undo: bool = False,  # accept replicas again
+    ) -> r.Drain:
         """Stop accepting replicas, and wait until no artifact depends on this node.
 
         The disk survives a drain, so files that match no artifact kind do not block it. If `copies` is given, as for a
@@ -201,18 +226,20 @@ class SafetyHandler:
             "why": verdict.why if answer.durable else answer.error,
         }
 
+    @command  # Says whether the machine can be destroyed.
     async def safe(
         self,
-        deadline_seconds: float,
-        outside: bool = False,
-        ignore: list[Any] | None = None,
-        ending: list[Any] | None = None,
-        local: bool = False,
-        brief: bool = False,
+        deadline_seconds: Seconds,  # the latest time to respond
+        outside: bool = False,  # also require verified copies in the buckets
+        ignore: list[Any] | None = None,  # patterns of unprotected files that may be lost
+        ending: list[Any] | None = None,  # patterns of nodes that will be destroyed with this one
+        local: bool = False,  # with `ending`: check only this node's data
+        # The caller asks this machine's other nodes too, and those that said yes have `verified` these directories.
         elsewhere: list[Any] | None = None,
-        destinations: bool = False,
-        beside: list[Any] | None = None,
-        near: str = "",
+        destinations: bool = False,  # with `elsewhere`: also check the destinations of SSH mirrors, and earlier runs
+        beside: list[Any] | None = None,  # this cluster's other nodes on this machine, whose copies do not count
+        near: str = "",  # also check the runs that are recorded around this absolute path; not for other users
+        brief: Internal[bool] = False,
         user: int = 0,
     ) -> r.Safe:
         """Decide whether this machine and the nodes that match the patterns in `ending` can be destroyed without loss.
@@ -262,14 +289,26 @@ class SafetyHandler:
             response["buckets"] = True
         return {**response, "outside": backups} if backups else response
 
-    async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> NotedPlace:
+    @command  # Adds a directory to those that `safe` walks.
+    async def place(
+        self,
+        path: str,  # absolute, without symlinks
+        user: int,
+        forget: bool = False,  # stop walking it instead
+        name: str = "",  # the watch from which some paths were just restored into it
+        snapshot: str = "",  # and their snapshot
+    ) -> NotedPlace:
         from node.agent.safety.earlier_runs import note_place
 
         with as_api_error(StoreError):
             await self.agent.watches.set_place(path, user, forget, name, snapshot)
         return {} if forget else await note_place(self.agent, path, user)
 
-    async def unknown_content(self, root: str) -> list[UnknownContent]:
+    @command  # Lists the root's content that the manifest does not know.
+    async def unknown_content(
+        self,
+        root: str,  # a real path; the list is empty unless it is this node's root
+    ) -> list[UnknownContent]:
         own_root = await asyncio.to_thread(self.agent.store.root.resolve)
         return await unadopted(self.agent) if root == str(own_root) else []
 

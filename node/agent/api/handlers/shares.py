@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from node.agent.agent import Agent
 from node.agent.api.content import Content
@@ -21,6 +21,7 @@ from node.agent.api.saves import all_files, file_rows, find_save
 from node.agent.api.stream_rows import StreamRows
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import JsonObject, PutRequest
+from node.base.ipc.routes import command
 from node.capture.streams.eligibility import needs_one_piece
 from node.capture.watch.shares.registry import Shared
 from protocol.errors import Code, SporeError, reason_of
@@ -41,7 +42,11 @@ class ShareHandler:
 
     agent: Agent
 
-    async def share_host(self, name: str = "") -> ShareHost:
+    @command  # Says whether every member can store shares, and whether the policy for `name` needs one artifact.
+    async def share_host(
+        self,
+        name: str = "",  # the checkpoint that the caller is about to store
+    ) -> ShareHost:
         core = self.agent.core
         in_one_piece = bool(name) and needs_one_piece(core.ctx.kind(name), core.streams.is_declared(name))
         store = self.agent.store
@@ -66,17 +71,23 @@ class ShareHandler:
             return None
         return max(0, usage.free - self.agent.core.ctx.routing.min_free_bytes)
 
+    # Commits this host's share from a directory. Fails with `not_found` if the agent cannot read it; then use `put`.
+    @command
     async def share(
         self,
         name: str,
-        path: str,
-        inode: int,
-        job: Any,
-        save: str,
-        files: list[Any] | None,
-        keep_last: int,
+        path: str,  # an absolute path
+        inode: int,  # the directory's inode as the client sees it
+        # An object with `id` (the same on all hosts, and new for each attempt), `host`, `hosts`, `ranks` (of this
+        # host), `world` and `nodes` (of all hosts).
+        job: dict[str, Any],
+        save: str,  # the same on all hosts, and new for each save
         user: int,
-        as_is: bool,
+        # The relative paths to store; none: all, if the framework's rules find them finished.
+        files: list[Any] | None = None,
+        # The saves of the series to keep; 0: the kind's `versions` of each name, until the holders are full.
+        keep_last: Annotated[int, 1_000] = 0,
+        as_is: bool = False,  # without `files`: store all, whatever the framework's rules find
     ) -> SaveRow:
         """Store this host's share from a directory that the agent reads itself.
 
@@ -153,7 +164,11 @@ class ShareHandler:
             raise ApiError(f"this save of {shared.name} was deleted meanwhile", code=Code.DELETED)
         return save
 
-    async def saves(self, name: str) -> list[SaveRow | RunSaveRow]:
+    @command  # Lists up to 1,000 saves, newest first.
+    async def saves(
+        self,
+        name: str,  # the full name, or a prefix that ends in `/`
+    ) -> list[SaveRow | RunSaveRow]:
         """List the saves of a checkpoint, or of all checkpoints below a prefix that ends in "/"."""
         return await self._rows.saves(name)
 
@@ -161,7 +176,13 @@ class ShareHandler:
     def _rows(self) -> StreamRows:
         return StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
 
-    async def save_files(self, name: str, version: str, user: int) -> list[SaveFile]:
+    @command  # Lists each host's files in a whole save.
+    async def save_files(
+        self,
+        name: str,
+        user: int,
+        version: str = "",  # a digest prefix; none: the newest whole save
+    ) -> list[SaveFile]:
         """List every host's entries of a whole save."""
         if (save := find_save(self.agent, name, version)) is None:
             raise not_found(name)

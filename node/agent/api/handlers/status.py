@@ -19,6 +19,7 @@ from node.agent.enrollment.admission_status import connection_wait, rejection_re
 from node.agent.health.space_advice import space_advice
 from node.base.host.release import release_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Internal, command
 from node.config import few_issuers
 from node.peers.pki.rotation import renewed_name
 from protocol import shell
@@ -64,7 +65,12 @@ class StatusHandler:
     transport: TransportHandler
     notices: Callable[[], Mapping[str, Any]]
 
-    async def status(self, cluster: bool, brief: bool = False) -> r.Status:
+    @command  # Describes this node.
+    async def status(
+        self,
+        cluster: bool = False,  # include every member
+        brief: Internal[bool] = False,
+    ) -> r.Status:
         """Report this node's state. `brief` omits the fields that need a pass over all rows."""
         agent = self.agent
         delivery = agent.delivery_monitor.facts() if brief else await agent.delivery_monitor.fresh_facts()
@@ -230,6 +236,7 @@ class StatusHandler:
             return f"{message}. Run `{authorize}` on {' or '.join(others)}."
         return ". ".join(few_issuers(agent.fleet) or ())
 
+    @command  # Lists the other nodes.
     async def peers(self) -> list[r.Peer]:
         agent = self.agent
         members = agent.core.members
@@ -271,10 +278,18 @@ class StatusHandler:
         said = self.agent.core.ctx.current(renewed_name(node))
         return str(dict(said.meta).get("authorities", "")) if said is not None else ""
 
-    def events(self, follow: bool) -> AsyncIterator[EventRow]:
+    @command  # Lists recent events.
+    def events(
+        self,
+        follow: bool = False,  # keep streaming new events
+    ) -> AsyncIterator[EventRow]:
         return self.agent.event_log.events(follow)
 
-    async def verify(self, rebuild: bool) -> AsyncIterator[r.Step | r.VerifyResult]:
+    @command  # Hashes everything that the node holds.
+    async def verify(
+        self,
+        rebuild: bool = False,  # a running agent refuses `true`
+    ) -> AsyncIterator[r.Step | r.VerifyResult]:
         """Hash all local copies. A damaged copy is quarantined, retracted, and fetched again if too few remain."""
         if rebuild:
             raise ApiError(

@@ -14,6 +14,7 @@ from node.agent.api.snapshots import records_of, visible_artifacts
 from node.agent.delivery.expected import PAGE
 from node.agent.delivery.monitor import DOWNLOADING, GRACE_SECONDS, Gap
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Seconds, Selector, command
 from node.capture.context import procedures
 from protocol import events as e
 from protocol.composites import artifact_name
@@ -42,8 +43,13 @@ class SyncHandler:
         self._catch_up_began = 0.0  # the start of the last completed catch-up
         self._has_caught_up = False  # its result
 
+    @command  # Starts pending transfers, or copies artifacts to a node.
     async def sync(
-        self, glob: str | None, to: str, priority: str, timeout_seconds: float
+        self,
+        glob: Selector | None = None,
+        to: str = "",  # the node to copy to
+        priority: str = "",  # `low`, `normal`, `high` or `critical`; none: unchanged
+        timeout_seconds: Seconds = 0.0,  # the longest wait; 0: no limit
     ) -> AsyncIterator[r.Step | r.SyncResult]:
         """Yield progress rows, then one result."""
         self._check(to, priority)

@@ -15,6 +15,7 @@ from node.agent.api.handlers.safety import INGEST_SECONDS_MAX, late_reason
 from node.agent.api.responses import version_of
 from node.agent.api.snapshots import described, newest_snapshot
 from node.base.ipc.errors import EXIT_USAGE, ApiError
+from node.base.ipc.routes import Seconds, command
 from node.capture.root.barrier import POLL_SECONDS, ingest_barrier
 from node.capture.root.patterns import reserved
 from protocol.fleet import FILE_KIND, Kind
@@ -32,8 +33,15 @@ class TakeHandler:
 
     agent: Agent
 
+    @command  # Returns the name for a path, and ingests the path in place if a kind matches it under that name.
     async def take(
-        self, path: str, inode: int, inside: list[Any] | None, kind: str, name: str, timeout_seconds: float
+        self,
+        path: str,  # an absolute path, with no symlink before its last component
+        inode: int = 0,  # the inode that the client sees; if the agent sees another, it ingests nothing
+        inside: list[Any] | None = None,  # for a directory: some of its files, which determine the kind
+        kind: str = "",  # none: the first kind whose globs match, or else `file`
+        name: str = "",  # the name below the kind; none: the path below the root, or else the file name
+        timeout_seconds: Seconds = 0.0,  # the time for ingestion; 0: ten minutes
     ) -> r.Take:
         """Return the artifact kind and name for a path. If the agent watches it under that name, ingest it in place.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from node.agent.agent import Agent
 from node.agent.api.lookup import ask_core
@@ -13,6 +13,7 @@ from node.agent.enrollment.configuration import require_issuer
 from node.agent.enrollment.invitations import Terms, create_token, join_command, token_row, token_rows, with_quota
 from node.agent.enrollment.ssh_session import Login, SshError
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.routes import Seconds, Size, owner_command
 from node.config.tunnel_routes import port_for
 from node.peers.pki.tokens import TokenError, TokenStoreDamagedError
 from protocol import shell
@@ -32,17 +33,18 @@ class TokenHandler:
 
     agent: Agent
 
+    @owner_command  # Creates a join token.
     async def token(
         self,
-        ttl_seconds: float,
-        uses: int,
-        ephemeral: bool,
-        guest: bool,
-        read: list[str] | None,
-        write: list[str] | None,
-        quota_bytes: int | None,
-        role: str | None,
-        tunnel_port: int,
+        ttl_seconds: Seconds,  # the token's lifetime
+        uses: Annotated[int, 1_000_000] = 1,  # the number of nodes that may join
+        ephemeral: bool = False,  # the nodes are ephemeral
+        guest: bool = False,  # the nodes are guests
+        read: list[str] | None = None,  # globs that a guest may read
+        write: list[str] | None = None,  # globs that a guest may write
+        quota_bytes: Size | None = None,  # what the token's guests may store together; 2 TB by default
+        role: str | None = None,  # the role of nodes that the hosts file does not list
+        tunnel_port: Annotated[int, 65_535] = 0,  # the `port` of the SSH tunnels through which the nodes join
     ) -> NewToken:
         globs = [*(read or ()), *(write or ())]
         if not all(isinstance(glob, str) for glob in globs) or (not guest and (globs or quota_bytes is not None)):
@@ -50,13 +52,21 @@ class TokenHandler:
         terms = Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes, role, tunnel_port)
         return await self._create(terms)
 
+    @owner_command  # Creates a token for one persistent node, valid for an hour.
     async def invite(self) -> Invitation:
         """Create a token for one persistent node, and return it with the command that uses it."""
         facts = await self._create(Terms(INVITE_SECONDS))
         return {**facts, "command": join_command(facts["token"])}
 
+    # Opens an SSH tunnel through which a machine reaches the cluster, and maintains it until it is closed.
+    @owner_command
     async def open_ssh_tunnel(
-        self, host: str, ssh_arguments: list[str], port: int, path: str, auth_socket: str
+        self,
+        host: str,  # the tunnel's name
+        ssh_arguments: list[str],  # the options and the destination for `ssh`
+        port: Annotated[int, 65_535] = 0,  # this node's port on the machine; 0: the same as for other machines
+        path: str = "",  # `PATH` for `ssh`
+        auth_socket: str = "",  # `SSH_AUTH_SOCK` for `ssh`
     ) -> SshTunnel:
         agent = self.agent
         require_issuer(agent)
@@ -70,7 +80,11 @@ class TokenHandler:
         with as_api_error(SshError):
             return await agent.ssh_tunnels.open(Login(host, list(map(str, ssh_arguments)), port, path, auth_socket))
 
-    async def close_ssh_tunnel(self, host: str) -> list[SshTunnel]:
+    @owner_command  # Closes an SSH tunnel, and lists the others.
+    async def close_ssh_tunnel(
+        self,
+        host: str,  # the tunnel's name
+    ) -> list[SshTunnel]:
         if not await self.agent.ssh_tunnels.close(host):
             raise ApiError(f"there is no tunnel to {host}; `spore status` lists the tunnels", code=Code.NOT_FOUND)
         return self.agent.ssh_tunnels.facts()
@@ -87,6 +101,7 @@ class TokenHandler:
         await agent.enrollment.tokens.exchange()
         return facts
 
+    @owner_command  # Lists the tokens of all issuers.
     async def tokens(self) -> list[TokenRow]:
         require_issuer(self.agent)
         await self.agent.enrollment.tokens.exchange()
@@ -97,7 +112,12 @@ class TokenHandler:
     def _with_quota(self, row: TokenRow) -> TokenRow:
         return with_quota(row, changed_quota(self.agent.core.ctx, row["id"]))
 
-    async def update_token(self, token: str, quota_bytes: int) -> TokenQuota:
+    @owner_command  # Changes a guest token's quota.
+    async def update_token(
+        self,
+        token: str,  # the beginning of its id
+        quota_bytes: Size,  # the new quota
+    ) -> TokenQuota:
         """Set the quota of the guest token whose id begins with `token`. Its guests may outlast its entry."""
         with as_api_error(ScopeError, exit_code=EXIT_USAGE):
             check_quota(quota_bytes)
@@ -110,7 +130,11 @@ class TokenHandler:
         await ask_core(self.agent, lambda number: replace(set_quota(meant[0], quota_bytes), request=number))
         return {"id": meant[0], "quota_bytes": quota_bytes}
 
-    async def revoke_token(self, token: str) -> TokenRow:
+    @owner_command  # Revokes a token.
+    async def revoke_token(
+        self,
+        token: str,  # the beginning of its id
+    ) -> TokenRow:
         """Revoke the token whose id begins with `token`. The nodes that joined with it remain members."""
         agent = self.agent
         require_issuer(agent)

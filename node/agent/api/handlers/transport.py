@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, cast
 from node.agent.agent import Agent
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
+from node.base.ipc.routes import Internal, command
 from node.peers.transports.rsync_export import SHARES, NothingToExportError
 from node.peers.transports.selection import P2P_HTTP
 from protocol.effects import Report
@@ -29,10 +30,21 @@ class TransportHandler:
 
     agent: Agent
 
-    async def limit(self, node: str, rate: str) -> list[LimitRow]:
+    @command  # Sets or shows bandwidth limits.
+    async def limit(
+        self,
+        node: str = "",  # limit traffic to this node; none: all traffic
+        rate: str = "",  # such as `50`, `400 Mbit/s`, `none` or `default`; omit it to only show the limits
+    ) -> list[LimitRow]:
         return self.agent.limits.asked(node, rate)
 
-    async def lend(self, digest: str, to: str, priority: str) -> AsyncIterator[Export | ChunkHashes]:
+    @command  # Exports a file for another node's rsync.
+    async def lend(
+        self,
+        digest: str,  # 64 hexadecimal digits
+        to: str,  # the requesting node, for the log
+        priority: str = "normal",  # the share of bandwidth to reserve
+    ) -> AsyncIterator[Export | ChunkHashes]:
         if not re.fullmatch(r"[0-9a-f]{64}", digest):
             raise ApiError("a digest is 64 hexadecimal digits in lower case", EXIT_USAGE)
         if priority not in SHARES:
@@ -45,16 +57,24 @@ class TransportHandler:
         for row in rows:
             yield row
 
-    async def tunnel(self, node: str, user: int, sock: socket.socket) -> Tunnel:
+    @command  # Turns the connection into a mirror stream to another node. Send nothing before the response.
+    async def tunnel(
+        self,
+        node: str,  # the remote node; an error closes the connection
+        user: int,
+        sock: Internal[socket.socket],
+    ) -> Tunnel:
         await self.agent.tunnels.open(node, bool(user), sock)
         return {"node": node}
 
-    async def transfer(self, user: int, sock: socket.socket) -> Tunnel:
+    @command  # Turns the connection into the internal channel of a bulk transfer. Send nothing before the response.
+    async def transfer(self, user: int, sock: Internal[socket.socket]) -> Tunnel:
         from node.agent.api.handlers.transfer import serve
 
         serve(self.agent, user, sock)
         return {"node": self.agent.node}
 
+    @command  # Lists the backlog of `send_to`.
     async def targets(self) -> list[TargetRow]:
         return [facts for _, facts in sorted(self.agent.deliveries.standing.items())]
 

@@ -23,6 +23,7 @@ from node.base.ipc.address import INLINE_BYTES_MAX
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.folder_names import record_names
 from node.base.ipc.interface import PutRequest
+from node.base.ipc.routes import Selector, command, owner_command
 from protocol.chunks import Hasher
 from protocol.clock import modified_ns
 from protocol.collector.collector import kept_ms
@@ -67,7 +68,11 @@ class TrashHandler:
     agent: Agent
     puts: PutHandler
 
-    async def trash(self, pattern: str) -> AsyncIterator[r.TrashRow | r.TrashResult]:
+    @command  # Lists the trash of all nodes.
+    async def trash(
+        self,
+        pattern: str = "",  # a name, a glob or a prefix
+    ) -> AsyncIterator[r.TrashRow | r.TrashResult]:
         found, not_asked = await trash.search(self.agent, pattern)
         snapshots = {_state(each) for each in found if is_index(each.trashed.record.name)}
         for each in sorted(found, key=lambda each: (called(each.trashed.record.name), each.trashed.record.order)):
@@ -79,7 +84,13 @@ class TrashHandler:
             yield row
         yield _result(not_asked)
 
-    async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[r.UndeleteRow | r.TrashResult]:
+    @owner_command  # Restores from the trash.
+    async def undelete(
+        self,
+        pattern: Selector,  # a name, a glob or a prefix
+        version: str = "",  # a digest prefix; none: the newest in the trash
+        replace: bool = False,  # make it the newest version, even if the name has a live one
+    ) -> AsyncIterator[r.UndeleteRow | r.TrashResult]:
         if not pattern:
             raise ApiError("undelete needs a name or a pattern; '*' selects every deleted name", EXIT_USAGE)
         plan = await self._plan(pattern, version.lower(), replace)

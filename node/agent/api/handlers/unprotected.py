@@ -13,6 +13,7 @@ from pathlib import Path
 from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.safety.advice import name_for
+from node.base.ipc.routes import command
 from node.capture.root.unmatched import glob_of
 from node.capture.root.unprotected import WAITING, Group
 from protocol import shell
@@ -32,6 +33,7 @@ class UnprotectedHandler:
 
     agent: Agent
 
+    @command  # Lists the files in the root and in watched directories that are not replicated.
     async def unprotected(self) -> r.Unprotected:
         sums, groups = await self._survey(scan=True)
         return {**sums, "groups": self.rows(groups)}

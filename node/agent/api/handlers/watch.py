@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from node.agent.agent import Agent
 from node.agent.api.downloads import Blocks, Downloads
@@ -19,6 +19,7 @@ from node.agent.api.stream_rows import StreamRows
 from node.agent.safety.repair import DIFFERS, confirm_snapshot, lost_among, verify_ended
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.interface import JsonObject
+from node.base.ipc.routes import Seconds, Selector, Size, command
 from node.base.ipc.runs import DIRECTORY
 from node.base.render.advice import about_down_nodes
 from node.capture.directories.marks import is_directory
@@ -63,15 +64,17 @@ class WatchHandler:
     agent: Agent
     retired: RetiredHandler | None = None
 
+    @command  # Starts a watch, or changes its retention. Here and below, a `name` may have the prefix `watch/`.
     async def watch(
         self,
-        path: str,
-        name: str,
-        keep_last: int,
+        path: str,  # an absolute path
         user: int,
-        force: bool = False,
+        name: str = "",  # by default, derived from the path
+        keep_last: Annotated[int, 1_000] = 0,  # the saves to keep; 0 changes nothing
+        force: bool = False,  # start a new history if the name has another directory's snapshots
+        # As for `share`. Checkpoint directories with files named after ranks then become shares.
         job: JsonObject | None = None,
-        series: str = "",
+        series: str = "",  # they are named `watch/SERIES/PATH`; none: the watch's name
     ) -> WatchRow:
         from node.agent.safety.earlier_runs import note_place
 
@@ -92,12 +95,24 @@ class WatchHandler:
             row["lineage"] = {"watch": lineage.watch, "generation": lineage.generation, "ancestors": nearest}
         return row
 
-    async def unwatch(self, name: str, user: int) -> WatchRow:
+    @command  # Stops a watch, and keeps its snapshots.
+    async def unwatch(
+        self,
+        name: str,  # a name or an absolute path
+        user: int,
+    ) -> WatchRow:
         with as_api_error(StoreError):
             watch = await self.agent.watches.unwatch(name, user)
         return self.row(watch.registration.name, user) | {"path": watch.registration.path}
 
-    async def watches(self, user: int = 0, only: str = "") -> list[WatchRow]:
+    @command  # Lists the watched directories of the cluster.
+    async def watches(
+        self,
+        # Besides this node's running watches, list only: none (`running`), those of no run (`plain`), those at or below
+        # `watch/NAME`, or those that an absolute path has had here.
+        only: str = "",
+        user: int = 0,
+    ) -> list[WatchRow]:
         """List this node's running watches, and all others that `only` selects, even if their node is gone."""
         view = self.agent.core.streams
         streams = [stream for top in self._selected(only) for stream in view.names(top, shared=False)]
@@ -143,7 +158,8 @@ class WatchHandler:
     def _rows(self) -> StreamRows:
         return StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
 
-    async def snapshots(self, name: str) -> list[SnapshotRow]:
+    @command  # Lists the snapshots of a name, the current one first.
+    async def snapshots(self, name: Selector) -> list[SnapshotRow]:
         """List the snapshots of a watched directory, the current one first, each with the reason that it is kept."""
         if not snapshots_of(self.agent.core.streams, name):
             advice = "`spore watch` lists the watched directories"
@@ -156,14 +172,15 @@ class WatchHandler:
         watch = self.agent.watches.active.get(short_name(name))
         return await self._rows.snapshots(name, watch.registration.keep_last if watch else 0)
 
+    @command  # Scans now, and waits until that snapshot is durable.
     async def snapshot(
         self,
-        name: str,
-        timeout_seconds: float,
-        ended: bool,
+        name: str,  # a name or an absolute path
         user: int,
-        succeeded: bool = False,
-        skip_cut_off: bool = False,
+        timeout_seconds: Seconds = 0.0,  # the longest wait
+        ended: bool = False,  # the writer has exited, so nothing needs time to settle
+        succeeded: bool = False,  # the writer has finished, so a checkpoint that seems incomplete is stored as it is
+        skip_cut_off: bool = False,  # with `ended`: if only saves that are provably cut off remain, do not store them
     ) -> TakenSnapshot:
         """Commit what a watched directory has now, and wait until that snapshot or a later one is durable."""
         agent, watch = self.agent, self.agent.watches.find(name, user)
@@ -270,7 +287,14 @@ class WatchHandler:
         advice = about_down_nodes(absent, is_rental=self.agent.core.ctx.host.ephemeral)
         return Reason(why.code, f"{why} ({advice})")
 
-    async def restored(self, name: str, path: str, snapshot: str, user: int) -> NotedRestore:
+    @command  # Notes that a directory has a snapshot, so that a watch continues it.
+    async def restored(
+        self,
+        name: str,
+        path: str,  # an absolute path
+        snapshot: str,  # the snapshot's id
+        user: int,
+    ) -> NotedRestore:
         from node.agent.safety.earlier_runs import note_place
 
         if self.retired and self.retired.listed(name, snapshot, user):  # to a watch, this restore is an edit
@@ -283,16 +307,17 @@ class WatchHandler:
         noted = await note_place(self.agent, path, user)
         return {"name": short_name(name), "snapshot": snapshot, **noted}
 
+    @command  # Fetches a snapshot's index or part.
     async def part(
         self,
         name: str,
-        snapshot: str,
-        digest: str,
+        snapshot: str,  # the snapshot's id
         user: int,
-        start: int = 0,
-        end: int = 0,
-        artifact: bool = False,
-        damaged: bool = False,
+        digest: str = "",  # the part; by default, the index
+        start: Size = 0,  # the first byte to send
+        end: Size = 0,  # the byte after the last; you must then verify the bytes if the row's `blake3` is empty
+        artifact: bool = False,  # `name` is a live file or a directory of many files, and not a watch
+        damaged: bool = False,  # send the unverified bytes that are left of a part which cannot be read
     ) -> tuple[PartHeader, Blocks]:
         """Stream a part of a snapshot, or its index if `digest` is empty. It is read from its holders if needed.
 

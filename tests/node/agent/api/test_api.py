@@ -13,9 +13,9 @@ import pytest
 
 from node.agent.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX, Connection
 from node.agent.api.server import ApiServer
+from node.agent.api.service import ROUTES
 from node.base.ipc.address import INLINE_BYTES_MAX
 from node.base.ipc.errors import ApiError
-from node.base.ipc.routes import COMMANDS, ROUTES
 from tests.support.components.api_world import LARGE, Talk, World, put, run, until
 from tests.support.components.fake_api import FakeApi
 
@@ -289,7 +289,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         elsewhere |= {name for name, route in ROUTES.items() if route.handler in handlers}
         elsewhere |= {"retired", "erase", "rm_run"}
         elsewhere |= {"arrival"}
-        assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
+        assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(ROUTES)
 
     run(tmp_path, body)
 

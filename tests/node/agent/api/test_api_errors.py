@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from node.agent.api.service import ROUTES
 from node.base.ipc.address import LINE_BYTES_MAX
 from node.base.ipc.requests import BadRequestError, Request, read_request
-from node.base.ipc.routes import COMMANDS
 from tests.support.components.api_world import World, put, run
 
 STRANGER = 54_321  # neither the agent's user nor root
@@ -87,7 +87,7 @@ def test_a_put_whose_length_is_unknown_ends_the_connection(tmp_path: Path, size:
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_raise_only_bad_request_errors(line: bytes) -> None:
     with suppress(BadRequestError):
-        assert isinstance(read_request(line), Request)
+        assert isinstance(read_request(line, ROUTES), Request)
 
 
 VALUES = st.recursive(
@@ -100,13 +100,13 @@ VALUES = st.recursive(
 @pytest.mark.slow
 @pytest.mark.system
 @given(
-    st.sampled_from(sorted(COMMANDS)),
+    st.sampled_from(sorted(ROUTES)),
     st.dictionaries(st.sampled_from(["id", "name", "kind", "size", "mode", "copies", "deadline_seconds"]), VALUES),
 )
 def test_arbitrary_arguments_raise_only_bad_request_errors(command: str, arguments: dict[str, Any]) -> None:
     with suppress(BadRequestError):
-        request = read_request(json.dumps({"do": command, **arguments}).encode())
-        assert set(request.arguments) == set(COMMANDS[command])
+        request = read_request(json.dumps({"do": command, **arguments}).encode(), ROUTES)
+        assert set(request.arguments) == set(ROUTES[command].arguments)
 
 
 def test_an_unexpected_exception_gets_an_error_and_the_connection_stays_usable(

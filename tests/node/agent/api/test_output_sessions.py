@@ -22,7 +22,7 @@ def test_an_idle_session_is_closed_and_the_next_one_repeats_no_text(monkeypatch:
         agent = SimpleNamespace(loop=asyncio.get_running_loop(), spawn=spawned.put_nowait, streams=None)
         handler = output.OutputHandler(agent)
         for text in ("one\n", "one\ntwo\n"):
-            await handler.run_output("run", 0, ATTEMPT, text, "a", 0, None, False, False, 0, 0)
+            await handler.run_output("run", user=0, attempt=ATTEMPT, text=text, writer="a")
             expiry = await spawned.get()
             await expiry
 

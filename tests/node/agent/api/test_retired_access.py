@@ -48,7 +48,7 @@ def test_a_kept_snapshot_whose_holders_are_down_is_read_from_the_trash(monkeypat
 
     async def read(trashed: bytes) -> list[bytes]:
         agent.blobstore.open_trashed.return_value = InlineBlob(trashed)
-        _, blocks = await WatchHandler(agent).part("run7", "00000000000000be/2", "", 0)
+        _, blocks = await WatchHandler(agent).part("run7", "00000000000000be/2", user=0)
         return [bytes(block) async for block in blocks]
 
     assert asyncio.run(read(b"2")) == [b"2"]

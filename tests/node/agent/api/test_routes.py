@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from node.agent.api.service import Service
+from node.agent.api.service import ROUTES, Service
 from node.base.ipc.errors import ApiError
 from node.base.ipc.interface import PutRequest
-from node.base.ipc.routes import ANY_NAME, ROUTES
+from node.base.ipc.routes import ANY_NAME, routes_of
+from node.commands.without_agent.requests import StoreRequests
 from protocol.errors import Code
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError
@@ -27,8 +28,19 @@ def test_each_command_has_a_handler_that_accepts_its_arguments(command: str) -> 
     method = service.route(command)
     service.close()
     signature = inspect.signature(PutRequest if command == "put" else method)
-    signature.bind(**dict.fromkeys(names - {"check"}))  # the connection handles `check` itself
+    signature.bind(**dict.fromkeys(names))
     assert route.reads in (None, ANY_NAME, *route.arguments)
+
+
+def test_a_stored_root_takes_the_same_arguments_as_an_agent() -> None:
+    for command, route in routes_of(StoreRequests).items():
+        assert (route.arguments, route.takes_user) == (ROUTES[command].arguments, ROUTES[command].takes_user)
+
+
+def test_unmarked_methods_and_internal_parameters_are_not_offered() -> None:
+    assert not {"put_from", "put_share", "close"} & set(ROUTES)
+    assert list(ROUTES["status"].arguments) == ["cluster"]
+    assert list(ROUTES["tunnel"].arguments) == ["node"]
 
 
 def test_every_why_is_sent_with_its_code(tmp_path: Path) -> None:
