@@ -66,11 +66,7 @@ class StatusHandler:
     notices: Callable[[], Mapping[str, Any]]
 
     @command  # Describes this node.
-    async def status(
-        self,
-        cluster: bool = False,  # include every member
-        brief: Internal[bool] = False,
-    ) -> r.Status:
+    async def status(self, cluster: bool = False, brief: Internal[bool] = False) -> r.Status:  # include every member
         """Report this node's state. `brief` omits the fields that need a pass over all rows."""
         agent = self.agent
         delivery = agent.delivery_monitor.facts() if brief else await agent.delivery_monitor.fresh_facts()
