@@ -88,4 +88,5 @@ def _games(agent: Connection, glob: str, rows: str | None, limit: Deadline) -> t
     uncounted = (
         (f"{row['name']}: {row['why']}", row["why_code"]) for row in counted if row["why"] and not row["skipped"]
     )
-    return (sum(row["rows"] or 0 for row in counted), *next(uncounted, ("", "")))
+    why, why_code = next(uncounted, ("", ""))
+    return sum(row["rows"] or 0 for row in counted), why, why_code

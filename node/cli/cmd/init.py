@@ -67,9 +67,9 @@ def init(
 
 def start_agent(place: Path, peers_seconds: float) -> None:
     from node.base.host.log_file import LOG
-    from node.commands.workflows.background import start
+    from node.commands.workflows.background import ensure_agent
 
-    start(place, peers_seconds)
+    ensure_agent(place, peers_seconds)
     print(f"its agent is running and logs to {place / LOG}")
     option = dir_option(place)
     stop = shell.command("spore", "stop", *option)

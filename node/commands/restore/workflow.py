@@ -17,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from node.base.ipc.client import Client
+from node.base.ipc.client import ask
 from node.base.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.base.render.text import counted, in_bytes, moment
 from node.commands.restore.attempt_label import release
@@ -218,8 +218,7 @@ class _Job:
     root_mode: ExitStack = field(default_factory=ExitStack)  # closing it makes a read-only root read-only again
 
     def _ask(self, request: str, **arguments: Any) -> Any:
-        with Client(self.directory) as client:
-            return client.ask(request, name=self.name, **arguments)
+        return ask(self.directory, request, name=self.name, **arguments)
 
     def _register(self, request: str, row: Row) -> None:
         """Tell the agent about the destination, so that `spore safe` checks it."""
@@ -348,16 +347,14 @@ class _Job:
         drop_collisions(work, source, listing)
         plan, checkpoints = self._plan_all(source, listing, aside, [row, *earlier])
         fetched_bytes = self._stage(f"{work}/{TREE}", source, listing, plan)
-        if source.missing:  # a watch of this directory must not continue the snapshot
-            Path(self.root, INCOMPLETE).touch()
-            self._publish(f"{work}/{TREE}", source, listing, plan, aside)
-            row = row | {"files": listing.files, "bytes": listing.size}
-            return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
-        Path(self.root, PUBLISHING).touch()
+        Path(self.root, INCOMPLETE if source.missing else PUBLISHING).touch()
         self._publish(f"{work}/{TREE}", source, listing, plan, aside)
-        later = [each.path for each in checkpoints if each.path in plan.kept and each.path not in plan.backdated]
-        backdate(self.root, plan.backdated, keep_save_order(self.root, listing.index.checkpoints, later), aside)
-        self._finish(row, listing, plan)
+        if source.missing:  # a watch of this directory must not continue the snapshot
+            row = row | {"files": listing.files, "bytes": listing.size}
+        else:
+            later = [each.path for each in checkpoints if each.path in plan.kept and each.path not in plan.backdated]
+            backdate(self.root, plan.backdated, keep_save_order(self.root, listing.index.checkpoints, later), aside)
+            self._finish(row, listing, plan)
         return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
 
     def _plan_all(self, source: Source, listing: Listing, aside: Aside, rows: list[Row]) -> tuple[Plan, list[Found]]:

@@ -128,11 +128,6 @@ def agent_at(directory: Path) -> None:
         Client(directory).close()
 
 
-def start(directory: Path, peers_seconds: float) -> int:
-    """Start an agent, wait up to `peers_seconds` for it to reach a peer, and return its PID. Raises NoAgentError."""
-    return ensure_agent(directory, peers_seconds).process
-
-
 def started_here(directory: Path, process: int) -> bool:
     """Return whether `process` is an agent that this module started, or the child of that agent's supervisor."""
     import psutil

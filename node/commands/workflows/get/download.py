@@ -44,7 +44,6 @@ class _Incoming:
 
     def __init__(self, directory: Path, request: dict[str, Any], is_direct: bool, by_parts: bool = False) -> None:
         self.directory, self.request = directory, request
-        self._is_direct = is_direct
         self._ask({"direct": is_direct, "by_parts": is_direct and by_parts})
 
     def _ask(self, more: dict[str, Any]) -> None:
@@ -65,9 +64,8 @@ class _Incoming:
 
     def resume(self, kept: KeptFiles) -> None:
         """Ask again, for the bytes that are not kept. Deletes the kept files if the agent cannot omit them."""
-        if self._is_direct:
-            self.close()
-            self._ask({"direct": True, "resume": kept.digest, "skip": kept.ranges})
+        self.close()
+        self._ask({"direct": True, "resume": kept.digest, "skip": kept.ranges})
         if self.header["digest"] != kept.digest:
             raise AgentResponseError(f"{self.header['name']} was replaced; get it again", code=Code.SUPERSEDED)
         if not self.header.get("resumed"):
