@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
+from node.commands.workflows.errors import usage_errors
 from node.commands.workflows.offline_views import records_view
 from node.reader.backups.layout import folder_of
 from node.reader.store import NoStoreError, Reader
@@ -23,10 +24,8 @@ class StoreView:
     """The names and versions in some directories. One thread at a time may use it. Raises CommandError."""
 
     def __init__(self, directories: Sequence[Path]) -> None:
-        try:
+        with usage_errors(NoStoreError):
             self.reader = Reader(directories)
-        except NoStoreError as error:
-            raise CommandError(str(error), EXIT_USAGE, code=error.code) from error
         self._unnamed = unnamed_snapshots(self.reader)
         self._records = [*self.reader.records.values(), *(record for each in self._unnamed for record in each)]
         stored = {record.digest for record in self._records if self.reader.copies(record.digest)}
