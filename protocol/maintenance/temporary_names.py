@@ -20,7 +20,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from protocol.clock import COUNTER_BITS, SCANNED_MAX, age_ms
-from protocol.composites import artifact_name, is_index, parent_of, position_of
+from protocol.composites import artifact_name, parent_of, position_of
 from protocol.effects import CompareRows
 from protocol.events import Acknowledged, Boot, Renamed, RowsContained
 from protocol.names import is_composite, kind_in, publishable
@@ -221,7 +221,7 @@ class TemporaryNames:
         return all(map(backlog.stays_durable, records))
 
     def _records_of(self, state: Record) -> tuple[Record, ...]:
-        return tuple(self.streams.whole(state) or ()) if is_index(state.name) else (state,)
+        return tuple(self.streams.content_records(state))
 
     def _compare_rows(self, name: str, rename: Rename, unproven: list[Record], successor: Record) -> None:
         is_live_file = any(map(is_live, unproven))

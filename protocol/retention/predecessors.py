@@ -60,13 +60,8 @@ def last_states(view: StreamView, former: Sequence[Record]) -> list[Record]:
     return last
 
 
-def _records_of(view: StreamView, state: Record) -> list[Record]:
-    """Return the records of a state's content, or nothing if one of them is missing."""
-    return (view.whole(state) or []) if is_index(state.name) else [state]
-
-
 def _is_stored(view: StreamView, state: Record) -> bool:
-    records = _records_of(view, state)
+    records = view.content_records(state)
     return bool(records) and all(_has_holder(view, record) for record in records)
 
 
@@ -179,7 +174,7 @@ def thin_departed(view: StreamView, stream: str) -> list[Declare]:
 
 
 def _is_durable(view: StreamView, state: Record) -> bool:
-    return _is_stored(view, state) and view.has_copies(_records_of(view, state))
+    return _is_stored(view, state) and view.has_copies(view.content_records(state))
 
 
 class _Check(NamedTuple):
@@ -263,7 +258,7 @@ class Predecessors:
     def _keep(self, state: Record) -> None:
         if is_index(state.name):
             name = _kept_name(state)
-            copies = [_renamed(record, name) for record in _records_of(self._view, state)]
+            copies = [_renamed(record, name) for record in self._view.content_records(state)]
         else:
             copies = [conflicts.copy_of(self._ctx, state)]
         rows = Rows(tuple(copy for copy in copies if not self._ctx.knows_record(copy)))

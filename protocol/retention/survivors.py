@@ -46,7 +46,7 @@ def judge(view: StreamView, name: str, hlc: Hlc, *, is_wanted: bool) -> Standing
     labelled = states_since(view, name_apart(name, kept_label(states[0])), hlc)
     kept = [state for state in labelled if state.origin == states[0].origin]  # two hosts can have one label
     continuing = [state for state in states if _continues(state, states[0])]
-    contents = list(filter(None, (_records_of(view, state) for state in continuing + kept)))
+    contents = list(filter(None, (view.content_records(state) for state in continuing + kept)))
     if any(all(view.ctx.holds(record.digest) for record in records) for records in contents):
         return Standing.REPLACEABLE
     if not view.is_up_to_date():
@@ -73,10 +73,6 @@ def is_covered(view: StreamView, part: Record) -> bool:
 
 def _continues(newer: Record, state: Record) -> bool:
     return newer.origin == state.origin and descends(newer, state)
-
-
-def _records_of(view: StreamView, state: Record) -> list[Record]:
-    return (view.whole(state) or []) if is_index(state.name) else [state]
 
 
 def _has_live_holder(view: StreamView, record: Record) -> bool:

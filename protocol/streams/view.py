@@ -181,6 +181,10 @@ class StreamView:
         record = self.ctx.current(part_name(stream, position)) or self.ctx.current(index_name(stream, position))
         return record if record and record.state is State.LIVE else None
 
+    def content_records(self, state: Record) -> list[Record]:
+        """Return the records of a state's content, or nothing if one of them is missing."""
+        return (self.whole(state) or []) if is_index(state.name) else [state]
+
     def whole(self, index: Record) -> list[Record] | None:
         """Return the records of a snapshot's parts, followed by its index. None if a record is missing or retired."""
         if is_shared(index):

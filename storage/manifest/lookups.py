@@ -166,9 +166,12 @@ class ManifestReader:
         except UnicodeEncodeError:
             return []  # invalid UTF-8 matches no row
 
+    def _first(self, value_of: Callable[[Row], Value], statement: str, *parameters: object) -> Value | None:
+        rows = self._rows(statement, *parameters)
+        return value_of(rows[0]) if rows else None
+
     def record(self, key: RecordKey) -> Record | None:
-        rows = self._rows(_RECORD, *key)
-        return record_of(rows[0]) if rows else None
+        return self._first(record_of, _RECORD, *key)
 
     def versions(self, name: str) -> tuple[Record, ...]:
         return tuple(map(record_of, self._rows(_VERSIONS, name)))
@@ -177,8 +180,7 @@ class ManifestReader:
         return tuple(sorted(map(_listed_record, self._rows(_SHARERS, digest)), key=lambda record: record.key))
 
     def holding(self, key: HoldingKey) -> Holding | None:
-        rows = self._rows(_HOLDING, *key)
-        return holding_of(rows[0]) if rows else None
+        return self._first(holding_of, _HOLDING, *key)
 
     def holdings(self, digest: Digest) -> tuple[Holding, ...]:
         return tuple(map(holding_of, self._rows(_HOLDINGS, digest)))
@@ -277,8 +279,7 @@ class ManifestReader:
             left -= len(rows)
 
     def member(self, node: NodeId) -> Member | None:
-        rows = self._rows(_MEMBER, node)
-        return member_of(rows[0]) if rows else None
+        return self._first(member_of, _MEMBER, node)
 
     def members(self) -> tuple[Member, ...]:
         return tuple(map(member_of, self._rows(_MEMBERS)))
@@ -295,8 +296,7 @@ class ManifestReader:
         return {row[0] for row in self._many(_STORED_AMONG, digests, len(digests))}
 
     def place(self, path: str) -> Place | None:
-        rows = self._rows(_PLACE, path)
-        return place_of(rows[0]) if rows else None
+        return self._first(place_of, _PLACE, path)
 
     def fact(self, key: str) -> str | None:
         """Return a value from the node-local key-value table `facts`, or None if it is not set."""

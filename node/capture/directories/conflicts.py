@@ -6,7 +6,7 @@ Runs on the event loop.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 from node.capture.context.context import AgentContext
@@ -84,13 +84,10 @@ class ConflictCopies:
         """Return the content of a snapshot's index, fetching it if necessary. Raises SporeError and TimeoutError."""
         from node.capture.directories.archive import SnapshotParts
 
-        parts = SnapshotParts(self._context, index)
-        try:
+        with closing(SnapshotParts(self._context, index)) as parts:
             async with asyncio.timeout(FETCH_SECONDS):
                 await parts.fetch([index])
                 return await asyncio.to_thread(parts.content, index)
-        finally:
-            parts.close()
 
     async def prune(self, copies: list[Record]) -> None:
         """Retire the copies of one name that this node's durable copy has superseded. Raises StreamError."""

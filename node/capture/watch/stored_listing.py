@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from functools import partial
 
 from node.capture.context.context import DISK_ERRORS, AgentContext
@@ -74,10 +75,8 @@ def _read_verified(context: AgentContext, records: Mapping[Digest, Record], dige
         blob = context.blobstore.open_stored_or_staged(record)
         if blob is None:
             raise InvalidSnapshotError(why or "a part was removed before it was read")
-    try:
+    with closing(blob):
         content = whole(blob)
-    finally:
-        blob.close()
     if digest_of(content)[0] != digest:
         raise InvalidSnapshotError("a part is damaged")
     return content

@@ -74,7 +74,6 @@ class SessionFacts:
     seconds: float
     rtt_ms: float | None
     clock_lead_ms: int | None  # of the peer; None until it has stated its time
-    queued_messages: int
     queued_bytes: int
     sent_bytes: int
     received_bytes: int
@@ -284,7 +283,6 @@ class Session:
             seconds=self._loop.time() - self.opened_at,
             rtt_ms=self.rtt_ms,
             clock_lead_ms=self._clock_lead_ms,
-            queued_messages=len(self._queue),
             queued_bytes=self._queued_bytes,
             sent_bytes=self.sent_bytes,
             received_bytes=self.received_bytes,
