@@ -151,7 +151,8 @@ def test_data_directories_of_a_killed_release_are_opened_on_another_machine(left
 @pytest.mark.parametrize("commit", COMMITS)
 def test_data_directories_of_a_killed_release_are_adopted_by_a_new_cluster(left: Left) -> None:
     with new_cluster(left) as fleet:
-        fleet.spore("new", "adopt", str(left.folder / "a"))
+        for node in "ba":  # a writer need not keep the segments of a database that a holder has
+            fleet.spore("new", "adopt", str(left.folder / node))
         assert_whole(fleet, "new", left.expected)
         assert_files(fleet, "new", left.expected["pending"])
 
