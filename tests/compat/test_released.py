@@ -84,7 +84,7 @@ def cluster(left: Left, hosts: dict[str, Any]) -> Iterator[LocalFleet]:
 
 @contextmanager
 def new_cluster(left: Left) -> Iterator[LocalFleet]:
-    (left.folder / "new").mkdir()
+    (left.folder / "new").mkdir(exist_ok=True)
     init_identity(left.folder / "new", CLUSTER, "new", now=frozen.WRITTEN_AT)
     with cluster(left, {"new": {}}) as fleet:
         fleet.start()
@@ -194,10 +194,9 @@ def test_a_root_without_a_catalog_describes_the_run_after_the_upgrade(left: Left
 
 @pytest.mark.parametrize("commit", [WITHOUT_CATALOG])
 def test_the_saves_return_without_names_if_nothing_is_left_of_the_manifest(left: Left) -> None:
-    with cluster(left, frozen.HOSTS) as fleet:
-        (fleet.nodes["b"].folder / "manifest.db").write_bytes(b"x" * 8192)
-        fleet.spore("b", "verify", "--rebuild")
-        fleet.start("b")
-        names = [row["name"] for row in fleet.rows("b", "ls") if "unnamed-" in row["name"]]
-        assert left.expected["restores"]["run7"] in [restored(fleet, "b", name) for name in names]
-        assert not fleet.ask("b", "safe", deadline_seconds=1)["safe"]
+    (left.folder / "new").mkdir()
+    (left.folder / "b/files").rename(left.folder / "new/files")
+    with new_cluster(left) as fleet:
+        names = [row["name"] for row in fleet.rows("new", "ls") if "unnamed-" in row["name"]]
+        assert left.expected["restores"]["run7"] in [restored(fleet, "new", name) for name in names]
+        assert not fleet.ask("new", "safe", deadline_seconds=1)["safe"]
