@@ -5,5 +5,6 @@
 - `watch` takes snapshots of a directory anywhere on the machine, such as a run's.
 - `directories` stores directory artifacts of many files.
 
-The last three write their snapshots through `streams`. `context` has the services that the whole agent shares.
+The last three write their snapshots through `streams`. `files` has the judgements that `root` and `watch` share, and
+`context` the services that the whole agent shares.
 """

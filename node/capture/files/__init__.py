@@ -1,0 +1,1 @@
+"""Judges files in the same way below the root and in watched directories."""
