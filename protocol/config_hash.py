@@ -50,6 +50,7 @@ def policy_hash(fleet: Mapping[str, Any]) -> str:
     for kind in hashed["kinds"]:
         del kind["usual"], kind["usual_folders"], kind["usual_keep"]
         _leave_out_defaults(kind, _LATER_OF_KINDS)
+    del hashed["routing"]["stated"]
     for routing in (hashed["routing"], *(host["overrides"] for host in hashed["hosts"].values())):
         routing.pop("ignore_files", None)  # it affects only what a node reports
         for storage in routing.get("allowed_external_storage", ()):

@@ -144,6 +144,11 @@ class Routing:
     allowed_external_storage: tuple[ExternalStorage, ...] = ()
     workspace: str = "workspace"  # mirrors may always read and write here; relative to the data directory
     allowed_paths: tuple[tuple[str, bool], ...] = ()  # other paths that mirrors may read, and whether they may write
+    stated: frozenset[str] = frozenset()  # the fields that the user has set, even to their defaults; not hashed
+
+    def with_stated(self, values: Mapping[str, Any]) -> "Routing":
+        """Return a copy with values that the user has set, by field name."""
+        return replace(self, **values, stated=self.stated | {*values})
 
     @property
     def disk_cap_percent(self) -> float:
@@ -362,7 +367,7 @@ class Fleet:
         return known
 
     def _routing_for(self, host: Host) -> Routing:
-        routing = replace(self.routing, **dict(host.overrides), bandwidth_limit=self._bandwidth(host))
+        routing = replace(self.routing.with_stated(host.overrides), bandwidth_limit=self._bandwidth(host))
         if host.ephemeral and "auto_sync_interval_seconds" not in host.overrides:
             interval = min(routing.auto_sync_interval_seconds, EPHEMERAL_SYNC_INTERVAL_SECONDS)
             return replace(routing, auto_sync_interval_seconds=interval)

@@ -144,7 +144,7 @@ def foreign_documents(file: FilePath) -> list[object]:
 
 def apply_environment(routing: Routing, env: Mapping[str, str]) -> Routing:
     """Apply the environment's overrides to a node's routing. Empty variables count as unset. Raises ConfigError."""
-    return replace(routing, **routing_stated(_read_environment(SharedSettings, ENVIRONMENT, env), (), Findings()))
+    return routing.with_stated(routing_stated(_read_environment(SharedSettings, ENVIRONMENT, env), (), Findings()))
 
 
 def apply_host_environment(host: Host, env: Mapping[str, str]) -> Host:

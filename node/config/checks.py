@@ -54,7 +54,7 @@ def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
     hosts_are_whole = not any(problem.path.startswith("hosts") for problem in findings.errors)
     fleet = Fleet(
         cluster=top.cluster or CLUSTER_DEFAULT,
-        routing=replace(Routing(), **routing_stated(routing, ("sync_routing",), findings)),
+        routing=Routing().with_stated(routing_stated(routing, ("sync_routing",), findings)),
         kinds=_read_kinds(top.kinds, findings),
         hosts=hosts,
         exclude_from_sync=tuple(sorted(routing.exclude_from_sync or ())),

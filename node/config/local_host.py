@@ -13,7 +13,7 @@ from pathlib import Path
 from node.base.host.cloud_detection import Machine
 from node.config import apply_environment, apply_host_environment
 from node.config.errors import StartupError
-from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
+from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host, Routing
 from protocol.names import OWN_FOLDER
 
 STATED = "its entry in the hosts file"  # must match `node.config.checks`; detection never overrides it
@@ -67,13 +67,12 @@ def _limited(fleet: Fleet, host: Host, env: Mapping[str, str]) -> Host:
 
 
 def _overrides(fleet: Fleet, host: Host, env: Mapping[str, str], machine: Machine) -> dict[str, object]:
-    """Return the settings that environment variables change, and the provider's default `flush_seconds` if unset."""
-    routing = before = replace_host(fleet, host).routing_for(host.name)
-    if routing.flush_seconds is None and machine.flush_seconds is not None:
-        routing = replace(routing, flush_seconds=machine.flush_seconds)
-    applied = apply_environment(routing, env)
-    names = [name for name in applied.__dataclass_fields__ if name != "bandwidth_limit"]
-    return {name: getattr(applied, name) for name in names if getattr(applied, name) != getattr(before, name)}
+    """Return the settings that environment variables set, and the provider's default `flush_seconds` if unset."""
+    applied = apply_environment(Routing(), env)
+    overrides = {name: getattr(applied, name) for name in applied.stated - {"bandwidth_limit"}}
+    if host.overrides.get("flush_seconds", fleet.routing.flush_seconds) is None and machine.flush_seconds is not None:
+        overrides.setdefault("flush_seconds", machine.flush_seconds)
+    return overrides
 
 
 def replace_host(fleet: Fleet, host: Host) -> Fleet:

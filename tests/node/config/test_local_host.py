@@ -75,3 +75,24 @@ def test_local_overrides_do_not_change_the_config_hash() -> None:
     assert on_this_machine(FLEET, "a", {"SPORE_PROVIDER": "x"}, VAST).hash == FLEET.hash
     plain = Fleet("x", hosts={"a": Host("a", ephemeral=True)})
     assert Fleet("x", hosts={"a": Host("a", ephemeral=True, ephemeral_by="a reason")}).hash == plain.hash
+
+
+DISK_CAP = {"max_disk_usage_percent", "min_free_disk_percent"}
+
+
+@pytest.mark.parametrize(
+    ("shared", "own", "env", "stated"),
+    [
+        ("", "", {}, set()),
+        ("max_disk_usage_percent: 70", "", {}, DISK_CAP),
+        ("", "min_free_disk_percent: 30", {}, DISK_CAP),
+        ("", "", {"SPORE_SYNC_MAX_DISK_USAGE": "70"}, DISK_CAP),
+        ("min_free_bytes: 1 GiB", "copy_max: 64 MiB", {}, {"min_free_bytes", "copy_max_bytes"}),
+    ],
+)
+def test_a_limit_that_is_set_to_its_default_is_known_as_the_users(
+    shared: str, own: str, env: dict[str, str], stated: set[str]
+) -> None:
+    fleet = parse_fleet(f"cluster: c\nsync_routing: {{{shared}}}\nhosts: {{a: {{{own}}}}}")
+    assert on_this_machine(fleet, "a", env, Machine()).routing_for("a").stated == stated
+    assert fleet.hash == parse_fleet(f"cluster: c\nhosts: {{a: {{{own}}}}}").hash
