@@ -29,6 +29,8 @@ WATCH_KIND = "watch"  # the kind of watched directories
 FILE_KIND = "file"  # the kind of a put that names no kind and matches none
 LIVE = "live"  # the schedule of a bucket that receives every version at once
 RESUME_POINTS = 2.0  # hysteresis of the disk cap in percentage points, so that one deletion does not toggle acceptance
+CAP_PERCENT = 70.0
+ONLY_COPY_PERCENT = 90.0  # the built-in cap gives way up to here, which leaves room for the programs of the machine
 BANDWIDTH_VARIABLE = "SPORE_SYNC_BANDWIDTH_MBPS"
 
 Namespace = Literal["cluster", "node"]
@@ -122,8 +124,8 @@ class Routing:
     provider_limits: tuple[tuple[str, Bandwidth], ...] = ()  # egress towards all hosts of a provider together
     peer_limits: tuple[tuple[str, Bandwidth], ...] = ()  # egress towards each host that a pattern matches
     egress_prices: tuple[tuple[str, float], ...] = ()  # per gigabyte, by provider; the same for all nodes
-    max_disk_usage_percent: float = 70.0
-    min_free_disk_percent: float = 30.0
+    max_disk_usage_percent: float = CAP_PERCENT
+    min_free_disk_percent: float = 100.0 - CAP_PERCENT
     min_free_bytes: int = GIB
     max_bytes: int | None = None  # limits the replicas held for others; None: only the percentages apply
     emergency_disk_percent: float = 90.0  # above this, a growing database or log is about to fill the disk
@@ -154,6 +156,18 @@ class Routing:
     def disk_cap_percent(self) -> float:
         """The disk usage in percent above which no replicas are accepted: the stricter of the two limits."""
         return min(self.max_disk_usage_percent, 100.0 - self.min_free_disk_percent)
+
+    @property
+    def only_copy_cap_percent(self) -> float:
+        """The disk usage in percent up to which a node accepts data that has no other copy."""
+        is_stated = "max_disk_usage_percent" in self.stated or self.disk_cap_percent != CAP_PERCENT
+        return self.disk_cap_percent if is_stated else ONLY_COPY_PERCENT
+
+    @property
+    def own_min_free_bytes(self) -> int:
+        """The free space that a node's own new artifacts must leave."""
+        is_stated = "min_free_bytes" in self.stated or self.min_free_bytes != GIB
+        return self.min_free_bytes if is_stated else 0
 
     @property
     def disk_resume_percent(self) -> float:
