@@ -120,6 +120,7 @@ def test_a_hook_waits_while_the_agent_hashes_a_large_share(tmp_path: Path, monke
     client, agent = socket.socketpair()
     client.settimeout(0.01)
     monkeypatch.setattr(connection, "_connect", lambda folder: client)
+    monkeypatch.setattr(connection, "is_too_old", lambda *request: False)
 
     def answer_late() -> None:
         agent.recv(1 << 16)
