@@ -6,6 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from storage.portable.descriptors import open_descriptor
 from storage.portable.no_follow import FOLDER_FLAGS
 
 GITIGNORE = ".gitignore"
@@ -36,10 +37,7 @@ def hide_in_checkout(folder: Path, folder_fd: int | None = None) -> None:
 
 def remove_hidden(folder: Path) -> None:
     """Remove a directory that has at most its `.gitignore`. Raises OSError, like `rmdir`."""
-    fd = os.open(folder, FOLDER_FLAGS)
-    try:
+    with open_descriptor(folder, FOLDER_FLAGS) as fd:
         if os.listdir(fd) == [GITIGNORE]:
             os.unlink(GITIGNORE, dir_fd=fd)
-    finally:
-        os.close(fd)
     folder.rmdir()

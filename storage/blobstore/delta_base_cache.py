@@ -28,6 +28,7 @@ from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import StatSignature, same_file, signature_of
 from storage.blobstore.store import Store
 from storage.files import FileLayer
+from storage.portable.descriptors import open_descriptor
 from storage.portable.no_follow import FILE_FLAGS
 
 WEIGHTS = (".pt", ".pth", ".safetensors", ".ckpt", ".bin", ".gguf", ".onnx", ".npy", ".npz", ".h5", ".msgpack")
@@ -113,14 +114,10 @@ class DeltaBaseCache:
         if before and before.place.inode == place.inode and isinstance(accepted.source, PrivateCopy):
             instead_of = before.instead_of if before.place.digest == place.digest else before.place.digest
             source = accepted.source.place if instead_of else place
-        with suppress(OSError):
-            fd = os.open(self._store.root / source.path, FILE_FLAGS)
-            try:
-                stamp = signature_of(os.fstat(fd))
-                if same_file(source, stamp):
-                    return _Save(place, os.dup(fd), stamp, self.clock() + SAVING_SECONDS, instead_of)
-            finally:
-                os.close(fd)
+        with suppress(OSError), open_descriptor(self._store.root / source.path, FILE_FLAGS) as fd:
+            stamp = signature_of(os.fstat(fd))
+            if same_file(source, stamp):
+                return _Save(place, os.dup(fd), stamp, self.clock() + SAVING_SECONDS, instead_of)
         return None
 
     def _is_awaited(self, save: _Save) -> bool:

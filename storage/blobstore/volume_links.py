@@ -31,6 +31,7 @@ from storage.blobstore.store import Store
 from storage.checkouts import hide_in_checkout, remove_hidden
 from storage.errors import FileGoneError, storage_errors
 from storage.files import FileLayer
+from storage.portable.descriptors import open_descriptor
 from storage.portable.no_follow import FILE_FLAGS, FOLDER_FLAGS
 
 ABSENT_SECONDS = 600.0  # twenty times the interval at which an agent calls `tidy`
@@ -223,8 +224,5 @@ def _opened(folder: Path, make: bool = False) -> Iterator[int]:
 
 @contextmanager
 def _opened_folder(path: Path | str, parent_fd: int | None = None) -> Iterator[int]:
-    fd = os.open(path, FOLDER_FLAGS, dir_fd=parent_fd)
-    try:
+    with open_descriptor(path, FOLDER_FLAGS, dir_fd=parent_fd) as fd:
         yield fd
-    finally:
-        os.close(fd)

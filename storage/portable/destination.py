@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Union
 
+from .descriptors import open_descriptor
 from .drive_cache import flush_drive
 from .errors import DamagedError, DestinationError
 from .sqlite_files import SIDECARS, SQLITE_MAGIC
@@ -164,10 +165,7 @@ def _commit(temp_path: Path, target: Path) -> None:
 
 
 def _fsync(path: Path, is_last: bool = True) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
+    with open_descriptor(path, os.O_RDONLY) as descriptor:
         os.fsync(descriptor)
         if is_last:
             flush_drive(descriptor)
-    finally:
-        os.close(descriptor)

@@ -10,6 +10,8 @@ from io import FileIO
 from pathlib import Path
 from typing import IO
 
+from .descriptors import open_descriptor
+
 LOCK_FILE_MODE = 0o600  # any user who can open a file can lock it, and keep its owner waiting
 
 
@@ -48,12 +50,9 @@ def take_lock(path: Path) -> FileIO | None:
 def locked(path: Path, mode: int = LOCK_FILE_MODE) -> Iterator[None]:
     """Wait for the lock of a directory or of a lock file, and hold it. Raises OSError."""
     flags = os.O_RDONLY if path.is_dir() else os.O_RDWR | os.O_CREAT
-    descriptor = os.open(path, flags, mode)
-    try:
+    with open_descriptor(path, flags, mode) as descriptor:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
-    finally:
-        os.close(descriptor)
 
 
 def _open_lock_file(path: Path) -> FileIO:

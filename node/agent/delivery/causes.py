@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from node.agent.delivery.expected import Expected, records_needed
+from node.agent.delivery.expected import Expected
 from node.agent.delivery.on_disk import Found
 from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason, code_in
@@ -43,7 +43,7 @@ class Download(NamedTuple):
 def download_of(context: AgentContext, expected: Expected) -> Download:
     """Describe the content that is still to come. Runs on the event loop."""
     core = context.core
-    needed = records_needed(core.streams, expected.record)
+    needed = core.streams.content_records(expected.record)
     lacking = [record for record in needed if not core.ctx.holds(record.digest)]
     if needed and not lacking:
         return Download()

@@ -82,11 +82,6 @@ def expected_of(
     return Expected(name, path, record, versions, replica)
 
 
-def records_needed(view: StreamView, record: Record) -> list[Record]:
-    """Return the records whose content a version needs, or none if a part of a snapshot is unknown."""
-    return view.whole(record) or [] if is_index(record.name) else [record]
-
-
 def _versions_of(view: StreamView, replicas: Replicas, name: str) -> list[Record]:
     """Return the snapshots of a name, and its versions as a file and as an archive, newest first.
 
@@ -123,6 +118,6 @@ def _is_wanted(context: AgentContext, record: Record) -> bool:
 
 def _was_sent(view: StreamView, record: Record) -> bool:
     """Whether a state of a live file has left its writer, or still can. A spot host's last one often dies with it."""
-    parts = records_needed(view, record)
+    parts = view.content_records(record)
     absent = (part for part in parts if not view.backlog.may_return(part.digest))
     return bool(parts) and all(view.copies_made(part) or view.is_reachable(part.digest) for part in absent)

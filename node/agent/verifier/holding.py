@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.values import Digest
+from storage.portable.descriptors import open_descriptor
 
 if TYPE_CHECKING:
     from node.capture.context.context import AgentContext
@@ -47,8 +48,7 @@ def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, .
     missing copies.
     """
     unchanged = set()
-    root = os.open(context.store.root, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with open_descriptor(context.store.root, os.O_RDONLY | os.O_DIRECTORY) as root:
         for digest, path, inode, size, mtime_ns in context.manifest.thread_catalog.stats_of(digests):
             try:
                 status = os.lstat(path, dir_fd=root)
@@ -57,7 +57,5 @@ def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, .
             is_same = (status.st_ino, status.st_size, status.st_mtime_ns) == (inode, size, mtime_ns)
             if is_same and stat.S_ISREG(status.st_mode):
                 unchanged.add(digest)
-    finally:
-        os.close(root)
     others = [digest for digest in digests if digest not in unchanged]
     return (*unchanged, *context.blobstore.held_among(others))

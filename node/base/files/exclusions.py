@@ -13,6 +13,7 @@ from typing import Literal
 from node.base.files.gitignore import Patterns
 from node.base.files.ignore_text import lines_of
 from protocol.names import HELD_FOLDER
+from storage.portable.descriptors import open_descriptor
 from storage.portable.no_follow import FOLDER_FLAGS
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import joined
@@ -120,15 +121,12 @@ def included_entries(
 
     An entry for which `matters` is false is skipped without the cost of the ignore rules.
     """
-    fd = os.open(os.path.join(root, folder), FOLDER_FLAGS)
-    try:
+    with open_descriptor(os.path.join(root, folder), FOLDER_FLAGS) as fd:
         scope = scope_in(outer, folder, fd)
         for entry in list(os.scandir(fd)):
             path = joined(folder, entry.name)
             if matters(path, entry) and not exclusion(scope, path, entry.is_dir(follow_symlinks=False), fd):
                 yield path, entry, scope
-    finally:
-        os.close(fd)
 
 
 def included_below(
@@ -184,8 +182,7 @@ def excluded_below(root: str, top: str, outer: Scope) -> set[str]:
 def _excluded_in(root: str, folder: str, outer: Scope, subfolders: list[tuple[str, Scope]]) -> set[str]:
     """Return a directory's excluded entries, and add its other subdirectories to `subfolders`. Raises OSError."""
     excluded = set()
-    fd = os.open(os.path.join(root, folder), FOLDER_FLAGS)
-    try:
+    with open_descriptor(os.path.join(root, folder), FOLDER_FLAGS) as fd:
         scope = scope_in(outer, folder, fd)
         for entry in list(os.scandir(fd)):
             path = joined(folder, entry.name)
@@ -194,8 +191,6 @@ def _excluded_in(root: str, folder: str, outer: Scope, subfolders: list[tuple[st
                 excluded.add(path)
             elif is_folder:
                 subfolders.append((path, scope))
-    finally:
-        os.close(fd)
     return excluded
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from storage.checkouts import hide_in_checkout
 from storage.files import FileLayer, replacing
 from storage.portable.attributes import set_mode
+from storage.portable.descriptors import open_descriptor
 from storage.portable.drive_cache import flush_drive
 
 NODE_FOLDER_MODE = 0o751  # other users can reach a root inside it, but cannot list it
@@ -51,12 +52,9 @@ def make_private_folder(path: Path) -> None:
 
 def fsync_folder(path: Path) -> None:
     """Sync a directory. A rename survives a crash only after its directory was synced."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_descriptor(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as descriptor:
         os.fsync(descriptor)
         flush_drive(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def open_to_others(path: Path) -> bool:

@@ -37,6 +37,7 @@ from storage.blobstore.safe_paths import checked_parts, refuse_own, rename_new_f
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import FileChangingError, InvalidPathError, NoSpaceError, storage_errors
 from storage.portable.attributes import set_mode, set_mtime
+from storage.portable.descriptors import open_descriptor
 from storage.portable.headers import Entry as Member
 from storage.portable.no_follow import FILE_FLAGS
 
@@ -379,12 +380,9 @@ def _require_unchanged(folder: Path, mark: int) -> None:
 def _blake3_of(path: Path) -> str:
     """Return the hash of a file's content in hex, without following a symlink."""
     hasher = blake3()
-    fd = os.open(path, FILE_FLAGS)
-    try:
+    with open_descriptor(path, FILE_FLAGS) as fd:
         while block := os.read(fd, CHUNK_BYTES):
             hasher.update(block)
-    finally:
-        os.close(fd)
     return hasher.hexdigest()
 
 
@@ -403,8 +401,7 @@ def _write_file(archive: SnapshotArchive, at: int, path: str, buffer: memoryview
     """Create a file with the content, mode and mtime of an archive's entry number `at`. The caller syncs it."""
     member = archive.layout.listing.entries[at]
     mtime_ns = archive.contents[at].entry.mtime_ns
-    fd = os.open(path, _NEW_FILE, 0o600)
-    try:
+    with open_descriptor(path, _NEW_FILE, 0o600) as fd:
         for offset in range(0, member.size, len(buffer)):
             piece = buffer[: member.size - offset]
             archive.read_file(piece, at, offset)
@@ -413,5 +410,3 @@ def _write_file(archive: SnapshotArchive, at: int, path: str, buffer: memoryview
                 piece = piece[written:]
         set_mode(fd, member.mode)
         set_mtime(fd, mtime_ns)
-    finally:
-        os.close(fd)

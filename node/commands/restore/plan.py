@@ -18,6 +18,7 @@ from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.names import is_log
 from protocol.runs.local_files import Choice
 from storage.errors import FileChangingError
+from storage.portable.descriptors import open_descriptor
 from storage.portable.no_follow import FILE_FLAGS, FOLDER_FLAGS
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import NAME_BYTES_MAX, Entry, decode
@@ -83,12 +84,9 @@ class Planner:
             stack = [("", (), False)]
         while stack:
             folder, outer, may_keep = stack.pop()
-            fd = os.open(os.path.join(self._root, folder), FOLDER_FLAGS)
-            try:
+            with open_descriptor(os.path.join(self._root, folder), FOLDER_FLAGS) as fd:
                 scope = scope_in(outer, folder, fd)
                 below = self._compare(folder, fd, scope, may_keep)
-            finally:
-                os.close(fd)
             stack += [(path, scope, may_keep and path not in self._checkpoints) for path in below]
         return self._plan
 

@@ -28,6 +28,7 @@ from node.commands.restore.source import PARTS_AT_ONCE, READ_ERRORS, Source
 from node.commands.workflows.free_space import require_space
 from storage.files import FileLayer
 from storage.portable.attributes import set_mode, set_mtime
+from storage.portable.descriptors import open_descriptor
 from storage.portable.destination import WRITE_BACK_BYTES, Block, start_write_back
 from storage.portable.drive_cache import flush_drive
 from storage.portable.no_follow import FILE_FLAGS
@@ -288,15 +289,12 @@ class Staging:
 
     def _finish(self, entry: Entry, verify: bool) -> None:
         path = f"{self._top}/{entry.path}"
-        fd = os.open(path, CREATE if verify else FILE_FLAGS, entry.mode & 0o777 | 0o600)
-        try:
+        with open_descriptor(path, CREATE if verify else FILE_FLAGS, entry.mode & 0o777 | 0o600) as fd:
             if verify:
                 os.ftruncate(fd, entry.size)
                 if not is_copy_of(entry, path):
                     raise _wrong_content(entry)
             set_attributes(fd, entry)
-        finally:
-            os.close(fd)
 
     def _sync(self, files: Sequence[Entry]) -> None:
         layer, fd = FileLayer(), os.open(self._top, os.O_RDONLY | os.O_DIRECTORY)

@@ -24,6 +24,7 @@ from node.external.objectstore.bucket import Bucket
 from node.external.objectstore.locations import NEWER, OWN_FOLDER
 from node.external.objectstore.values import BucketDeniedError, Info
 from protocol.errors import Code, code_of
+from storage.portable.descriptors import open_descriptor
 
 ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
 
@@ -212,12 +213,9 @@ class ToFolder(Direction):
 
     def settle(self) -> None:
         if not self.order.dry:
-            descriptor = os.open(self._root, os.O_RDONLY)
-            try:
+            with open_descriptor(self._root, os.O_RDONLY) as descriptor:
                 sync_all(descriptor)  # syncs the names; each file's content was synced before it was linked
                 flush_drive(descriptor)
-            finally:
-                os.close(descriptor)
 
     def close(self) -> None:
         if self._state:

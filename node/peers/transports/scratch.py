@@ -25,6 +25,7 @@ from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.errors import StoreError
 from storage.files import FileLayer
+from storage.portable.descriptors import open_descriptor
 from storage.portable.file_locks import take_lock
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import ignore_error, walk
@@ -149,13 +150,10 @@ def absorb(context: TransportContext, request: FetchRequest, scratch: Scratch) -
 
 @contextlib.contextmanager
 def _opened(path: Path) -> Iterator[int]:
-    source = os.open(path, FILE_FLAGS)
-    try:
+    with open_descriptor(path, FILE_FLAGS) as source:
         if not stat.S_ISREG(os.fstat(source).st_mode):
             raise StoreError("the download is not a regular file; it was dropped")
         yield source
-    finally:
-        os.close(source)
 
 
 def _absorb_small(context: TransportContext, request: FetchRequest, source: int) -> Reason:

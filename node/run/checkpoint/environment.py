@@ -21,6 +21,7 @@ from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE, ANYWA
 from node.run.checkpoint.inventory import Checkpoint
 from node.run.checkpoint.seeds import write_seeds
 from node.run.options import Options
+from storage.portable.descriptors import open_descriptor
 from storage.portable.file_locks import try_lock
 from storage.portable.no_follow import FOLDER_FLAGS
 
@@ -160,13 +161,10 @@ def _locked(folder: Path) -> Iterator[None]:
     The kernel releases the lock when the attempt is killed, so `_delete_abandoned` can tell which directories are no
     longer in use.
     """
-    descriptor = os.open(folder, FOLDER_FLAGS)
-    try:
+    with open_descriptor(folder, FOLDER_FLAGS) as descriptor:
         if not try_lock(descriptor):
             raise BlockingIOError
         yield
-    finally:
-        os.close(descriptor)
 
 
 def _delete_abandoned() -> None:
