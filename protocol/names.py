@@ -30,7 +30,7 @@ PEERS_FOLDER = "peers"  # below every root: other nodes' files
 NOT_PARTS = frozenset(("", ".", ".."))  # path components with a special meaning
 SQLITE_SIDECARS = ("-wal", "-shm", "-journal")  # SQLite replays such a file into the database beside it
 RESERVED_KIND = "spore"  # the kind of control records, such as revocations
-INCOMPLETE = "incomplete"  # the label of a directory that its writer never finished: `NAME~incomplete`
+INCOMPLETE = "incomplete"  # the label of a file or directory that its writer has not finished: `NAME~incomplete`
 BEFORE_CRASH = "~before-crash"  # ends the label of a database's copy whose rows the database probably still has
 FOLDER_KIND = "spore-folder"  # prefixes the name of a directory artifact
 PART_KIND, INDEX_KIND = "spore-part", "spore-index"  # likewise, for the records of a stream (see composites.py)
@@ -38,6 +38,8 @@ COMPOSITE_NAME = re.compile(rf"(?:{PART_KIND}|{INDEX_KIND})/([^/]+/.+)/[0-9a-f]{
 OUTPUT_PREFIX = "spore-output-"  # followed by a host's number (see streams/output.py)
 OUTPUT_STREAM = re.compile(rf"watch/[^/]+/{OUTPUT_PREFIX}([0-9]{{1,6}})")
 _KEPT_STREAM = re.compile(r"(.+?)~[0-9]{8}T[0-9]{6}Z[^/]*")  # keeps the last snapshot of a database that was replaced
+_OWN_INCOMPLETE = re.compile(rf"~{INCOMPLETE}(?=(\.[^./]*)?\Z)")  # a companion's extension follows the label
+_WRITERS_INCOMPLETE = re.compile(f"~{NODE_PATTERN.pattern}{_OWN_INCOMPLETE.pattern}")
 # A fast path: a name that matches, and has at most `PART_BYTES_MAX` characters, breaks no rule below.
 _PLAIN = re.compile(r"[a-z][a-z0-9_-]{0,31}(?:/[A-Za-z0-9_][A-Za-z0-9_.+=-]*)+")
 
@@ -78,7 +80,12 @@ def is_output(name: str) -> bool:
 
 
 def is_incomplete(name: str) -> bool:
-    return name.endswith(f"~{INCOMPLETE}")
+    return f"~{INCOMPLETE}" in name.rpartition("/")[2]
+
+
+def without_incomplete_label(name: str, per_node: bool) -> str:
+    """Return the name or path of which this is the torn copy, or else this one."""
+    return (_OWN_INCOMPLETE if per_node else _WRITERS_INCOMPLETE).sub("", name)
 
 
 @lru_cache(maxsize=4096)  # called about twenty times per record
@@ -232,14 +239,14 @@ def original_of_kept(name: str) -> str:
 def plain_name(name: str, conflict_of: str) -> str:
     """Return the name from which a record's path is derived. A kept copy `x.db~LABEL` has the file `x~LABEL.db`.
 
-    A copy that ends in BEFORE_CRASH keeps its name, so that readers of `*.db` do not find its rows twice.
+    A copy that ends in BEFORE_CRASH or INCOMPLETE keeps its name, so that readers of `*.db` do not find it.
     """
     if is_folder(name):
         return name
     whole = called(name)
     kept = _KEPT_STREAM.fullmatch(whole) if is_composite(name) else None
     original = kept[1] if kept else conflict_of
-    if not original or not whole.startswith(f"{original}~") or whole.endswith(BEFORE_CRASH):
+    if not original or not whole.startswith(f"{original}~") or whole.endswith((BEFORE_CRASH, f"~{INCOMPLETE}")):
         return whole
     stem = re.sub(r"(?<!/)\.[^./]+\Z", "", original)
     extension = original.removeprefix(stem)

@@ -17,7 +17,15 @@ from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.fleet import BUILT_IN_KINDS, WATCH_KIND, Fleet, Kind
-from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, RESERVED_KIND, called, is_composite
+from protocol.names import (
+    FOLDER_KIND,
+    INDEX_KIND,
+    PART_KIND,
+    RESERVED_KIND,
+    called,
+    is_composite,
+    without_incomplete_label,
+)
 from protocol.values import NO_DIGEST, STORE_BYTES, Member, NodeId, Record, StoreId
 
 QUOTA_BYTES_DEFAULT = 2 * 10**12  # the whole history of an 8B model (105 GB a save), or two saves of a 70B model
@@ -252,8 +260,9 @@ class Access:
         return [(folder[:-1], folder) for folder in folders] + leases
 
     def _split(self, visible: str) -> tuple[Kind | None, str]:
+        """Return a name's kind and path. The rights to a file also cover its torn copy."""
         kind, _, path = visible.partition("/")
-        return self.fleet.kind(kind), path
+        return self.fleet.kind(kind), without_incomplete_label(path, _is_per_node(self.fleet, kind))
 
     def _reads(self, visible: str) -> bool:
         kind, path = self._split(visible)

@@ -7,11 +7,12 @@ from dataclasses import replace
 from functools import cache
 
 from protocol.collector.contents import TrashContents
-from protocol.collector.entries import run_of
+from protocol.collector.entries import TrashReason, run_of
 from protocol.collector.margins import THINNED_MAX
 from protocol.collector.snapshots import ManifestRows, Retired, attempt_of, describe, epoch_of, numbered, state_of
 from protocol.composites import Numbers, needs_of, position_of
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
+from protocol.replication.withholding import TORN_MARK
 from protocol.values import Batch, Hlc, NodeId, Record, number_in
 
 
@@ -98,13 +99,15 @@ class Admission:
                 began_ms = min(began_ms, other.began_ms)
         return replace(retired, began_ms=began_ms)
 
-    def keeps(self, record: Record) -> bool:
+    def keeps(self, record: Record, reason: TrashReason = TrashReason.PART) -> bool:
         """Whether the content of a dropped record enters the trash.
 
-        A part that no known index names is kept, because another holder may have that index.
+        A part that no known index names is kept, because another holder may have that index. A superseded torn copy is
+        not: an open file has thousands in a day, which would displace everything else.
         """
         if not is_composite(record.name):
-            return not self.is_erased(record)
+            is_outdated_copy = TORN_MARK in record.meta and reason is TrashReason.SUPERSEDED
+            return not (is_outdated_copy or self.is_erased(record))
         if record.digest in self._contents.named:
             return True
         is_thinned = position_of(record.name).number in self._thinned.get(epoch_of(record.name), Numbers())

@@ -28,6 +28,7 @@ from protocol.replication.acceptance import Acceptance
 from protocol.replication.lineage import is_per_node_file
 from protocol.replication.removals import standing
 from protocol.replication.retirements import is_held_version
+from protocol.replication.torn_copies import TornCopies
 from protocol.replication.user_files import identity_of
 from protocol.streams.pruning import delete_stream
 from protocol.streams.view import StreamView
@@ -69,6 +70,7 @@ class TemporaryNames:
         self.ctx = streams.ctx
         self.streams = streams
         self.acceptance = acceptance
+        self.torn_copies = TornCopies(acceptance.backlog, acceptance.delete)  # their names are temporary too
         self._created: OrderedDict[str, Creation] = OrderedDict()  # the oldest first
         self._renames: OrderedDict[str, Rename] = OrderedDict()  # by the old name, in the order of their next check
         self._inherited: OrderedDict[str, Record] = OrderedDict()  # recent first versions from before the start
@@ -83,6 +85,7 @@ class TemporaryNames:
 
     def on_swept(self, record: Record) -> None:
         """Remember a new name whose rename this agent may not have seen."""
+        self.torn_copies.on_record(record)
         if record.origin != self.ctx.node or record.hlc > self._booted_hlc or not self._is_new(record):
             return
         if NEW_FILE in dict(record.meta) and not record.conflict_of and len(self._inherited) < NAMES_MAX:
@@ -112,6 +115,7 @@ class TemporaryNames:
 
     def on_accepted(self, record: Record) -> None:
         """Remember a name that begins with this record. A file from the first scan has an unknown history."""
+        self.torn_copies.on_record(record)
         if record.origin != self.ctx.node or record.hlc < SCANNED_MAX:
             return
         if is_composite(record.name) and (position_of(record.name).number or parent_of(record)):
@@ -124,6 +128,7 @@ class TemporaryNames:
             self._created.popitem(last=False)
 
     def on_renamed(self, event: Renamed) -> None:
+        self.torn_copies.on_renamed(event)
         self._renames.pop(event.name, None)
         if kind_in(event.name) == kind_in(event.final) and self.ctx.scope is None:
             self._renames[event.name] = Rename(self.ctx.now_ms, self.ctx.clock.last, [event.final])
@@ -154,6 +159,7 @@ class TemporaryNames:
             rename.continued.update(event.digests)
 
     def tick(self) -> None:
+        self.torn_copies.tick()
         while self._created and self.ctx.now_ms - next(iter(self._created.values())).at_ms > NEW_MS:
             self._created.popitem(last=False)
         for name in list(islice(self._inherited, CHECKS_PER_TICK)):

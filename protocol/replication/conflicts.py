@@ -187,10 +187,11 @@ def _is_labelled_by_session(ctx: Context, version: Record) -> bool:
 def is_delivered(ctx: Context, copy: Record) -> bool:
     """Whether a conflict copy is delivered like any file of its kind, because no newer version has its data.
 
-    That holds for a per-node file, unless it was withheld or only protects a version for some days.
+    That holds for a per-node file, unless it was withheld or only protects a version for some days. The origin of a
+    torn copy states it.
     """
     if withholding.WITHHELD_MARK in copy.meta or UNTIL in dict(copy.meta):
-        return False
+        return withholding.DELIVERED_MARK in copy.meta
     return is_per_node_file(ctx, copy.name)
 
 
@@ -288,7 +289,7 @@ class ConflictCopies:
         self._since_ms: dict[RecordKey, int] = {}
 
     def on_record(self, record: Record) -> None:
-        if not record.conflict_of or record.origin != self.ctx.node:
+        if not record.conflict_of or record.origin != self.ctx.node or withholding.TORN_MARK in record.meta:
             return
         if withholding.WITHHELD_MARK in record.meta:
             self.ctx.report("warning", "set_apart", withholding.describe(self.ctx, record))

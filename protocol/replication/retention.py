@@ -1,12 +1,13 @@
 """Decides which versions of a name are dropped. `deletion` removes their rows and data.
 
-A version is dropped without a tombstone in four cases:
+A version is dropped without a tombstone in five cases:
 
 - At least `versions` newer ones exist, the newest is durable, and the version has a successor by its own writer or a
   conflict copy (see conflicts.py). A rewrite with equal bytes replaces the version that it repeats.
 - It is older than `expire_after` and is not the newest checkpoint of its series.
 - A user removed it (see removals.py).
 - It is a retired part or index of a stream (see retirements.py).
+- It is a torn copy that a later one has replaced (see torn_copies.py).
 
 A version that a run holds as an input is exempt from the first two.
 
@@ -52,8 +53,9 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of, standing
 from protocol.replication.retirements import Retirements, is_held_version
 from protocol.replication.series import Series
+from protocol.replication.torn_copies import is_replaced
 from protocol.replication.withdrawals import Withdrawals
-from protocol.replication.withholding import awaits_replacement, is_passed_over
+from protocol.replication.withholding import TORN_MARK, awaits_replacement, is_passed_over
 from protocol.values import NO_DIGEST, Digest, Record, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
@@ -202,7 +204,7 @@ class Retention:
             if self._must_wait(newest, drops):
                 return False
             self._drop(drops, versions)
-        return has_conflict_copies and not self._may_drop_later(name, len(versions) - len(drops))
+        return has_conflict_copies and len(versions) - len(drops) <= self._versions_kept(newest)
 
     def _corrections(self, versions: list[Record]) -> list[Record]:
         """Return new records for the misplaced changes that the rules keep. A guest may only repeat its own changes."""
@@ -254,9 +256,9 @@ class Retention:
         sharers = self.ctx.catalog.sharers(version.digest) if self._dropping and version.digest != NO_DIGEST else ()
         return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
 
-    def _may_drop_later(self, name: str, remaining: int) -> bool:
-        kind = self.ctx.kind(name)
-        return remaining > (kind.versions if kind else 1)
+    def _versions_kept(self, newest: Record) -> int:
+        kind = self.ctx.kind(newest.name)
+        return kind.versions if kind and TORN_MARK not in newest.meta else 1
 
     def _is_dropped_regardless(self, version: Record) -> bool:
         return self._may_expire(version) or is_void(self.ctx, version) or self.retirements.covers(version)
@@ -314,18 +316,17 @@ class Retention:
         kind = self.ctx.kind(ranked[0].name)
         if kind is None and ranked[0].kind != RESERVED_KIND:
             return []  # the kind is from a hosts file that we do not have yet, so its policy is unknown
-        keep = kind.versions if kind else 1
         newest = ranked[0]
         if is_passed_over(newest, ranked):
             return []
         repeated = causality.rewritten(self.ctx, ranked)
-        kept = [version for version in ranked if version not in repeated][:keep]
+        kept = [version for version in ranked if version not in repeated][: self._versions_kept(newest)]
         beyond = [rank for rank, version in enumerate(ranked) if version not in kept]
         surplus = [rank for rank in beyond if not is_held_version(self.ctx, ranked[rank])]
         if backed_up := [ranked[rank] for rank in surplus if self.backlog.is_backed_up(ranked[rank])]:
             return backed_up
         if not surplus or (kind is not None and not self._is_durable(newest)):
-            return []
+            return [ranked[rank] for rank in surplus if is_replaced(self.backlog, ranked[rank], newest)]
         return [ranked[rank] for rank in surplus if self._is_succeeded(ranked, rank)]
 
     def _is_succeeded(self, ranked: list[Record], index: int) -> bool:

@@ -4,6 +4,7 @@
 |---|---|
 | is on a node that is not among the kind's `publishers` | the conflict copy `NAME~<writer>` |
 | is cut off, and the name has a whole version | the conflict copy `NAME~<writer>~incomplete` |
+| was copied while open or changing, and so may be torn | the conflict copy `NAME~<writer>~incomplete` |
 | is a symlink to a replica, or to a version that another writer has replaced | none: its content has one |
 
 The origin decides, so other nodes see only ordinary conflict copies. A cut-off file has its own label, because it
@@ -11,25 +12,33 @@ must not succeed its writer's last whole version either.
 
 If the origin knows no whole version, its cut-off file gets the name, with `CUT_MARK`. If one exists after all, the
 other nodes keep that at the name's path (`is_passed_over`). An NFS group's cut-off file never gets the path there.
+
+In a per-node kind, a torn copy is `NAME~incomplete`, and consumers get a plain file with that name. A companion, such
+as the log `x.db.wal` of an open `x.db`, becomes `x.db~incomplete.wal`, where its program looks for it beside that file.
+See torn_copies.py for how long such a copy stays.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from posixpath import splitext
 
 from protocol import shell
 from protocol.context import Context
 from protocol.events import Put
 from protocol.fleet import ROLE_DEFAULT, Kind
-from protocol.names import INCOMPLETE, called, is_composite, is_folder, name_apart
+from protocol.names import INCOMPLETE, called, is_composite, is_folder, name_apart, path_key
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.removals import standing
 from protocol.replication.user_files import IN_ROOT_MARK
-from protocol.values import CONFLICT_OF, LINK_MARK, NO_DIGEST, Place, Record, State, text_in
+from protocol.values import CONFLICT_OF, LINK_MARK, NO_DIGEST, OPEN_MARK, STAND_IN, Place, Record, State, text_in
 
 CUT_MARK = ("cut", 1)  # in a record's meta: the check of the file's format failed
 WITHHELD_MARK = ("withheld", 1)  # in a conflict copy's meta: it never was a version of the original name
+TORN_MARK = ("torn", 1)  # in the meta of a put and its record: the content was read while a program could write it
+COMPANION_MARK = ("companion", 1)  # beside `TORN_MARK`: the file whose name lacks the last extension was open too
+DELIVERED_MARK = ("delivered", 1)  # in a torn copy's meta: the consumers of its kind get a plain file of it
 
 
 def may_publish(ctx: Context, kind: Kind | None) -> bool:
@@ -51,7 +60,19 @@ def recorded_as(ctx: Context, name: str) -> str:
 def own_copies(ctx: Context, name: str) -> list[Record]:
     """Return this writer's conflict copies of a name: the whole ones first, and the newest first among those."""
     versions = [*ctx.versions(_copy_name(ctx, name, is_cut=False)), *ctx.versions(_copy_name(ctx, name, is_cut=True))]
-    return [version for version in versions if version.conflict_of == name]
+    return [version for version in versions if version.conflict_of == name and TORN_MARK not in version.meta]
+
+
+def torn_name(ctx: Context, name: str, is_companion: bool = False) -> str:
+    """Return the name under which this node's torn copies of a name are recorded."""
+    stem, extension = splitext(name) if is_companion else (name, "")
+    writer = "" if _delivers_torn_copies(ctx, name) else f"{ctx.writer(ctx.node)}~"
+    return name_apart(stem, f"{writer}{INCOMPLETE}{extension}")
+
+
+def _delivers_torn_copies(ctx: Context, name: str) -> bool:
+    kind = ctx.kind(name)
+    return kind is not None and kind.namespace == "node" and may_publish(ctx, kind)
 
 
 def _copy_name(ctx: Context, name: str, is_cut: bool) -> str:
@@ -68,6 +89,8 @@ def _is_our_writer(ctx: Context, node: str) -> bool:
 
 def redirected(ctx: Context, put: Put) -> Put:
     """Return the put of a conflict copy if the file must not become the newest version, else the same put."""
+    if TORN_MARK in put.meta:
+        return _as_torn_copy(ctx, put)
     is_cut = CUT_MARK in put.meta
     replaces_whole = is_cut and has_whole(ctx.versions(put.name))
     if may_publish(ctx, ctx.kind(put.name)) and not replaces_whole:
@@ -76,6 +99,15 @@ def redirected(ctx: Context, put: Put) -> Put:
         return put
     meta = (*put.meta, (CONFLICT_OF, put.name), WITHHELD_MARK)
     return replace(put, name=_copy_name(ctx, put.name, is_cut), meta=meta, known=True)
+
+
+def _as_torn_copy(ctx: Context, put: Put) -> Put:
+    """Return the put of a torn copy. All copies of one file go to the same holders, which have its unchanged chunks."""
+    fields = dict((*put.meta, (CONFLICT_OF, put.name), (STAND_IN, path_key(put.name)), OPEN_MARK, WITHHELD_MARK))
+    if _delivers_torn_copies(ctx, put.name):
+        fields.update([DELIVERED_MARK])
+    name = torn_name(ctx, put.name, COMPANION_MARK in put.meta)
+    return replace(put, name=name, meta=tuple(fields.items()), known=True)
 
 
 def existing_record(ctx: Context, put: Put) -> Record | None:

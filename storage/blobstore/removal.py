@@ -61,7 +61,7 @@ class Removal:
 
         The `borrowed` files belong to another node on this root. They stay, and the trash gets a copy if it needs one.
         """
-        kept = [each for each in dropped if self._trash.admission.keeps(each.record)]
+        kept = [each for each in dropped if self._trash.admission.keeps(each.record, each.reason)]
         replicas = [place for place in places if not is_held(place.path)]
         named = filter(None, (self._trash.named_part(place.digest) for place in replicas))
         ranked = sorted([*named, *kept], key=lambda each: (list(TrashReason).index(each.reason), each.record.order))

@@ -1,0 +1,87 @@
+"""Decides when the torn copy of an open or busy file or directory is no longer needed. `withholding` names that copy.
+
+A torn copy may be the only copy of days of work, so time and the file's absence never remove it. Two rules do:
+
+- A later torn copy by the same writer replaces it, once that is durable or on every store that has the earlier one.
+- A later whole version by the same writer retires it with a tombstone, once that is durable. If no other store has a
+  torn copy, the origin does not wait, so that the whole version gets the uplink.
+
+The whole version is that of the file's name, of the name that the file was renamed to or, for a companion such as
+`x.db.wal`, of `x.db`. The origin writes the tombstone, because a node of an older release knows neither rule. While the
+origin is away, a persistent holder of the whole version does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from posixpath import splitext
+
+from protocol.events import Renamed
+from protocol.names import name_apart
+from protocol.replication.conflicts import continues
+from protocol.replication.pending import ReplicationBacklog
+from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, TORN_MARK, torn_name
+from protocol.values import SPACE_MARK, STREAMED_MARK, Record, State
+
+CHECKS_PER_TICK = 50  # a few cached lookups each; the copies of vanished rentals stay in the round
+
+
+def is_replaced(backlog: ReplicationBacklog, copy: Record, newest: Record) -> bool:
+    """Whether a later torn copy replaces this one, even if the fleet has too few nodes to make either durable."""
+    if TORN_MARK not in copy.meta or not continues(backlog.ctx, newest, copy):
+        return False
+    stores = backlog.receipts(newest).keys()
+    return bool(stores) and stores >= backlog.receipts(copy).keys()
+
+
+class TornCopies:
+    """Checks the known torn copies in turn, and retires those whose file has a whole version."""
+
+    def __init__(self, backlog: ReplicationBacklog, delete: Callable[..., None]) -> None:
+        self._ctx = backlog.ctx
+        self._backlog = backlog
+        self._delete = delete
+        self._originals: dict[str, list[str]] = {}  # by the copy's name: the names whose whole version retires it
+
+    def on_record(self, record: Record) -> None:
+        if TORN_MARK in record.meta:
+            originals = self._originals[record.name] = [record.conflict_of]
+            if COMPANION_MARK in record.meta:
+                originals.append(splitext(record.conflict_of)[0])
+
+    def on_renamed(self, event: Renamed) -> None:
+        if self._originals and event.final:
+            self._originals.get(torn_name(self._ctx, event.name), []).append(event.final)
+
+    def tick(self) -> None:
+        for name in list(islice(self._originals, CHECKS_PER_TICK)):
+            originals = self._originals.pop(name)
+            copy = self._ctx.current(name)
+            if copy is None or TORN_MARK not in copy.meta:
+                continue
+            self._originals[name] = originals
+            if self._is_obsolete(copy, self._successors(copy, originals)):
+                self._delete(0, copy, SPACE_MARK, STREAMED_MARK)
+
+    def _successors(self, copy: Record, originals: Sequence[str]) -> list[Record]:
+        """Return the last later whole version of each name. It is a conflict copy if its writer may not publish."""
+        ctx = self._ctx
+        successors = []
+        for name in originals:
+            versions = [*ctx.versions(name), *ctx.versions(name_apart(name, ctx.writer(copy.origin)))]
+            whole = (each for each in versions if each.state is State.LIVE and CUT_MARK not in each.meta)
+            successors += [each for each in whole if continues(ctx, each, copy)][:1]
+        return successors
+
+    def _is_obsolete(self, copy: Record, successors: Sequence[Record]) -> bool:
+        ctx = self._ctx
+        backlog = self._backlog
+        if not successors or any(map(ctx.under_way, successors)):
+            return False
+        are_durable = all(backlog.enough(each, 0, 0) or backlog.is_backed_up(each) for each in successors)
+        if copy.origin == ctx.node:
+            is_stored = any(backlog.receipts(each) or backlog.backups.has(each) for each in ctx.versions(copy.name))
+            return are_durable or not is_stored
+        is_our_turn = not (ctx.host.ephemeral or backlog.members.is_alive(copy.origin))
+        return are_durable and is_our_turn and ctx.holds(successors[0].digest)
