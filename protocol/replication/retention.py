@@ -2,8 +2,8 @@
 
 A version is dropped without a tombstone in five cases:
 
-- At least `versions` newer ones exist, the newest is durable, and the version has a successor by its own writer or a
-  conflict copy (see conflicts.py). A rewrite with equal bytes replaces the version that it repeats.
+- At least `versions` newer ones exist up to the newest durable one, and the version has a successor by its own writer
+  or a conflict copy (see conflicts.py). A rewrite with equal bytes replaces the version that it repeats.
 - It is older than `expire_after` and is not the newest checkpoint of its series.
 - A user removed it (see removals.py).
 - It is a retired part or index of a stream (see retirements.py).
@@ -24,7 +24,7 @@ Expiry writes no record, so that a million short-lived artifacts a day leave no 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import dropwhile, islice
 
 from protocol.catalog import SHARERS_MAX
 from protocol.clock import COUNTER_BITS, first_stamp, stamp_ms
@@ -203,7 +203,7 @@ class Retention:
         if drops:
             if self._must_wait(newest, drops):
                 return False
-            self._drop(drops, versions)
+            self.drop(drops, versions)
         return has_conflict_copies and len(versions) - len(drops) <= self._versions_kept(newest)
 
     def _corrections(self, versions: list[Record]) -> list[Record]:
@@ -308,8 +308,9 @@ class Retention:
     def _superseded(self, ranked: list[Record]) -> list[Record]:
         """Return the versions beyond the kind's `versions` limit that may be dropped.
 
-        The newest version must be durable, and no writer may lose its last version. A node without peers drops those
-        that a bucket has. Nothing is dropped while the nodes' hosts files differ, because another may keep more.
+        The count begins at the newest durable version, because a name may be saved faster than it is sent. No writer
+        may lose its last version. A node without peers drops those that a bucket has. Nothing is dropped while the
+        nodes' hosts files differ, because another may keep more.
         """
         if not ranked or not self.members.policies_agree():
             return []
@@ -325,8 +326,11 @@ class Retention:
         surplus = [rank for rank in beyond if not is_held_version(self.ctx, ranked[rank])]
         if backed_up := [ranked[rank] for rank in surplus if self.backlog.is_backed_up(ranked[rank])]:
             return backed_up
+        if replaced := [ranked[rank] for rank in surplus if is_replaced(self.backlog, ranked[rank], newest)]:
+            return replaced
         if not surplus or (kind is not None and not self._is_durable(newest)):
-            return [ranked[rank] for rank in surplus if is_replaced(self.backlog, ranked[rank], newest)]
+            from_durable = dropwhile(lambda version: not self._is_durable(version), ranked if surplus else ())
+            return self._superseded([*from_durable])
         return [ranked[rank] for rank in surplus if self._is_succeeded(ranked, rank)]
 
     def _is_succeeded(self, ranked: list[Record], index: int) -> bool:
@@ -354,7 +358,9 @@ class Retention:
         fresh = 0 <= self.ctx.now_ms - stamp_ms(version.hlc) < REPAIR_GRACE_MS
         return not (fresh or self.backlog.has_pending(version.digest) or self.ctx.catalog.holdings(version.digest))
 
-    def _drop(self, drops: list[Record], versions: list[Record]) -> None:
+    def drop(self, drops: list[Record], versions: list[Record]) -> None:
+        """End the replication of some of a name's `versions`, and delete them."""
+
         def failed(error: str) -> None:
             self.ctx.report("error", "commit_failed", f"could not delete older versions, will retry: {error}")
             for record in drops:
