@@ -70,7 +70,7 @@ class TemporaryNames:
         self.ctx = streams.ctx
         self.streams = streams
         self.acceptance = acceptance
-        self.torn_copies = TornCopies(acceptance.backlog, acceptance.delete)  # their names are temporary too
+        self.torn_copies = TornCopies(acceptance)  # their names are temporary too
         self._created: OrderedDict[str, Creation] = OrderedDict()  # the oldest first
         self._renames: OrderedDict[str, Rename] = OrderedDict()  # by the old name, in the order of their next check
         self._inherited: OrderedDict[str, Record] = OrderedDict()  # recent first versions from before the start

@@ -13,16 +13,18 @@ origin is away, a persistent holder of the whole version does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import islice
 from posixpath import splitext
 
 from protocol.events import Renamed
 from protocol.names import name_apart
+from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import continues
+from protocol.replication.lineage import LINEAGE, SESSION
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, TORN_MARK, torn_name
-from protocol.values import SPACE_MARK, STREAMED_MARK, Record, State
+from protocol.values import SPACE_MARK, STREAMED_MARK, Record, State, text_in
 
 CHECKS_PER_TICK = 50  # a few cached lookups each; the copies of vanished rentals stay in the round
 
@@ -38,10 +40,9 @@ def is_replaced(backlog: ReplicationBacklog, copy: Record, newest: Record) -> bo
 class TornCopies:
     """Checks the known torn copies in turn, and retires those whose file has a whole version."""
 
-    def __init__(self, backlog: ReplicationBacklog, delete: Callable[..., None]) -> None:
-        self._ctx = backlog.ctx
-        self._backlog = backlog
-        self._delete = delete
+    def __init__(self, acceptance: Acceptance) -> None:
+        self._ctx = acceptance.ctx
+        self._acceptance = acceptance
         self._originals: dict[str, list[str]] = {}  # by the copy's name: the names whose whole version retires it
 
     def on_record(self, record: Record) -> None:
@@ -62,7 +63,7 @@ class TornCopies:
                 continue
             self._originals[name] = originals
             if self._is_obsolete(copy, self._successors(copy, originals)):
-                self._delete(0, copy, SPACE_MARK, STREAMED_MARK)
+                self._acceptance.delete(0, copy, SPACE_MARK, STREAMED_MARK)
 
     def _successors(self, copy: Record, originals: Sequence[str]) -> list[Record]:
         """Return the last later whole version of each name. It is a conflict copy if its writer may not publish."""
@@ -71,12 +72,18 @@ class TornCopies:
         for name in originals:
             versions = [*ctx.versions(name), *ctx.versions(name_apart(name, ctx.writer(copy.origin)))]
             whole = (each for each in versions if each.state is State.LIVE and CUT_MARK not in each.meta)
-            successors += [each for each in whole if continues(ctx, each, copy)][:1]
+            successors += [each for each in whole if each.order > copy.order and self._is_same_disk(each, copy)][:1]
         return successors
+
+    def _is_same_disk(self, whole: Record, copy: Record) -> bool:
+        """Whether one disk has written both. A replacement machine has the node's name, but not its open file."""
+        knows = self._acceptance.lineages.knows
+        has_same_source = all(text_in(whole.meta, key) == text_in(copy.meta, key) for key in (LINEAGE, SESSION))
+        return has_same_source or (knows(whole) and knows(copy))
 
     def _is_obsolete(self, copy: Record, successors: Sequence[Record]) -> bool:
         ctx = self._ctx
-        backlog = self._backlog
+        backlog = self._acceptance.backlog
         if not successors or any(map(ctx.under_way, successors)):
             return False
         are_durable = all(backlog.enough(each, 0, 0) or backlog.is_backed_up(each) for each in successors)

@@ -92,7 +92,6 @@ def test_a_later_whole_version_retires_the_copy_once_it_is_durable(name: str, ma
     original = name.removesuffix(".wal")
     replicated(alpha, alpha.accepted(original, 4, watched=False))
     copy = torn(alpha, name, 5, *marks)
-    replicated(alpha, alpha.accepted(original, 6, watched=False, meta=(CUT_MARK,)), to=())
     whole = replicated(alpha, alpha.accepted(original, 7, watched=False), to=PEERS[:1])
     assert copy in kept(alpha, copy)
     replicated(alpha, whole, PEERS[1:])
@@ -113,6 +112,29 @@ def test_the_whole_version_of_a_renamed_file_retires_its_copy() -> None:
     alpha.done(e.Renamed("model/models/new.pth", MODEL))
     replicated(alpha, alpha.accepted(MODEL, 6))
     assert kept(alpha, copy) == []
+
+
+def test_a_cut_off_version_retires_nothing() -> None:
+    alpha = ready()
+    copy = torn(alpha, TABLE, 5)
+    replicated(alpha, alpha.accepted(TABLE, 6, watched=False, meta=(CUT_MARK,)))
+    assert kept(alpha, copy) == [copy]
+
+
+def test_a_holder_retires_the_copy_once_its_origin_is_gone() -> None:
+    alpha = ready()
+    copy = torn(alpha, TABLE, 5)
+    whole = alpha.accepted(TABLE, 6, watched=False)
+    beta = Bench("beta", fleet(kinds=KINDS)).boot().connect("alpha", "gamma", "delta")
+    beta.holds_from("alpha", copy, whole)
+    replicated(beta, whole, to=())
+    beta.told("gamma", holding("gamma", 6), holding("delta", 6))
+    beta.core.temporary_names.torn_copies.on_record(copy)
+    replicated(beta, whole, to=())
+    assert kept(beta, copy) == [copy]
+    beta.loses("alpha")
+    replicated(beta, whole, to=())
+    assert kept(beta, copy) == []
 
 
 def test_another_writers_version_retires_nothing() -> None:
