@@ -101,9 +101,9 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "the copy of an open file replaces the closed version",
-        "node/capture/watch/capture.py",
-        "        if self._is_finished_version(old):\n",
-        "        if False:\n",
+        "node/capture/watch/unfinished.py",
+        "copy = self._capture.path_of_copy(original)",
+        "copy = original",
         "tests/node/capture/watch/test_whole_saves.py -k goes_beside",
     ),
     Mutant(

@@ -10,7 +10,7 @@
   3. `capture` decides about each file. `file_store`, `databases`, `continuous` and `parts` store the content.
      `crash_damage` keeps the listed version of a file that a power cut has emptied.
   4. `staging` enters the batches into the listing. `removals` and `lost_parts` remove entries from it.
-  5. In a flush, `unfinished` stores the files that are still pending as `NAME~incomplete`.
+  5. `unfinished` stores the files that stay pending as `NAME~incomplete`, periodically and in a flush.
 - `node.base.files.exclusions` and `access` decide which files are read. `protocol.streams` decides which snapshots are
   kept.
 """

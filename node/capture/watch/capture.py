@@ -11,9 +11,10 @@ import math
 import os
 import stat
 import time
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
+from functools import partial
 from typing import NamedTuple
 
 from node.base.files.paths import name_of
@@ -56,7 +57,6 @@ class Captured(NamedTuple):
     entry: Entry
     is_incomplete: bool = False  # a checkpoint file that its program never finished
     is_save: bool = False  # a whole checkpoint that is one file
-    may_be_torn: bool = False  # it was open, so its writer may not have produced a consistent state
     had_writer: bool = False  # it was read while it, or its database, was open for writing
     may_be_unclosed: bool = False  # it was closed recently, and nothing shows that its writer was not killed
     is_continuous: bool = False  # its program keeps writing it, and needs it as it is
@@ -159,7 +159,7 @@ class Capture:
         """
         path = database.path
         settings = self.settings
-        self.moment.postpone_database(path, self.pacing.is_tracked(path))
+        self.moment.postpone_database(path, path in self.pacing.next_copy_at)
         if is_paced:
             why = self.databases.trouble(path) or PACED
             self.pacing.begin_copy(path, database.status.st_size, why, settings)
@@ -190,27 +190,27 @@ class Capture:
                 self.files.pages.learn(fd, entry)
             return Captured(entry, path in index.incomplete, path in index.checkpoints, is_continuous=is_continuous)
         age_ns = time.time_ns() - status.st_ctime_ns
-        # A recent file may be unfinished although it is closed, because its program may have been killed.
-        was_written_recently = age_ns < RECENT_NS or self.pacing.is_tracked(path)
         file = SourceFile(fd, path, status, writer_of(fd))
         if is_cut_by_crash(old, status, self.settings.crash_noticed_ns):
             warn_once(self._access.root, path)
             return Captured(self.files.store_beside(file, self.path_of_copy(path)), copy_of=path)
         if self._is_log(file):
-            return self._read_log(file, old, age_ns, is_checked)
+            self._require_log_due(file, old, age_ns, is_checked)
+            entry = self._store_tail(file, old, partial(self.files.store, may_grow=True))
+            return Captured(entry, had_writer=file.has_writer)
         if self._is_continuous(file):
             self.pacing.begin_copy(path, status.st_size, OPEN if file.has_writer else PACED, self.settings)
-            tail = self.moment.rewound(file, old)
-            entry = self.files.store_continuous(tail)
-            self.moment.note_tail(tail)
-            return Captured(entry, may_be_torn=file.has_writer, had_writer=file.has_writer, is_continuous=True)
+            entry = self._store_tail(file, old, self.files.store_continuous)
+            return Captured(entry, had_writer=file.has_writer, is_continuous=True)
         if file.has_writer:
-            return self._read_open_file(file, old)
+            if not stays_empty(path, status) or self._is_finished_version(self._listing.get(path)):
+                raise Deferred(OPEN, 1.0)  # `unfinished` copies it if it stays open
+            return Captured(self.files.store(file, may_grow=True), had_writer=True)  # such as a lock file
         if is_checked:
-            return self._read_closed_file(file, old, _UNCHECKED, was_written_recently)
+            return self._read_closed_file(file, old, _UNCHECKED, age_ns)
         self._require_settled(file, age_ns)
         self.moment.postpone_if_later(file, old)
-        return self._read_closed_file(file, old, self._check_format(file), was_written_recently)
+        return self._read_closed_file(file, old, self._check_format(file), age_ns)
 
     def _has_only_new_stamp(self, fd: int, old: Entry, status: os.stat_result) -> bool:
         """Whether a file need not be read, because a restore or the agent's own hard link explains its new stamp.
@@ -248,8 +248,8 @@ class Capture:
             return True
         return file.status.st_size >= old.size and content.has_content(file.fd, old)
 
-    def _read_log(self, file: SourceFile, old: Entry | None, age_ns: int, is_checked: bool) -> Captured:
-        """Store a log as far as it is written. An open or large log is copied only periodically, to bound the reads."""
+    def _require_log_due(self, file: SourceFile, old: Entry | None, age_ns: int, is_checked: bool) -> None:
+        """Raise Deferred unless a log is read now. An open or large one is copied periodically, to bound the reads."""
         size = file.status.st_size
         may_be_open = file.has_writer or (file.writer is OpenState.UNKNOWN and age_ns < RECENT_NS)
         is_large_and_listed = old is not None and size > PACKED_BYTES_MAX  # its program may reopen it for every line
@@ -257,33 +257,17 @@ class Capture:
             self.pacing.begin_copy(file.path, size, PACED, self.settings)
         elif not is_checked:
             self._require_settled(file, age_ns)
+
+    def _store_tail(self, file: SourceFile, old: Entry | None, store: Callable[[SourceFile], Entry]) -> Entry:
+        """Store a log or a continuous file as far as it was written at the snapshot's moment."""
+        began = time.monotonic()
         tail = self.moment.rewound(file, old)
-        entry = self.files.store(tail, may_grow=True)
+        entry = store(tail)
         self.moment.note_tail(tail)
-        return Captured(entry, had_writer=file.has_writer)
+        self.pacing.note_copied(file.path, time.monotonic() - began, self.settings)
+        return entry
 
-    def _read_open_file(self, file: SourceFile, old: Entry | None) -> Captured:
-        """Copy a file that has stayed open for writing for long. Raises Deferred before that, and always for a save.
-
-        The copy may be torn, so it is listed beside a finished version and not in its place. A file that stays empty,
-        such as a lock file, cannot be torn and is listed at once.
-        """
-        path = file.path
-        if stays_empty(path, file.status) and not self._is_finished_version(self._listing.get(path)):
-            return Captured(self.files.store(file, may_grow=True), had_writer=True)
-        self.pacing.require_long_open(path)
-        if path.endswith(SAVE_ENDINGS) or path in self._listing.index.checkpoints:
-            raise Deferred(OPEN, 1.0)
-        self.pacing.begin_copy(path, file.status.st_size, OPEN, self.settings)
-        self.moment.note_read(path, time.time_ns())
-        if self._is_finished_version(old):
-            entry = self.files.store_beside(file, self.path_of_copy(path))
-            return Captured(entry, may_be_torn=True, had_writer=True, copy_of=path)
-        return Captured(self.files.store(file), may_be_torn=True, had_writer=True)
-
-    def _read_closed_file(
-        self, file: SourceFile, old: Entry | None, check: _FormatCheck, was_written_recently: bool
-    ) -> Captured:
+    def _read_closed_file(self, file: SourceFile, old: Entry | None, check: _FormatCheck, age_ns: int) -> Captured:
         """Store a file without a known writer. One that is cut off is listed beside a finished version, if any.
 
         The kernel also closes the files of a killed program. A recent file may therefore be unfinished, unless its
@@ -298,12 +282,12 @@ class Capture:
             self.files.next_save.note_save(file.status.st_size)  # so that disk space stays free for the next one
         entry = self.files.store(file)
         self.moment.note_read(file.path, file.status.st_ctime_ns)
-        may_be_unclosed = was_written_recently and check.integrity is not _Integrity.WHOLE
+        was_open = file.path in self.pacing.unsettled.unsettled_since or file.path in self.pacing.next_copy_at
+        may_be_unclosed = (age_ns < RECENT_NS or was_open) and check.integrity is not _Integrity.WHOLE
         return Captured(entry, is_incomplete=is_abandoned, is_save=is_save, may_be_unclosed=may_be_unclosed)
 
     def _require_settled(self, file: SourceFile, age_ns: int) -> None:
         """Raise Deferred if the kernel cannot tell whether a file has a writer, and the file has changed just now."""
-        self.pacing.note_closed(file.path)
         settle_seconds = self.settings.settle_seconds
         if file.writer is OpenState.UNKNOWN and 0 <= age_ns < settle_seconds * SECOND_NS:
             raise Deferred(CHANGING, settle_seconds - age_ns / SECOND_NS)
@@ -340,18 +324,6 @@ class Capture:
             return False
         return old.stamp != NO_STAMP and old.size > 0  # the copy of an open file has no stamp
 
-    def require_set_due(self, lock: str, size_bytes: int) -> None:
-        """Raise Deferred unless an open database of several files has been open for long, and its next copy is due."""
-        self.pacing.require_long_open(lock)
-        self.pacing.begin_copy(lock, size_bytes, OPEN, self.settings)
-
-    def copy_set_member(self, folder_fd: int, path: str, is_beside: bool) -> Captured:
-        """Copy one file of an open database without checking its format. Raises the same errors as `read`.
-
-        With `is_beside`, it is listed as `NAME~incomplete`, so that the database's last closed state stays listed.
-        """
-        return self.copy(folder_fd, path, path + NEVER_FINISHED if is_beside else path)
-
     def path_of_copy(self, path: str) -> str:
         """Return `NAME~incomplete`, with a further suffix if a restore has created that. Raises Deferred."""
         copy = path + NEVER_FINISHED
@@ -362,7 +334,7 @@ class Capture:
         return copy
 
     def copy(self, folder_fd: int, path: str, entry_path: str) -> Captured:
-        """Copy a regular file as it is, to be listed as `entry_path`. Raises the same errors as `read`."""
+        """Copy a regular file as it is, even while it changes, as `entry_path`. Raises the same errors as `read`."""
         if path_problem(entry_path):
             raise Deferred(NAME_TOO_LONG, 10.0)
         fd = os.open(name_of(path), FILE_FLAGS, dir_fd=folder_fd)
@@ -373,9 +345,11 @@ class Capture:
             self._access.check(fd, status)
             file = SourceFile(fd, path, status, writer_of(fd))
             with _deferring():
-                if entry_path != path:
-                    return Captured(self.files.store_beside(file, entry_path), had_writer=True, copy_of=path)
-                return Captured(self.files.store(file), had_writer=file.has_writer)
+                if not file.has_writer:
+                    with suppress(FileChangingError):  # a file at rest may be linked instead of copied
+                        return Captured(self.files.store_beside(file, entry_path))
+                entry = self.files.store_continuous(SourceFile(fd, entry_path, os.fstat(fd), file.writer))
+                return Captured(entry, had_writer=file.has_writer)
         finally:
             os.close(fd)
 

@@ -326,21 +326,21 @@ class ChangeReader:
     def _copy_open_set(
         self, fd: int, folder: str, files: FileSet, found: FolderChanges, before: Mapping[str, FileState]
     ) -> Batch:
-        """Copy an open database periodically, and report it as pending, because the copy may be inconsistent.
+        """Copy a run's continuous database periodically, and report it as pending, as the copy may be inconsistent.
 
-        If the listing has a closed state of the database, that state stays complete and the copy is listed beside it.
+        Raises Deferred for any other open database, and if a closed state is listed. `unfinished` copies those.
         """
         lock = joined(folder, files.lock)
+        if lock not in self._capture.continuous or self._has_closed_state(folder, files):
+            raise Deferred(OPEN, 1.0)
         changed_bytes = sum(before[name].size for name in found.changed if name in before)
-        self._capture.require_set_due(lock, changed_bytes)
+        self._capture.pacing.begin_copy(lock, changed_bytes, OPEN, self._settings)
         self._update.defer(lock, OPEN, self._settings.live_seconds)
-        is_beside = self._has_closed_state(folder, files)
         batch = Batch(removed=[joined(folder, name) for name in files.among(found.removed)])
-        if is_beside:
-            batch.removed = [path for path in batch.removed if path.endswith(NEVER_FINISHED)]
         for name in files.among(found.changed):
             self._check_stop()
-            batch.captured.append(self._capture.copy_set_member(fd, joined(folder, name), is_beside))
+            path = joined(folder, name)
+            batch.captured.append(self._capture.copy(fd, path, path))
             self._staging.flush_if_full()
         return batch
 

@@ -8,12 +8,12 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from node.base.files.paths import parent_of
-from node.capture.watch.deferral import OPEN, Deferred
+from node.capture.files.pacing import BUSY_SECONDS, PAUSE_FACTOR, CopyPacing
+from node.capture.watch.deferral import Deferred
 from node.capture.watch.settings import Settings
 from protocol.errors import Reason
 
-OPEN_SECONDS = 30.0  # a file that stays open for longer is copied as it is, unless it is a checkpoint
-BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file is reread
+BYTES_PER_SECOND = 10_000_000  # the average rate at which one log, database or continuous file is reread
 EARLY_BYTES_MAX = 16 << 20  # that a run's snapshot rereads before they are due; within that rate at one per 3 s
 FOLLOWED_BYTES_MIN = 16 << 20  # a smaller database, such as one of metrics, is paced like a log
 FOLLOWED_SPEEDUP = 4  # a larger one is copied up to this many times as often
@@ -36,23 +36,8 @@ class Pacing:
         self.next_copy_at: dict[str, float] = {}  # each update polls these files, because a write sends no event
         self._cost_seconds: dict[str, float] = {}  # of the last copy of each large database
         self.followed_due_at = math.inf  # the next copy of the large databases that the last update has copied
-        self._open_since: dict[str, float] = {}
+        self.unsettled = CopyPacing()  # of the other pending paths, which `unfinished` copies
         self._failed_reads: dict[str, _FailedRead] = {}  # the last read of each pending file or checkpoint
-
-    def is_tracked(self, path: str) -> bool:
-        """Whether a recent update found that a file was being written."""
-        return path in self.next_copy_at or path in self._open_since
-
-    def require_long_open(self, path: str) -> None:
-        """Raise Deferred until a file has been open for OPEN_SECONDS, because most writers close their file soon."""
-        now = time.monotonic()
-        open_since = self._open_since.setdefault(path, now)
-        if now - open_since < OPEN_SECONDS:
-            raise Deferred(OPEN, 1.0)
-
-    def note_closed(self, path: str) -> None:
-        """Restart the wait of `require_long_open` for the file's next writer."""
-        self._open_since.pop(path, None)
 
     def begin_copy(self, path: str, size_bytes: int, why: Reason, settings: Settings) -> None:
         """Raise Deferred with `why` if a file's last copy is too recent, unless somebody waits for the snapshot.
@@ -64,6 +49,12 @@ class Pacing:
         if now < due_at and not settings.urgent:
             raise Deferred(why, due_at - now)
         self.next_copy_at[path] = now + max(settings.live_seconds, size_bytes / BYTES_PER_SECOND)
+
+    def note_copied(self, path: str, seconds: float, settings: Settings) -> None:
+        """Bring the next copy of a large file forward if this one was quick, so that its writes leave in time."""
+        if path in self.next_copy_at:
+            pause_seconds = max(settings.live_seconds, BUSY_SECONDS, PAUSE_FACTOR * seconds)
+            self.next_copy_at[path] = min(self.next_copy_at[path], time.monotonic() + pause_seconds)
 
     def note_followed(self, path: str, size_bytes: int, began: float, cpu_seconds: float, settings: Settings) -> None:
         """Schedule the next copy of a large database by the cost of this one, and not by its size.
@@ -129,13 +120,6 @@ class Pacing:
         oldest = time.monotonic() - LIVE_SECONDS
         self.next_copy_at = {path: due_at for path, due_at in self.next_copy_at.items() if due_at > oldest}
         self._cost_seconds = {path: cost for path, cost in self._cost_seconds.items() if path in self.next_copy_at}
-        for path in list(self._open_since):
-            if not _is_pending(path, pending):
-                del self._open_since[path]
         for path in list(self._failed_reads):
-            if not _is_pending(path, pending):
+            if path not in pending and parent_of(path) not in pending:  # an update may queue a whole directory
                 del self._failed_reads[path]
-
-
-def _is_pending(path: str, pending: Collection[str]) -> bool:
-    return path in pending or parent_of(path) in pending  # an update may queue a whole directory

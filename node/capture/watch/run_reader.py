@@ -255,7 +255,7 @@ class RunReader(ChangeReader):
 
     def _may_be_state(self, path: str, size: int) -> bool:
         """Whether a file that is not live may belong to a save, and must be read only with that."""
-        if path in self._capture.continuous or self._capture.pacing.is_tracked(path):
+        if path in self._capture.continuous or path in self._capture.pacing.next_copy_at:
             return False
         if not is_log(path):
             return True

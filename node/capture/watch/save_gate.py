@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.base.files.paths import name_of
+from node.capture.files.pacing import BUSY_SECONDS
 from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.capture.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred
-from node.capture.watch.pacing import OPEN_SECONDS
 from node.capture.watch.saves import Save, SaveFinder
 from node.capture.watch.settings import Settings
 from node.saves.checkpoints import is_usable_without_close
@@ -63,7 +63,7 @@ class SaveGate:
         is_left_behind = save.files[path].st_mtime < save.mtime - PAUSE_SECONDS
         if is_left_behind and not save.is_in_new_directory(path):
             return False
-        limit_seconds = INCOMPLETE_SECONDS if resembles_save(path) else OPEN_SECONDS
+        limit_seconds = INCOMPLETE_SECONDS if resembles_save(path) else BUSY_SECONDS
         return time.monotonic() < self._wait_of(save).since + limit_seconds
 
     def require_closed(self, save: Save, record: UnclosedFiles) -> None:

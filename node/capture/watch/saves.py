@@ -33,6 +33,7 @@ from typing import NamedTuple
 from node.base.files.paths import name_of, parent_of, with_parents
 from node.capture.watch import content, file_sets
 from node.capture.watch.scan import OUTDATED, FolderChanges
+from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.formats import DamagedError, opened
 from node.saves.names import is_log, is_log_in_checkpoint, mentions_data
 from node.saves.namesakes import MEDIA
@@ -421,7 +422,8 @@ class SaveFinder:
         """Whether a listed file may be written with every save. A best model and results are not."""
         name = name_of(entry.path)
         is_occasional = "best" in name.lower() or mentions_data(name) or not _may_be_state(name)
-        return entry.type == "f" and entry.path not in self._continuous and not is_occasional
+        is_copy = NEVER_FINISHED in name
+        return entry.type == "f" and entry.path not in self._continuous and not (is_occasional or is_copy)
 
 
 def _key_of(path: str, role: FileRole) -> SaveKey | None:

@@ -26,4 +26,6 @@ class Settings:
     has_backlog: bool = False  # the node still keeps large files for their upload
     limited_devices: Container[int] = ()  # those on which a write has exceeded a quota
     crash_noticed_ns: int = 0  # the agent's last start after an unclean stop; see `crash_damage`
+    is_final: bool = False  # a scan of the agent's final flush, so `unfinished` does not wait
+    has_shares: bool = False  # several hosts write the checkpoints of a job
     unstored: Collection[str] = ()  # a flush has found these paths in no snapshot, so `unfinished` copies the rest

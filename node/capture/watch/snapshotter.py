@@ -93,7 +93,8 @@ class Snapshotter:
         self.lost = LostParts(listing)
         self.outside_links = OutsideLinks(access.root)
         self.store_share: StoreShare = lambda checkpoint, settings: False  # replaced for a job on several hosts
-        self._unfinished_copies = UnfinishedCopies(listing)
+        self._unfinished_copies = UnfinishedCopies(access.root, listing)
+        self._unfinished = UnfinishedReader(access, self.scanner, self.capture, listing)
         self._quiet = QuietTimes()
         self._removals = Removals(listing)
         self._former = FormerCheckpoints(access.root, listing)
@@ -199,8 +200,7 @@ class Snapshotter:
         try:
             self._unfinished_copies.drop_lost(self.lost.numbers)
             self._read(work, staging, deadline, is_root_replaced)
-            if settings.unstored:
-                UnfinishedReader(self._access, self.capture, staging, self.scanner.scan_tree("")).read()
+            self._unfinished.read(staging, self.rescans())
         except (OutOfTime, SporeError) as error:
             update.partial = True
             self._defer_all(work, reason_of(error) if isinstance(error, SporeError) else QUEUED)

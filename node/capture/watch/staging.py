@@ -20,9 +20,10 @@ from node.capture.watch.parts import Parts
 from node.capture.watch.scan import Changes
 from node.capture.watch.settings import Settings
 from node.capture.watch.update import Update
+from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.unclosed import NOTICE_SECONDS, UnclosedFiles
 from storage.archive.tree import clamp_time_ns
-from storage.snapshots.listing import Listing
+from storage.snapshots.listing import Listing, joined
 
 LINKS_MAX = 100  # named to the user
 
@@ -60,9 +61,14 @@ class Batch:
 class UnfinishedCopies:
     """Tracks the entries `NAME~incomplete`, which hold the content of an unfinished `NAME` and are not on disk."""
 
-    def __init__(self, listing: Listing) -> None:
+    def __init__(self, root: str, listing: Listing) -> None:
         self._listing = listing
         self.paths: dict[str, str] = {}  # of each copy, by that of its file or directory
+        for folder, rows in listing.folders.items():  # the copies from before the agent's start
+            for name in rows:
+                if name.endswith(NEVER_FINISHED) and not os.path.lexists(f"{root}/{folder}/{name}"):
+                    copy = joined(folder, name)
+                    self.paths[copy.removesuffix(NEVER_FINISHED)] = copy
 
     def note_listed(self, captured: Captured) -> None:
         """Track a new copy, or remove a copy from the listing once its file is listed under its own name again."""
@@ -203,7 +209,7 @@ class Staging:
             self._record_checkpoint(batch.checkpoint)
 
     def _put(self, captured: Captured, is_checkpoint: bool) -> None:
-        """List one entry. A copy that may be torn stays pending, so the directory does not count as protected.
+        """List one entry. An open continuous file stays pending, so the directory does not count as protected.
 
         A file with new content loses its marks as a whole or incomplete checkpoint, unless it is a checkpoint again.
         """
@@ -215,8 +221,8 @@ class Staging:
             index.continuous.discard(entry.path)
         if captured.is_continuous:
             index.continuous.add(entry.path)
-        if captured.may_be_torn:
-            self.update.defer(captured.copy_of or entry.path, OPEN, self.settings.live_seconds)
+            if captured.had_writer:
+                self.update.defer(entry.path, OPEN, self.settings.live_seconds)
         if entry.type == "l":
             self.outside_links.note_link(entry.path)  # the user is warned if its target is not protected
         self.unfinished_copies.note_listed(captured)  # a finished file replaces its `NAME~incomplete`

@@ -1,72 +1,151 @@
-"""Stores the files that an update has left pending as `NAME~incomplete`, for a flush.
+"""Stores the files that an update has left pending as `NAME~incomplete`: periodically if they stay so, and in a flush.
 
-It does not ask why a file is pending, so a wrong guess about a save changes only the name under which it is restored.
+It does not ask why a file is unfinished, so a wrong guess about a save changes only the name under which it is
+restored. The file stays pending, so its copy never counts as protection.
 """
 
 from __future__ import annotations
 
 import os
+import time
+from collections import defaultdict
+from collections.abc import Collection, Container
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 
-from node.base.files.paths import is_within_any, name_of, parent_of, with_parents
+from node.base.files.paths import is_within_any, name_of, with_parents
+from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture, Captured
 from node.capture.watch.content import has_content
 from node.capture.watch.deferral import failure_of
-from node.capture.watch.scan import Changes
+from node.capture.watch.file_sets import LOCK, WAL
+from node.capture.watch.scan import Changes, Hints, Scanner
 from node.capture.watch.staging import Batch, Staging
+from node.saves.checkpoint_globs import matches
+from node.saves.checkpoints import NEVER_FINISHED
+from node.saves.save_names import resembles_save
 from protocol.errors import Code
 from storage.errors import FileChangingError
 from storage.portable.no_follow import FILE_FLAGS
 from storage.snapshots.entries import Entry
-from storage.snapshots.listing import joined
+from storage.snapshots.listing import Listing, joined
+
+UNSETTLED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE)
+SAVE_GROWTH_BYTES = 16 << 20  # between two checks, about 3 MB/s; a save that grows faster is still being written
 
 
-@dataclass(frozen=True, slots=True)
 class UnfinishedReader:
-    """The last step of one update. `changes` has the differences that remain between the directory and its listing."""
+    """The last step of each update of one directory."""
 
-    access: Access
-    capture: Capture
-    staging: Staging
-    changes: Changes
+    def __init__(self, access: Access, scanner: Scanner, capture: Capture, listing: Listing) -> None:
+        self._access = access
+        self._scanner = scanner
+        self._capture = capture
+        self._listing = listing
+        self._pacing = capture.pacing.unsettled
+        self._save_bytes: dict[str, int] = {}  # of each pending save, when it was last due
 
-    def read(self) -> None:
-        """List a copy of each pending file. A file that cannot be copied is reported with that reason."""
-        update = self.staging.update
-        settings = self.staging.settings
-        wanted = {path for path, why in update.pending.items() if why.code is not Code.QUEUED}
-        wanted.update(path for path in settings.unstored if is_within_any(path, update.withheld))
-        for folder, found in self.changes.folders.items():
-            for name in found.changed:
-                path = joined(folder, name)
-                if not is_within_any(path, wanted) or settings.stop():
+    def read(self, staging: Staging, rescans: Hints) -> None:
+        """List a copy of each pending path that is due. A file that cannot be copied is reported with that reason."""
+        update = staging.update
+        settings = staging.settings
+        due = self._due_paths(staging)
+        if not (due or settings.unstored):
+            return
+        changes = self._scanner.scan({"": True} if settings.unstored else rescans)
+        self._remove_stale_copies(changes)
+        for top, paths in _files_by_top(changes, due, update.withheld).items():
+            with self._pacing.copying(top, settings.live_seconds):
+                if not settings.unstored and self._is_growing_save(top, paths, staging):
                     continue
-                if failure := failure_of(partial(self._copy, path, found.databases.get(name, 0))):
-                    update.defer(path, failure.why, failure.seconds)
-        self.staging.flush()
+                for path in paths:
+                    if failure := failure_of(partial(self._copy, path, changes, staging)):
+                        update.defer(path, failure.why, failure.seconds)
+        staging.flush()
 
-    def _copy(self, path: str, database_stamp: int) -> None:
+    def _due_paths(self, staging: Staging) -> set[str]:
+        """Return the pending paths to copy now. That is all of them once a flush has found `unstored` files."""
+        update = staging.update
+        settings = staging.settings
+        for path in self._pacing.unsettled_since.keys() - update.pending.keys():
+            self._pacing.note_settled(path)
+            self._save_bytes.pop(path, None)
+        if settings.unstored:
+            withheld = {path for path in settings.unstored if is_within_any(path, update.withheld)}
+            return withheld | {path for path, why in update.pending.items() if why.code is not Code.QUEUED}
+        if settings.is_attempt and not settings.is_supervised:  # a run's flush first sends the last whole save
+            return set()
+        capture = self._capture
+        copied_otherwise = {*capture.lags.databases, *(capture.continuous & capture.pacing.next_copy_at.keys())}
+        if settings.has_shares:  # each host would copy the files of all hosts
+            copied_otherwise |= update.checkpoints
+        unsettled = {path for path, why in update.pending.items() if why.code in UNSETTLED} - copied_otherwise
+        return {path for path in unsettled if not self._pacing.wait_seconds(path, settings.is_final)}
+
+    def _is_growing_save(self, top: str, paths: Collection[str], staging: Staging) -> bool:
+        """Whether a large save is still being written. The upload of its first half would delay that of the whole."""
+        is_named_like_one = resembles_save(top) or matches(staging.settings.checkpoint_globs, top)
+        if not (is_named_like_one or top in staging.update.checkpoints):
+            return False
+        written_bytes = 0
+        for path in paths:
+            with suppress(OSError):
+                written_bytes += os.lstat(f"{self._access.root}/{path}").st_blocks * 512  # it may be preallocated
+        grown_bytes = written_bytes - self._save_bytes.get(top, 0)
+        self._save_bytes[top] = written_bytes
+        waited_seconds = time.monotonic() - self._pacing.unsettled_since.get(top, 0.0)
+        return grown_bytes > SAVE_GROWTH_BYTES and waited_seconds < INCOMPLETE_SECONDS
+
+    def _remove_stale_copies(self, changes: Changes) -> None:
+        """Remove the copies of files that no longer exist, which would pile up in a directory that stays pending."""
+        removed = (joined(folder, name) for folder, found in changes.folders.items() for name in found.removed)
+        for copy in removed:
+            if copy.endswith(NEVER_FINISHED):
+                for path in [copy, *(entry.path for entry in self._listing.below(copy))]:
+                    if not os.path.lexists(f"{self._access.root}/{path.replace(NEVER_FINISHED, '')}"):
+                        self._listing.remove(path)
+
+    def _copy(self, path: str, changes: Changes, staging: Staging) -> None:
         """Stage one copy. The outermost unlisted directory gets the suffix, so that no trainer finds half of it."""
-        listing = self.staging.listing
-        new_folders = [folder for folder in with_parents(parent_of(path)) if folder not in listing.folders]
+        if staging.settings.stop():
+            return
+        listing = self._listing
+        folder, _, name = path.rpartition("/")
+        database_stamp = changes.folders[folder].databases.get(name, 0)
+        new_folders = [above for above in with_parents(folder) if above not in listing.folders]
         original = new_folders[0] if new_folders else path
-        copy = self.capture.path_of_copy(original)
-        with self.access.folder(parent_of(path)) as fd:
-            if database_stamp or os.path.islink(f"{self.access.root}/{path}"):
-                entry = self.capture.read(fd, path, database_stamp).entry
-            elif _is_listed(fd, listing.get(path)):
+        copy = self._capture.path_of_copy(original)
+        entry_path = copy + path.removeprefix(original)
+        staging.update.opened.add(path)
+        with self._access.folder(folder) as fd:
+            if database_stamp or os.path.islink(f"{self._access.root}/{path}"):
+                captured = self._capture.read(fd, path, database_stamp)
+            elif listing.get(entry_path) is None and _is_listed(fd, listing.get(path)):
                 return
             else:
-                entry = self.capture.copy(fd, path, copy + path.removeprefix(original)).entry._replace(path=path)
+                captured = self._capture.copy(fd, path, entry_path)
         batch = Batch()
-        folders = (self.changes.folders[folder].entry for folder in new_folders)
-        for each in (*filter(None, folders), entry):
-            renamed = each._replace(path=copy + each.path.removeprefix(original))
+        for entry in filter(None, (changes.folders[above].entry for above in new_folders)):
+            renamed = entry._replace(path=copy + entry.path.removeprefix(original))
             batch.captured.append(Captured(renamed, copy_of=original))
-        self.staging.add(batch)
+        renamed = captured.entry._replace(path=entry_path)
+        batch.captured.append(Captured(renamed, had_writer=captured.had_writer, copy_of=original))
+        staging.add(batch)
+
+
+def _files_by_top(changes: Changes, tops: Container[str], withheld: Container[str]) -> dict[str, list[str]]:
+    """Group the changed files by the outermost of `tops` that contains them, or that is the lock of their database."""
+    files = defaultdict(list)
+    for folder, found in changes.folders.items():
+        for name in found.changed:
+            path = joined(folder, name)
+            locks = [path.removesuffix(WAL), joined(folder, LOCK)] if path in withheld else []
+            for top in ("", *with_parents(path), *locks):
+                if top in tops:
+                    files[top].append(path)
+                    break
+    return files
 
 
 def _is_listed(folder_fd: int, entry: Entry | None) -> bool:

@@ -385,10 +385,12 @@ class Watch:
     def _settings_for(self, requests: Sequence[Request], routing: Routing) -> Settings:
         """Return an update's settings. A request makes it urgent, and a writer that has ended is not waited for.
 
-        An urgent update also copies the open files that are not due yet, because the caller needs their current state.
+        An urgent update also copies the open logs that are not due yet, because the caller needs their current state.
         """
         has_ended = any(request.has_writer_ended for request in requests)
         has_succeeded = any(request.has_writer_succeeded for request in requests)
+        is_new_request = any(request.needs_full_scan for request in requests)
+        is_attempt = self.registration.is_attempt
         return Settings(
             settle_seconds=0.0 if has_ended else routing.settle_seconds,
             live_seconds=routing.snapshot_seconds_min,
@@ -397,13 +399,15 @@ class Watch:
             stop=lambda: self._inbox.is_stopping,
             is_last_flush=lambda: has_ended or any(request.has_writer_ended for request in self._inbox.requests),
             incomplete_seconds=0.0 if has_succeeded else INCOMPLETE_SECONDS,
-            is_attempt=self.registration.is_attempt,
-            is_supervised=self.registration.is_attempt and not has_ended,
+            is_attempt=is_attempt,
+            is_supervised=is_attempt and not has_ended,
             checkpoint_globs=tuple(self.registration.checkpoint_globs),
             name=self.registration.name,
             has_backlog=bool(self._context.core.held_saves.files()),
             limited_devices=self._context.file_layer.limited_devices,
             crash_noticed_ns=crash_noticed_ns(self._context.manifest),
+            is_final=is_new_request and self._context.ingestor.databases.is_final_flush and not is_attempt,
+            has_shares=self.registration.job is not None,
             unstored=[path for request in requests for path in request.unstored],
         )
 

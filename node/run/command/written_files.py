@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.base.files.paths import parent_of, with_parents
+from node.capture.files.pacing import BUSY_SECONDS
 from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
-from node.capture.watch.pacing import OPEN_SECONDS
 from node.saves.checkpoint_globs import matches
 from node.saves.formats import DamagedError, opened
 from node.saves.names import SAVE_ENDINGS
@@ -171,7 +171,7 @@ class WrittenFiles:
         open_seconds = (write.closed_at or time.monotonic()) - write.opened_at
         if resembles_save(path):
             return open_seconds > INCOMPLETE_SECONDS
-        return open_seconds > (NEW_OPEN_SECONDS if write.is_created else OPEN_SECONDS)
+        return open_seconds > (NEW_OPEN_SECONDS if write.is_created else BUSY_SECONDS)
 
     def _outlasts_a_save(self, write: Write) -> bool:
         """Whether a save began and ended while a file was open. That save may depend on the file's content.

@@ -39,7 +39,8 @@ def in_memory() -> Iterator[Watched]:
 
 @pytest.fixture
 def copied_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.capture.watch.pacing.OPEN_SECONDS", 0)
+    monkeypatch.setattr("node.capture.files.pacing.BUSY_SECONDS", 0)
+    monkeypatch.setattr("node.capture.files.pacing.PAUSE_FACTOR", 0)
 
 
 def restored(watched: Watched) -> dict[str, bytes]:
@@ -156,15 +157,17 @@ def test_an_empty_open_file_replaces_no_content_and_is_no_save(
 def test_the_wait_of_an_open_file_outlasts_updates_that_read_nothing(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.capture.watch.pacing.OPEN_SECONDS", 0.01)
+    monkeypatch.setattr("node.capture.files.pacing.BUSY_SECONDS", 0.01)
     with open(watched.top / "results.h5", "wb", 0) as file:
         file.write(b"\0")
         watched.snapshot()
         watched.snapshotter.update({"": False}, Settings(0, 0, 0), only_for_checkpoints=True)
         time.sleep(0.01)
         watched.snapshot()
-        assert restored(watched) == {"results.h5": b"\0"}
-    assert watched.warnings == ["results.h5 was copied while it was open for writing, so it may be incomplete"]
+        assert restored(watched) == {"results.h5~incomplete": b"\0"}
+    assert watched.warnings == [
+        "results.h5~incomplete was copied while it was open for writing, so it may be incomplete"
+    ]
 
 
 @pytest.mark.costly
@@ -185,7 +188,7 @@ def test_an_open_database_directory_keeps_its_closed_state(watched: Watched) -> 
             changed = {"CURRENT": b"3", "MANIFEST-000003": b"a", f"00000{new}.sst": b"b", "000005.log": b"put"}
             copies = {f"db/{name}~incomplete": data for name, data in changed.items()}
             assert restored(watched) == closed | copies | {"db/notes": b"other"}
-            assert {warning.split()[0] for warning in watched.warnings} == copies.keys()
+            assert {warning.split()[0] for warning in watched.warnings} == {"db/000005.log~incomplete"}
             restart(watched)
     assert not watched.snapshot().pending
     assert restored(watched) == {f"db/{path.name}": path.read_bytes() for path in (watched.top / "db").iterdir()}
@@ -204,8 +207,8 @@ def test_a_wal_is_never_restored_beside_another_state_of_its_database(watched: W
             write(watched.top / "data.duckdb.wal", rows)
             assert set(watched.snapshot().pending) == {"data.duckdb"}
             now = {"data.duckdb": path.read_bytes(), "data.duckdb.wal": rows}
-            beside = {"data.duckdb": b"\0"} | {f"{name}~incomplete": data for name, data in now.items()}
-            assert restored(watched) == (beside if was_closed else now)
+            closed = {"data.duckdb": b"\0"} if was_closed else {}
+            assert restored(watched) == closed | {f"{name}~incomplete": data for name, data in now.items()}
         (watched.top / "data.duckdb.wal").unlink()
     assert not watched.snapshot().pending
     assert restored(watched) == {"data.duckdb": b"\x0012"}
