@@ -211,23 +211,27 @@ class Membership:
         return belief.standing if belief is not None else Standing.DEAD
 
     def gone_ms(self, node: NodeId) -> int:
-        """Return how long a node has been down: 0 if it is alive, `FOREVER_MS` if it left or is ephemeral and died."""
+        """Return how long a node has been down: 0 if it is alive, and `FOREVER_MS` if it is not worth waiting for."""
         if self.is_alive(node):
             return 0
         peer = self.peers.get(node)
-        if self.has_left(node) or node in self.gone or (peer is not None and peer.died and self.is_ephemeral(node)):
-            return FOREVER_MS
-        down_since_ms = peer.down_since_ms if peer else 0
-        return self.ctx.now_ms - down_since_ms
+        if peer is not None and peer.died:  # we saw it go down
+            may_be_destroyed = self.has_left(node) and self.was_audited(node)  # after `spore safe` or a drain
+            is_lost = may_be_destroyed or node in self.removed or self.is_ephemeral(node)
+        else:
+            is_lost = self.has_left(node) or node in self.gone
+        return FOREVER_MS if is_lost else self.ctx.now_ms - (peer.down_since_ms if peer else 0)
 
-    def counts(self, node: NodeId, store: StoreId) -> bool:
+    def counts(self, node: NodeId, store: StoreId, is_pending: bool = False) -> bool:
         """Whether a copy that `node` announced in `store` counts as a replica.
 
         It counts if any live node has that store, or if the node is only briefly down. A dead, failed or replaced disk
-        does not count.
+        does not count. A stopped node does not help a version that `is_pending` to become durable.
         """
         if store in self.live.working_stores():
             return True
+        if is_pending and self.has_left(node):
+            return False
         row = self._current_row(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 

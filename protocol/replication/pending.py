@@ -487,16 +487,17 @@ class ReplicationBacklog:
         pending = PendingReplication(record, False, self.origin_store(record))
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
-        return self.counting(pending.receipts)
+        return self.counting(pending.receipts, is_pending=False)
 
-    def counting(self, receipts: dict[StoreId, PlacementCandidate]) -> dict[StoreId, PlacementCandidate]:
-        """Return the receipts of nodes that are alive or only briefly down.
+    def counting(
+        self, receipts: dict[StoreId, PlacementCandidate], is_pending: bool = True
+    ) -> dict[StoreId, PlacementCandidate]:
+        """Return the receipts of nodes that are alive or only briefly down. See `Membership.counts`.
 
         This is evaluated at each use, because time alone removes a node. Retention can only keep more as a result.
         """
-        if all(self.members.counts(candidate.node, store) for store, candidate in receipts.items()):
-            return receipts
-        return {store: candidate for store, candidate in receipts.items() if self.members.counts(candidate.node, store)}
+        counts = self.members.counts
+        return {store: each for store, each in receipts.items() if counts(each.node, store, is_pending)}
 
     def durable_by(self, record: Record, holdings: Collection[Holding], copies: int = 0) -> bool:
         """Whether these `holdings` make a version durable, without reading the manifest.
@@ -528,7 +529,7 @@ class ReplicationBacklog:
         if record.key in self.open and self.awaited_holders(self.open[record.key]):
             self._awaiting_holders[record.digest] = None  # time alone may end the wait
             return False
-        receipts = self.counting(receipts)
+        receipts = self.counting(receipts, record.key in self.open)
         lasting = [candidate for candidate in receipts.values() if not candidate.ephemeral]
         is_spread = len(lasting) >= needed and len({candidate.domain for candidate in lasting}) >= max(domains, needed)
         if is_spread and not is_shared(record):

@@ -1,9 +1,9 @@
 """Repairs artifacts that were durable and have lost copies, the most endangered first.
 
 The origin repairs while it is alive and has the data. Otherwise the first live holder by a hash of digest and node
-does, so that all nodes agree and the work is spread. Repair starts after a grace period, or at once after a goodbye
-(`Membership.gone_ms`). It uses a share of the egress limit, and less while new artifacts are at risk here. A started
-repair is an ordinary pending replication.
+does, so that all nodes agree and the work is spread. Repair starts after a grace period, or at once if the node is
+lost (`Membership.gone_ms`). It uses a share of the egress limit, and less while new artifacts are at risk here. A
+started repair is an ordinary pending replication.
 
 Repair has its own queue, so that a new artifact never waits behind a hundred thousand repairs.
 """

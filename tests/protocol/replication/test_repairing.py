@@ -1,4 +1,6 @@
-"""Repair: most endangered first, slower than new data, after a grace period, or at once after a goodbye."""
+"""Repair: most endangered first, slower than new data, after a grace period, or at once for a lost node."""
+
+from collections.abc import Callable
 
 import pytest
 
@@ -85,21 +87,53 @@ def test_an_artifact_that_regained_its_copies_in_the_queue_is_skipped() -> None:
     assert alpha.core.repair.waiting() == 0
 
 
-def orphan() -> tuple[Bench, Record]:
+def orphan(ephemeral: bool = False) -> tuple[Bench, Record]:
     """Beta wrote it; alpha is the holder that repairs, gamma the other."""
     number = next(n for n in range(100) if weight(digest(n), "alpha") < weight(digest(n), "gamma"))
     made = record("one/x", number)
     rows = [made, *(holding(node, number) for node in ("alpha", "beta", "gamma"))]
     alpha = Bench(of=fleet(kinds=KINDS)).has(*rows, places=[place("x", number)]).boot()
-    return alpha.connect("beta", "gamma", "delta", "epsilon"), made
+    return alpha.connect("beta", "gamma", ephemeral=ephemeral).connect("delta", "epsilon"), made
 
 
-def test_after_a_goodbye_repair_begins_at_once() -> None:
+def stop(alpha: Bench, *nodes: str) -> None:
+    for node in nodes:
+        alpha.done(e.Received(node, m.Goodbye("maintenance")))
+
+
+@pytest.mark.parametrize("go_down", [stop, Bench.loses])
+def test_a_stopped_node_gets_the_grace_period_of_a_crashed_one(go_down: Callable[[Bench, str], object]) -> None:
     alpha, _ = orphan()
     swept(alpha)
-    alpha.done(e.Received("gamma", m.Goodbye("maintenance")))
-    alpha.done(e.Received("beta", m.Goodbye("maintenance")))
+    go_down(alpha, "gamma")
+    go_down(alpha, "beta")
+    assert offered(swept(alpha, 1_000)) == []
+    assert offered(swept(alpha, REPAIR_GRACE_MS - 3_000)) == []
+    assert offered(swept(alpha, 3_000)) == ["one/x"]
+
+
+@pytest.mark.parametrize("cause", ["ephemeral", "audited", "removed"])
+def test_repair_begins_at_once_if_a_stopped_node_may_not_return(cause: str) -> None:
+    alpha, _ = orphan(ephemeral=cause == "ephemeral")
+    swept(alpha)
+    for node in ("gamma", "beta"):
+        if cause == "audited":
+            alpha.core.members.mark_audited([node])
+        stop(alpha, node)
+        if cause == "removed":
+            alpha.core.members.remove(node)
+            alpha.core.sweep.hurry(alpha.now_ms)
     assert offered(swept(alpha, 1_000)) == ["one/x"]
+
+
+def test_the_receipt_of_a_stopped_node_does_not_make_new_data_durable() -> None:
+    alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma")
+    made = alpha.accepted("one/new", 900)
+    alpha.receipt("beta", made)
+    stop(alpha, "beta")
+    alpha.receipt("gamma", made)
+    assert [each.node for each in alpha.core.backlog.receipts(made).values()] == ["gamma"]
+    assert made.key in alpha.core.backlog.open
 
 
 def test_a_node_that_flaps_moves_nothing() -> None:
@@ -110,15 +144,6 @@ def test_a_node_that_flaps_moves_nothing() -> None:
         assert offered(swept(alpha, REPAIR_GRACE_MS // 3)) == []
         alpha.connect("gamma")
         alpha.tick()
-
-
-def test_a_node_that_stays_away_is_replaced_as_soon_as_the_grace_is_over() -> None:
-    alpha, _ = orphan()
-    swept(alpha)
-    alpha.loses("gamma")
-    alpha.loses("beta")
-    assert offered(swept(alpha, REPAIR_GRACE_MS - 2_000)) == []
-    assert offered(swept(alpha, 3_000)) == ["one/x"]
 
 
 def test_all_holders_agree_on_the_one_that_repairs() -> None:

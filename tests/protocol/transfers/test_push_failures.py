@@ -9,7 +9,6 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Routing
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.maintenance.sweep import FIRST_MS
 from protocol.transfers.outbound import BUSY_MS, RECEIPT_MS_MAX, REFUSED_MS, TAKE_MS_MAX
 from protocol.values import Holding, Record
 from tests.support.core.cores import (
@@ -246,7 +245,7 @@ def test_copies_on_nodes_that_stay_down_are_repaired() -> None:
     assert list(alpha.core.backlog.open) == [made.key]
 
 
-def test_copies_on_nodes_that_left_are_repaired_at_the_next_sweep() -> None:
+def test_copies_on_nodes_that_left_are_repaired_after_the_grace_period() -> None:
     alpha = ready().connect("delta", "epsilon")
     made = alpha.accepted(NAME, 5)
     targets = offered_to(alpha, made)
@@ -254,7 +253,7 @@ def test_copies_on_nodes_that_left_are_repaired_at_the_next_sweep() -> None:
         alpha.receipt(peer, made)
     for peer in targets:
         alpha.hears(peer, m.Goodbye("nothing at risk"))
-    alpha.now_ms += FIRST_MS
+    alpha.now_ms += REPAIR_GRACE_MS
     assert sorted(swept(alpha, made)) == sorted({"beta", "gamma", "delta", "epsilon"} - set(targets))
 
 
