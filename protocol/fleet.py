@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
+from math import inf
 from typing import Any, Literal
 
 from protocol.config_hash import policy_hash
@@ -54,11 +55,12 @@ class Bandwidth:
         return cls(round(megabytes_per_second * MEGABYTE))
 
 
+NO_LIMIT = Bandwidth(None)
 # The egress rate that each provider allows without throttling or unexpected bills, as tuned on earlier fleets.
 PROVIDER_BANDWIDTH: Mapping[str, Bandwidth] = {
     "hetzner": Bandwidth.megabytes(80),
     "lambda": Bandwidth.megabytes(100),
-    "local": Bandwidth(None),
+    "local": NO_LIMIT,
     "nebius": Bandwidth.megabytes(50),
     "runpod": Bandwidth.megabytes(100),
     "tailscale": Bandwidth.megabytes(100),
@@ -387,13 +389,16 @@ class Fleet:
             return replace(routing, auto_sync_interval_seconds=interval)
         return routing
 
-    def egress_bytes_per_second(self, node: str, env: Mapping[str, str] | None = None) -> int | None:
+    def egress_bytes_per_second(
+        self, node: str, env: Mapping[str, str] | None = None, is_urgent: bool = False
+    ) -> int | None:
         """Return a node's egress limit, or None for unlimited. Precedence: environment, host, provider, `sync_routing`.
 
+        Urgent uploads, which save data before a machine ends, have no built-in limit.
         Raises ValueError if the environment's value is not a rate.
         """
         stated = (env or {}).get(BANDWIDTH_VARIABLE, "").strip()
-        bandwidth = parse_megabytes_per_second(stated) if stated else self._bandwidth(self.host(node))
+        bandwidth = parse_megabytes_per_second(stated) if stated else self._bandwidth(self.host(node), is_urgent)
         return bandwidth.bytes_per_second
 
     def flush_seconds(self, node: str) -> float:
@@ -406,10 +411,13 @@ class Fleet:
         """Return a node's preemption notice period; 0 if its provider gives no notice."""
         return 0.0 if self.host(node).provider in WITHOUT_NOTICE else self.flush_seconds(node)
 
-    def _bandwidth(self, host: Host) -> Bandwidth:
+    def _bandwidth(self, host: Host, is_urgent: bool = False) -> Bandwidth:
         """Return a host's limit. For an unknown provider, the fleet-wide setting precedes the built-in default."""
         provider = PROVIDER_BANDWIDTH.get(host.provider or "")
-        return host.bandwidth_limit or provider or self.routing.bandwidth_limit or OTHER_BANDWIDTH
+        usual = provider or self.routing.bandwidth_limit or OTHER_BANDWIDTH
+        if is_urgent:  # a fleet-wide setting that the provider's default overrides must not slow these uploads down
+            usual = max(usual, self.routing.bandwidth_limit or NO_LIMIT, key=lambda each: each.bytes_per_second or inf)
+        return host.bandwidth_limit or usual
 
     def domain(self, node: str) -> str:
         """Return a node's failure domain. A domain set for one member of an NFS group applies to all members."""
@@ -514,7 +522,7 @@ def split_address(address: str) -> tuple[str, int]:
 def parse_megabytes_per_second(text: str) -> Bandwidth:
     """Parse a limit in megabytes per second, or `none`. Raises ValueError."""
     if text.strip().lower() == "none":
-        return Bandwidth(None)
+        return NO_LIMIT
     try:
         megabytes = float(text)
     except ValueError:

@@ -69,12 +69,16 @@ class Budgets:
 
 
 def budgets_of(
-    fleet: Fleet, node: NodeId, env: Mapping[str, str] | None = None, stated: Mapping[str, Bandwidth] | None = None
+    fleet: Fleet,
+    node: NodeId,
+    env: Mapping[str, str] | None = None,
+    stated: Mapping[str, Bandwidth] | None = None,
+    is_urgent: bool = False,
 ) -> Budgets:
     """Return a node's rate limits. `stated` has the values of `spore limit` by node, which override all others."""
     routing, said = fleet.routing_for(node), stated or {}
     limits = [*((peer, limit) for peer, limit in sorted(said.items()) if peer != node), *routing.peer_limits]
-    own = said[node].bytes_per_second if node in said else fleet.egress_bytes_per_second(node, env)
+    own = said[node].bytes_per_second if node in said else fleet.egress_bytes_per_second(node, env, is_urgent)
     return Budgets(
         own,
         tuple((name, limit.bytes_per_second or UNLIMITED) for name, limit in routing.provider_limits),

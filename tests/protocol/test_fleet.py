@@ -239,3 +239,24 @@ def test_a_files_kind_is_the_first_match_and_reserved_directories_have_none() ->
 def test_a_names_kind_is_its_first_part() -> None:
     assert Fleet("test").kind_of("model/models/a.pth") == Fleet("test").kind("model")
     assert Fleet("test").kind_of("unheard/of") is None
+
+
+@pytest.mark.parametrize(
+    ("provider", "shared", "own", "urgent"),
+    [
+        (None, None, None, None),
+        ("vast", None, None, None),
+        (None, 20, None, 20),
+        ("vast", None, 50, 50),
+        ("vast", 200, 3, 3),
+        ("vast", 200, None, 200),
+        ("vast", 7, None, 50),
+    ],
+)
+def test_urgent_uploads_keep_only_the_users_limit(
+    provider: str | None, shared: int | None, own: int | None, urgent: int | None
+) -> None:
+    host = Host("a", provider=provider, bandwidth_limit=Bandwidth.megabytes(own) if own else None)
+    cluster = fleet(host, routing=Routing(bandwidth_limit=Bandwidth.megabytes(shared) if shared else None))
+    assert cluster.egress_bytes_per_second("a", is_urgent=True) == (urgent and urgent * MB)
+    assert cluster.egress_bytes_per_second("a", {"SPORE_SYNC_BANDWIDTH_MBPS": "2"}, is_urgent=True) == 2 * MB

@@ -133,6 +133,7 @@ class PreemptionMonitor:
             return  # the event loop has closed
 
     def _begin_plan(self, seconds_left: float, why: str) -> None:
+        self._agent.limits.lift(self)
         self._agent.post(e.Notice(self._agent.now_ms() + int(seconds_left * 1000), why))
 
     def _hurry(self, seconds: float, why: str) -> None:
@@ -140,6 +141,7 @@ class PreemptionMonitor:
         self._agent.post(e.Flush(0, self._agent.now_ms() + int(seconds * 1000), leave=False))
 
     def _withdrawn(self, why: str) -> None:
+        self._agent.limits.restore(self)
         self._agent.post(e.Notice(0, why))
 
     def _go_in(self, seconds: float | None) -> None:

@@ -84,6 +84,7 @@ class FinalFlush:
         agent.ingestor.databases.until_seconds = deadline
         agent.runs.is_leaving = True
         agent.runs.announce_news()
+        agent.limits.lift(self)
         agent.post(e.Notice(deadline_ms, ""))
         await self._ingest(seconds * SCAN_SHARE, deadline, final=False)
         last_scan = min(LAST_SCAN_SECONDS_MAX, left * LAST_SCAN_SHARE)

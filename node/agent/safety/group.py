@@ -89,6 +89,7 @@ def _unsafe(code: Code, why: str) -> MemberVerdict:
 async def answer(agent: Agent, body: bytes) -> dict[str, object]:
     """Answer a peer that asks whether this node can be destroyed safely. Raises ValueError for a bad request."""
     seconds, ending, ignore = _parse_request(body)
+    agent.limits.lift_for_request()
     inspection = Inspection(agent, ignore, ending)
     await inspection.run(time.monotonic() + seconds)
     verdict = inspection.verdict()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -13,7 +14,7 @@ from node.config.values import read_rate
 from node.peers.content.throttle import Throttle
 from protocol.errors import Code, reason_of
 from protocol.events import FleetChanged
-from protocol.fleet import BANDWIDTH_VARIABLE, PROVIDER_BANDWIDTH, Bandwidth, Priority
+from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Priority
 from protocol.links.egress import UNLIMITED, Budgets, Flow, budgets_of
 from protocol.names import InvalidNameError, check_node
 from protocol.values import NodeId
@@ -32,17 +33,37 @@ class Limits:
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self.stated: dict[NodeId, Bandwidth] = {}  # set by `spore limit`; at most one per known node
+        self._urgent: set[object] = set()  # the causes for which the built-in limit is lifted
 
     def throttle(self) -> Throttle:
         return Throttle(self.budgets(), self._describe)
 
-    def budgets(self) -> Budgets:
-        return budgets_of(self._context.fleet, self._context.node, self._context.env, self.stated)
+    def budgets(self, is_urgent: bool = False) -> Budgets:
+        return budgets_of(self._context.fleet, self._context.node, self._context.env, self.stated, is_urgent)
+
+    def lift(self, cause: object) -> None:
+        """Ignore the built-in limit until `restore` has been called for every cause. The user's limits still apply."""
+        self._urgent.add(cause)
+        self._enforce()
+
+    def restore(self, cause: object) -> None:
+        self._urgent.discard(cause)
+        self._enforce()
+
+    def lift_for_request(self) -> None:
+        """Ignore the built-in limit until the current request is answered or cancelled."""
+        task = asyncio.current_task()
+        assert task is not None, "each request has a task"
+        self.lift(task)
+        task.add_done_callback(self.restore)
+
+    def _enforce(self) -> None:
+        self._context.throttle.set_rate(self.budgets(bool(self._urgent)))
 
     def apply(self) -> None:
         """Pass the current bandwidth limits to the rate limiter, and to the protocol core for planning uploads."""
         budgets, fleet = self.budgets(), self._context.fleet
-        self._context.throttle.set_rate(budgets)
+        self._enforce()
         limit = None if budgets.node is None else int(budgets.node)
         peers = tuple((peer, Bandwidth(None if rate == UNLIMITED else int(rate))) for peer, rate in budgets.peers)
         host = fleet.host(self._context.node)
@@ -51,7 +72,7 @@ class Limits:
 
     def limit(self, node: NodeId, bandwidth: Bandwidth | None) -> None:
         """Limit this node's total egress, or its egress to one peer. None restores the configured limit."""
-        self.stated = {name: stated for name, stated in self.stated.items() if name != node}
+        self.stated.pop(node, None)
         if bandwidth is not None:
             self.stated[node] = bandwidth
         self.apply()
@@ -79,7 +100,7 @@ class Limits:
 
     def facts(self) -> list[LimitRow]:
         """List each limit with its scope, its bytes per second (None if unlimited), and where it was set."""
-        budgets, own = self.budgets(), self._context.node
+        budgets, own = self._context.throttle.budgets, self._context.node
         rows = [(f"all of {own}", budgets.node, self._source(own))]
         rows += [(f"to {name} together", rate, "hosts file") for name, rate in budgets.providers]
         rows += [(f"to {peer}", rate, self._source(peer)) for peer, rate in budgets.peers]
@@ -106,11 +127,8 @@ class Limits:
 
     def default_bytes_per_second(self) -> int | None:
         """Return this node's limit if that is the only one, and nobody has chosen it."""
-        fleet, node, budgets = self._context.fleet, self._context.node, self.budgets()
-        host = fleet.host(node)
-        is_inherited = host.provider not in PROVIDER_BANDWIDTH and fleet.routing.bandwidth_limit
-        is_chosen = self._source(node) != "hosts file" or host.bandwidth_limit or is_inherited
-        if budgets.node is None or is_chosen:
+        budgets = self.budgets()
+        if budgets.node is None or budgets == self.budgets(is_urgent=True):
             return None
         others = (rate for _, rate in (*budgets.peers, *budgets.providers))
         return None if any(rate <= budgets.node for rate in others) else round(budgets.node)

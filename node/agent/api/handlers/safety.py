@@ -180,6 +180,7 @@ class SafetyHandler:
         self,
         deadline_seconds: Seconds,  # the latest time to respond
     ) -> r.Flush:
+        self.agent.limits.lift_for_request()
         self.agent.external.retry_failed()
         until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
         watched = self.agent.watches.snapshot_all(self.agent.loop.time() + deadline_seconds * INGEST_SHARE, False)
@@ -252,6 +253,7 @@ class SafetyHandler:
         if outside:
             require_bucket(self.agent)
         if not brief:
+            agent.limits.lift_for_request()
             await refresh(agent, seconds=deadline_seconds / 10)  # the uploads need most of the time
         neighbors = _patterns("beside", beside)
         inspection = Inspection(agent, patterns, [*group, *neighbors], brief)

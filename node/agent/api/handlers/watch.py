@@ -186,6 +186,8 @@ class WatchHandler:
         agent, watch = self.agent, self.agent.watches.find(name, user)
         now, seconds = agent.loop.time(), timeout_seconds or SECONDS_MAX
         settled = now + min(seconds / 2, agent.fleet.routing_for(agent.node).settle_seconds + 1)
+        if ended:
+            agent.limits.lift_for_request()
         behind = await watch.snapshot_now(
             now + seconds, {Code.QUEUED: now + seconds, Code.FILE_CHANGING: settled}, ended, succeeded
         )
