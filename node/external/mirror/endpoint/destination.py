@@ -21,7 +21,6 @@ from node.external.mirror.endpoint.state import (
     INDEX_LOST,
     LOCK,
     OWNER,
-    drawback_of,
     existing_states,
     identity_of,
     lock,
@@ -126,8 +125,11 @@ class Destination:
                     os.mkdir(name, self._mode, dir_fd=parent.descriptor)
         state = make_state(self.path, self.access, self.whole)
         is_first_copy = not read_entry(state, IDENTITY)
-        if is_first_copy and (drawback := drawback_of(state, self.path)):
-            self.warnings["."] = drawback
+        if is_first_copy and not is_same_mount(state, self.path):
+            self.warnings["."] = (
+                f"its index and replaced files are kept on another disk, in {state}; if the volume outlives that "
+                "disk, as on a pod, copy to a directory two levels below the top of the volume instead"
+            )
         migrate_into(state, self.path, self.access)
         return state
 

@@ -2,7 +2,8 @@
 
 No program that lists the destination may see that directory. The parent is often listed too, because `fetch` of `cat`
 into `data/` writes `data/cat`. So each user has one *state root* in the home directory and one at the top of each other
-volume. Files then move by renaming, and a volume takes its state to the next machine.
+volume. Files then move by renaming, and a volume takes its state to the next machine. A destination creates no state
+root in its own parent if the home directory can have its state.
 """
 
 from __future__ import annotations
@@ -69,25 +70,9 @@ def make_state(path: str, access: Access, whole: bool = False) -> str:
     return last
 
 
-def drawback_of(state: str, path: str) -> str:
-    """Return a warning if a destination is too close to the top of its volume for a good state directory."""
-    root, above = os.path.dirname(state), os.path.dirname(path)
-    if not is_same_mount(state, path):
-        return (
-            f"its index and replaced files are kept on another disk, in {state}; "
-            "if the volume outlives that disk, as on a pod, copy to a subdirectory of the volume instead"
-        )
-    if root == f"{above}/{root_name()}":
-        return (
-            f"its index and replaced files are kept in {root}; if a program takes each directory in {above} "
-            "for a class or a run, move those directories one level deeper, and copy there instead"
-        )
-    return ""
-
-
 def migrate_into(state: str, path: str, access: Access) -> None:
     """Move a destination's other state directories into `state`, such as one of an older release. Raises OSError."""
-    for earlier in (*_before_move(state, path), *existing_states(path)):
+    for earlier in (*_before_move(path), *existing_states(path)):
         if earlier != state:
             with suppress(FileNotFoundError):  # another process has just moved it
                 _migrate(earlier, state)
@@ -203,10 +188,13 @@ def _candidates(path: str, access: Access, whole: bool) -> list[str]:
     if whole or (is_folder and os.path.isdir(apart)):  # other users' jobs must still reach an earlier generation
         states.insert(0, apart)
     outermost_copy = min(filter(existing_states, ancestors(path)), default=path)
+    sibling_root = os.path.join(os.path.dirname(path), root_name())
 
-    def drawbacks(state: str) -> tuple[bool, bool]:
+    def drawbacks(state: str) -> tuple[bool, bool, bool]:
         cannot_swap = whole and not is_same_mount(state, path)
-        return cannot_swap, state != in_home and is_within(state, outermost_copy)
+        is_in_copy = state != in_home and is_within(state, outermost_copy)
+        adds_sibling = is_within(state, sibling_root) and not os.path.isdir(sibling_root)
+        return cannot_swap, is_in_copy, adds_sibling
 
     last_resort = f"{path}/{STATE}" if is_folder and not whole else apart
     return [*sorted(states, key=drawbacks), last_resort]
@@ -223,16 +211,16 @@ def _create(state: str, path: str) -> None:
     write_entry(state, DESTINATION, os.path.relpath(path, state))
 
 
-def _before_move(state: str, path: str) -> list[str]:
-    """Return the state directory that a directory had before it was moved to `path`, if there is one."""
-    with suppress(OSError):
-        root, identity = os.path.dirname(state), identity_of(path)
-        earlier = f"{root}/{read_entry(root, identity)}"
-        old_path = _destination_of(earlier)
-        has_left = not (os.path.exists(old_path) and os.path.samefile(old_path, path))
-        if root.endswith(STATE) and read_entry(earlier, IDENTITY) == identity and has_left:
-            return [earlier]
-    return []
+def _before_move(path: str) -> Iterator[str]:
+    """Yield the state directory that a directory had before it was moved to `path`, if there is one."""
+    for root in filter(_is_trusted, roots_of(path)):
+        with suppress(OSError):
+            identity = identity_of(path)
+            earlier = f"{root}/{read_entry(root, identity)}"
+            old_path = _destination_of(earlier)
+            has_left = not (os.path.exists(old_path) and os.path.samefile(old_path, path))
+            if read_entry(earlier, IDENTITY) == identity and has_left:
+                yield earlier
 
 
 def _migrate(earlier: str, state: str) -> None:

@@ -28,7 +28,6 @@ from node.external.mirror.ignore_rules import Rules
 from node.external.mirror.outputs import outputs
 from tests.support.components.mirrors import everything, far_end, mirrored, read, state_of, write
 from tests.support.disks.loop_disks import MIB, small_disk
-from tests.support.known_faults import known_fault
 
 LARGE = Random(1).randbytes(4 * MIB)
 
@@ -255,20 +254,21 @@ def test_a_lost_index_is_noticed_by_a_dry_run_and_after_a_send(here: Path, there
 
 @pytest.mark.ci
 @pytest.mark.root
-def test_the_first_copy_names_a_state_root_beside_it_and_the_remedy_works(here: Path, volume: Path) -> None:
-    assert f"each directory in {volume} " in next(remarks(mirrored(here, volume / "cat").facts()))
-    assert mirrored(here, volume / "cat").facts()["warnings"] == []
+def test_a_destination_that_is_moved_deeper_takes_its_state_to_the_volume(here: Path, volume: Path) -> None:
+    assert "two levels below" in next(remarks(mirrored(here, volume / "cat").facts()))
     os.renames(volume / "cat", volume / "data/cat")
     assert mirrored(here, volume / "data/cat").facts()["warnings"] == []
     assert os.listdir(volume / "data") == ["cat"]
+    shutil.rmtree(Path.home() / ".local")
+    assert_continues(here, volume / "data/cat")
 
 
 @pytest.mark.ci
 @pytest.mark.root
 def test_a_volume_that_becomes_a_destination_loses_its_state_root(here: Path, volume: Path) -> None:
-    mirrored(here, volume / "p")
+    mirrored(here, volume / "p/q")
     mirrored(here / "lib", volume)
-    assert_continues(here, volume / "p")
+    assert_continues(here, volume / "p/q")
     assert sorted(os.listdir(volume)) == ["b", "p"]
 
 
@@ -360,7 +360,20 @@ def test_a_destination_that_cannot_be_listed_gets_a_warning(here: Path, tmp_path
 @pytest.mark.ci
 @pytest.mark.root
 def test_the_top_of_a_volume_has_only_the_copied_directories(here: Path, volume: Path) -> None:
-    facts = mirrored(here, volume / "cat").facts()
-    assert "one level deeper" in next(remarks(facts))
-    with known_fault("Hidden directory on a volume"):
-        assert set(os.listdir(volume)) - {"lost+found"} == {"cat"}
+    mirrored(here, volume / "cat")
+    mirrored(here / "lib", volume / "dog", mirror=False)
+    mirrored(here / "a", volume / "labels")
+    assert_continues(here, volume / "cat")
+    assert set(os.listdir(volume)) - {"lost+found"} == {"cat", "dog", "labels"}
+
+
+@pytest.mark.root
+def test_a_state_beside_its_destination_stays_on_the_volume(here: Path, volume: Path) -> None:
+    """Release 0.8.0 put it there, as this one does for a user who does not own the home directory."""
+    os.chown(Path.home(), 54_321, -1)
+    mirrored(here, volume / "cat")
+    os.chown(Path.home(), os.geteuid(), -1)
+    state = state_of(volume / "cat")
+    assert state.parent.parent == volume
+    assert_continues(here, volume / "cat")
+    assert state_of(volume / "cat") == state
