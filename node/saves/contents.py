@@ -18,11 +18,9 @@ def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int
     """
     if not versions or versions[0].state is not State.LIVE:
         return ()
-    entries, since_ns = tree.listing.entries, modified_ns(versions[0])
-    largest = max((entry.size for entry in entries), default=0)
-    written = [entry for entry, mtime_ns in zip(entries, tree.mtimes_ns, strict=True) if mtime_ns > since_ns]
-    saved_again = not written or any(entry.size == largest or entry.path.endswith(WEIGHTS) for entry in written)
-    return () if saved_again else ((SAVED, saved_stamp(versions[0])),)
+    since_ns = modified_ns(versions[0])
+    has_only_additions = _weights_time_ns(tree) <= since_ns < tree.mtime_ns
+    return ((SAVED, saved_stamp(versions[0])),) if has_only_additions else ()
 
 
 def save_time_ns(tree: Tree) -> int:
@@ -30,13 +28,21 @@ def save_time_ns(tree: Tree) -> int:
 
     Unlike the latest modification time, this ignores a few results that an evaluation added later.
     """
-    files = [pair for pair in zip(tree.listing.entries, tree.mtimes_ns, strict=True) if pair[0].type == "file"]
-    if not files:
+    entries = tree.listing.entries
+    times_ns = sorted(tree.mtimes_ns[at] for at, entry in enumerate(entries) if entry.type == "file")
+    if not times_ns:
         return 0
-    largest = max(entry.size for entry, _ in files)
-    weights = (mtime_ns for entry, mtime_ns in files if entry.size == largest or entry.path.endswith(WEIGHTS))
     links = (target.linked_ns for target in tree.linked.values())
-    return max(sorted(mtime_ns for _, mtime_ns in files)[len(files) // 2], *weights, *links)
+    return max(times_ns[len(times_ns) // 2], _weights_time_ns(tree), *links)
+
+
+def _weights_time_ns(tree: Tree) -> int:
+    """Return when the weights and the largest file had been written."""
+    entries = tree.listing.entries
+    largest = max((entry.size for entry in entries), default=0)
+    files = zip(entries, tree.mtimes_ns, strict=True)
+    weights = (mtime_ns for entry, mtime_ns in files if entry.size == largest or entry.path.endswith(WEIGHTS))
+    return max(weights, default=0)
 
 
 def broken_link(tree: Tree, is_checkpoint: bool) -> str:
@@ -57,6 +63,7 @@ def left_out_of(left_out: dict[str, str]) -> str:
 def database_in(paths: list[str]) -> str:
     """Return a message naming a SQLite database with a WAL or journal (in use, or its program was killed), or ""."""
     names = set(paths)
-    logs = (path for path in paths if path.endswith(SQLITE_SIDECARS))
-    base = next((path for path in logs if path.rpartition("-")[0] in names), None)
-    return f"the database {base.rpartition('-')[0]} is in use, {LEFT_BEHIND}" if base is not None else ""
+    for path in paths:
+        if path.endswith(SQLITE_SIDECARS) and (database := path.rpartition("-")[0]) in names:
+            return f"the database {database} is in use, {LEFT_BEHIND}"
+    return ""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from blake3 import blake3
@@ -66,6 +66,13 @@ class Fingerprints:
                     return True
         return False
 
+    def first_match(self, digests: Iterable[Digest], folder: Path, tree: Tree) -> Digest | None:
+        """Return the first version that no file of a directory contradicts, or None."""
+        for digest in digests:
+            if not self.contradict(digest, folder, tree):
+                return digest
+        return None
+
     def confirm(self, digest: Digest, folder: Path, tree: Tree) -> bool:
         """Return whether the files that have a version's names and sizes provably have its content too."""
         return self.exist(digest) and not self.contradict(digest, folder, tree)
@@ -92,9 +99,10 @@ class Fingerprints:
             os.close(fd)
         if len(self._cache) >= CACHED_MAX:
             self._cache = {}
+        fingerprint = hasher.hexdigest()
         if not known and stamp[2] >= CHUNK_BYTES:
-            self._cache[stamp] = hasher.hexdigest()
-        return hasher.hexdigest()
+            self._cache[stamp] = fingerprint
+        return fingerprint
 
 
 def _stamp(fd: int) -> _Stamp:

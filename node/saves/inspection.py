@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from node.saves.names import is_log_in_checkpoint
 from node.saves.namesakes import has_only_results, is_foreign
 from storage.archive.tree import Tree
 from storage.blobstore.leases import OpenState, writer_of
+from storage.portable.descriptors import open_descriptor
 from storage.portable.no_follow import FILE_FLAGS
 
 RECENT_NS = 60 * 10**9  # a file that is this much older than the newest one is not checked for writers
@@ -73,15 +73,13 @@ def _lacks(checkpoint: Checkpoint, framework: Framework, is_results: bool) -> st
     return ""
 
 
-def has_writer(path: Path) -> bool:
+def has_writer(path: str | Path, folder_fd: int | None = None) -> bool:
+    """Whether a program is known to have a file open for writing. False if the file cannot be opened."""
     try:
-        fd = os.open(path, FILE_FLAGS)
+        with open_descriptor(path, FILE_FLAGS, dir_fd=folder_fd) as fd:
+            return writer_of(fd) is OpenState.PRESENT
     except OSError as error:
         return isinstance(error, BlockingIOError)  # another program holds a write lease
-    try:
-        return writer_of(fd) is OpenState.PRESENT
-    finally:
-        os.close(fd)
 
 
 def mark_without_logs(tree: Tree, settle_seconds: float) -> int:

@@ -28,9 +28,9 @@ LETTERS: dict[Type, str] = {"file": "f", "folder": "d", "link": "l"}
 _NOT_NAMES = frozenset((b"", b".", b".."))
 
 
-def offsets(entries: Iterable[Entry]) -> tuple[array[int], array[int]]:
+def offsets(entries: Iterable[Entry], start: int = 0) -> tuple[array[int], array[int]]:
     """Return where each entry begins (followed by the offset of the trailer), and where each content begins."""
-    begins, contents, at = array("Q"), array("Q"), 0
+    begins, contents, at = array("Q"), array("Q"), start
     for entry in entries:
         begins.append(at)
         at += BLOCK if is_plain(entry) else len(header(entry))

@@ -11,22 +11,15 @@ import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
-from node.saves.names import stays_open
-from protocol.values import OPEN_MARK, Place
-from storage.archive.layout import Layout
-from storage.archive.tree import Tree
+from protocol.values import OPEN_MARK
 from storage.blobstore.access import umask_meta
 from storage.blobstore.blobstore import BlobStore
-from storage.blobstore.claims import Claims
 from storage.blobstore.detaching import detach
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import open_below, place_of, signature_of
-from storage.errors import FileChangingError, FileGoneError, storage_errors
+from storage.errors import FileGoneError, storage_errors
 from storage.files import FileLayer
-from storage.portable.headers import ZEROS
-from storage.portable.link_targets import LinkTarget
 
 TEXT_ENDINGS = (".log", ".jsonl", ".csv", ".tsv")  # copied up to the last complete line
 LOG_ENDINGS = (".log", ".jsonl", ".wandb")  # programs only ever append to these
@@ -83,44 +76,6 @@ def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accep
     )  # so that an omitted partial line still counts as a change
     meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path)
     return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
-
-
-def folder_so_far(blobstore: BlobStore, path: str, tree: Tree, take_over: bool = False) -> Accepted:
-    """Copy a directory that is still being written or has symlinks. Raises FileChangingError if a non-log changes."""
-    layout = Layout(tree.listing)
-    Claims(blobstore.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
-    with storage_errors(f"copy {path}"):
-        accepted = blobstore.accept_archive(_archive(blobstore.store.root, path, tree, layout))
-    place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
-    meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path, tree.listing)
-    return replace(accepted, place=place.left_alone(), meta=meta)
-
-
-def _archive(root: Path, path: str, tree: Tree, layout: Layout) -> Iterator[bytes]:
-    for index, entry in enumerate(tree.listing.entries):
-        yield layout.before(index)
-        if entry.type == "file":
-            yield from _listed(root, f"{path}{entry.path}", tree.stamp(index), tree.linked.get(entry.path))
-            yield ZEROS[: -entry.size % len(ZEROS)]
-    yield layout.end
-
-
-def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarget | None) -> Iterator[bytes]:
-    """Yield a file's content as listed in `stamp` (inode, size, mtime). A log may have grown since."""
-    files = FileLayer()
-    try:
-        fd = target.open() if target else open_below(files, root, path)[0]
-    except (FileGoneError, FileNotFoundError) as gone:
-        raise FileChangingError(str(gone)) from gone
-    try:
-        detach(fd)
-        yield from _blocks(fd, stamp[1])
-        now = os.fstat(fd)
-    finally:
-        files.close(fd)
-    is_log = (path.endswith(LOG_ENDINGS) or stays_open(path)) and now.st_size >= stamp[1]
-    if not is_log and stamp != (now.st_ino, now.st_size, now.st_mtime_ns):
-        raise FileChangingError(f"{path[:80]} changed while it was read")
 
 
 def end_of_lines(fd: int, size: int, least: int = 0) -> int:

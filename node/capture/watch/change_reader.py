@@ -5,19 +5,22 @@ Whatever cannot be read now keeps its previous entry, and is reported as pending
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from pathlib import Path
 
 from node.base.files.paths import is_within, name_of, parent_of, with_parents
+from node.capture.files.readiness import QuietTimes, seconds_until_ready
+from node.capture.root.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.capture.watch import crash_damage, file_sets
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture, Captured
-from node.capture.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred, failure_of
+from node.capture.watch.deferral import CHANGING, NO_FILES, OPEN, UNCLOSED, Deferred, failure_of
 from node.capture.watch.file_sets import FileSet, FileState
-from node.capture.watch.readiness import QuietTimes, require_abandoned, require_settled
 from node.capture.watch.scan import Changes, FolderChanges, Scanner
 from node.capture.watch.settings import Settings
 from node.capture.watch.staging import Batch, BatchCheckpoint, CheckpointState, Staging
@@ -153,8 +156,9 @@ class ChangeReader:
         folder = Path(self._access.root, path)
         before = inspect(folder, framework, self._unchecked_in(path), selects(self._settings.checkpoint_globs, path))
         changes = self._scan_checkpoint(path)
-        has_new_files = any(found.changed for found in changes.folders.values())
-        quiet_seconds = quiet.observe(path, before.mark, before.changed_ns)
+        has_new_files = changes.has_new_files
+        # The age of its files is not enough, because a file server's clock may put their times in the future.
+        quiet_seconds = max(quiet.observe(path, before.mark), time.time() - before.changed_ns / 1e9)
         before = self._require_ready(path, before, changes, quiet_seconds)
         self._check_crash_damage(self._saved_files(changes))
         if has_new_files and not before.is_results:
@@ -182,14 +186,24 @@ class ChangeReader:
         return self._scanner.excluded_in(top) | continuous
 
     def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
-        """Raise Deferred unless a checkpoint directory may be read now. Returns the state in which it is listed."""
-        has_new_files = any(found.changed for found in changes.folders.values())
+        """Raise Deferred unless a checkpoint directory may be read now. Returns the state in which it is listed.
+
+        A directory that is saved again may have the marker of its previous save. While it is incomplete, it never
+        replaces that save.
+        """
         is_listed_whole = path in self._listing.index.checkpoints
-        if state.lacks:
-            require_abandoned(state, quiet_seconds, is_listed_whole, has_new_files, self._settings)
-        else:
-            require_settled(state, quiet_seconds, is_listed_whole, self._settings)
-        return state
+        abandoned_seconds = INCOMPLETE_SECONDS if state.is_empty else self._settings.incomplete_seconds
+        if is_listed_whole and changes.has_new_files:
+            abandoned_seconds = math.inf
+        trusted = replace(state, marked=state.marked and not is_listed_whole)
+        wait_seconds = seconds_until_ready(trusted, quiet_seconds, self._settings.settle_seconds, abandoned_seconds)
+        if wait_seconds <= 0:
+            return state
+        if not state.lacks:
+            raise Deferred(CHANGING, wait_seconds)
+        code = Code.FILE_IN_USE if state.has_writer else Code.CHECKPOINT_INCOMPLETE
+        why = NO_FILES if state.is_empty and not is_listed_whole else Reason(code, f"is incomplete: {state.lacks}")
+        raise Deferred(why, min(10.0, max(1.0, quiet_seconds / 4)))
 
     def _scan_checkpoint(self, path: str) -> Changes:
         """Return all changes in a checkpoint. Raises Deferred if a file was left unclosed, or a path is unreadable.

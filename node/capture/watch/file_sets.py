@@ -14,8 +14,7 @@ from typing import NamedTuple
 
 from node.capture.watch.scan import FolderChanges
 from node.saves.checkpoints import LEVELDB_FILE, NEVER_FINISHED
-from storage.blobstore.leases import OpenState, writer_of
-from storage.portable.no_follow import FILE_FLAGS
+from node.saves.inspection import has_writer
 
 LOCK = "LOCK"
 CURRENT = "CURRENT"
@@ -50,14 +49,7 @@ class FileSet:
 
         The files of an open database may not match each other, so their copy must not replace a closed state.
         """
-        try:
-            fd = os.open(self.lock, FILE_FLAGS, dir_fd=folder_fd)
-        except OSError:  # it is gone or a symlink, or reading it reports the error
-            return False
-        try:
-            return writer_of(fd) is OpenState.PRESENT
-        finally:
-            os.close(fd)
+        return has_writer(self.lock, folder_fd)
 
     def state(self, folder_fd: int) -> dict[str, FileState]:
         """Return the state of each file that is on disk, to detect a change during a read. Raises OSError."""

@@ -15,11 +15,11 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from node.base.files.paths import is_within, name_of, parent_of, with_parents
+from node.capture.files.readiness import QuietTimes
 from node.capture.watch.capture import Captured
 from node.capture.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader, StoreShare
 from node.capture.watch.deferral import CHANGING, OPEN, Deferred, failure_of
 from node.capture.watch.mixed_saves import MixedSaves
-from node.capture.watch.readiness import QuietTimes
 from node.capture.watch.save_gate import was_written_last
 from node.capture.watch.saves import COUNTER_BYTES_MAX, Save, SaveFinder
 from node.capture.watch.scan import Changes, FolderChanges

@@ -51,6 +51,10 @@ class Changes:
     folders: dict[str, FolderChanges] = field(default_factory=dict)
     unreadable: dict[str, Reason] = field(default_factory=dict)  # their entries stay in the listing
 
+    @property
+    def has_new_files(self) -> bool:
+        return any(found.changed for found in self.folders.values())
+
 
 class _Visit(NamedTuple):
     folder: str

@@ -13,6 +13,7 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from node.base.files.paths import parent_of, with_parents
+from node.capture.files.readiness import QuietTimes
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
@@ -20,7 +21,6 @@ from node.capture.watch.deferral import POSTPONED, QUEUED, UNCLOSED
 from node.capture.watch.former_checkpoints import FormerCheckpoints
 from node.capture.watch.lost_parts import LostParts
 from node.capture.watch.parts import Parts
-from node.capture.watch.readiness import QuietTimes
 from node.capture.watch.rechecks import Rechecks
 from node.capture.watch.removals import Removals
 from node.capture.watch.root import Root

@@ -3,7 +3,10 @@
 A directory waits while files are missing or open. Without a completion marker, it must also be unchanged between two
 inspections. The special cases are:
 
-* A directory that stays incomplete for ten minutes is kept as `NAME~incomplete`, in case the rules are wrong.
+* A directory that has waited for half a minute is copied as it is, periodically and in a final flush. The copy counts
+  as torn (see `withholding`), unless it is a whole state of a node's own data. The directory stays unprotected.
+* An incomplete directory without a writer counts as abandoned after ten quiet minutes, in case the rules are wrong.
+  It is then kept as `NAME~incomplete`, and counts as protected.
 * A directory that only lost files is not a new version: it is being deleted, or its deletion was interrupted.
 * A running job's log directory, or a complete directory with an open log, is copied periodically.
 """
@@ -20,29 +23,36 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from node.base.host.accounts import permission_denied
+from node.capture.files.pacing import CopyPacing
+from node.capture.files.readiness import QuietTimes, seconds_until_ready
+from node.capture.root.checkpoints.copies import copy_as_it_is, copy_as_listed
 from node.capture.root.checkpoints.matcher import CheckpointMatcher
-from node.capture.root.context import IngestContext, Ingested
+from node.capture.root.context import Ingested
 from node.capture.root.cut_replicas import cut_folder_meta, shrunk_files
 from node.capture.root.found import FolderFound, found_at
-from node.capture.root.open_logs import BYTES_PER_SECOND, folder_so_far
+from node.capture.root.open_logs import BYTES_PER_SECOND
 from node.capture.root.rechecks import read_events
+from node.capture.root.watcher import Watcher
 from node.saves.contents import broken_link, database_in, left_out_of, save_time_ns, saved_before
 from node.saves.fingerprints import Fingerprints
 from node.saves.formats import UNREADABLE
-from node.saves.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
+from node.saves.frameworks import Checkpoint, Framework, framework_of, holds_others, whole, will_be_renamed
 from node.saves.inspection import examine, mark_without_logs
+from node.saves.names import may_be_save, mentions_data
 from node.saves.rotation import is_being_deleted
 from protocol.clock import modified_ns
 from protocol.composites import Meta
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
+from protocol.fleet import Kind, Routing
 from protocol.names import INCOMPLETE, InvalidNameError, name_apart
 from protocol.replication.causality import extension_of
 from protocol.replication.removals import standing
+from protocol.replication.withholding import TORN_MARK
 from protocol.values import (
     EXTENDS,
     LINK_MARK,
@@ -57,7 +67,12 @@ from protocol.values import (
 )
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import RECORD_WAIT_SECONDS
+from storage.blobstore.ingest import Accepted
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
+from storage.portable.link_targets import WEIGHTS
+
+if TYPE_CHECKING:
+    from node.capture.root.ingestor import Ingestor
 
 WORKERS = 4  # directories pinned and hashed concurrently, so that a large one does not delay pinning the others
 INSPECT_SECONDS_MIN = 0.1  # between inspections of one directory; also at least four times the duration of one
@@ -65,6 +80,8 @@ INCOMPLETE_SECONDS = 600.0  # no framework pauses this long in the middle of a c
 RETRY_SECONDS = 30.0  # after a failure
 UNCHANGED_SECONDS = 600.0  # a known directory without events is inspected again after this
 OWN_LINKS = {"logs/debug-core.log"}  # wandb links its debug log from the user's cache into every run
+ANY_PROGRAM = Framework("a program", (whole,))
+KEEPS_CHANGING = Reason(Code.FILE_CHANGING, "keeps changing, and is copied periodically; stop its program first")
 
 Result = TypeVar("Result")
 
@@ -75,14 +92,15 @@ class PendingFolder:
 
     found: FolderFound
     due: float = 0.0
-    mark: int = 0  # its change token at the last inspection
-    looked_at: float = 0.0
     why: Reason = NO_REASON  # why it is not ingested yet
-    copied: float = 0.0  # when it was last copied while still being written
+    copied: float = 0.0  # when it was last inspected as the directory of a running job
     taken: tuple[int, float] = (0, 0.0)  # the non-log files' change token at the last copy, and when logs are due
     had_writer: bool = False  # at the last inspection
     began: float = 0.0  # when its last inspection began, which may still be running
     why_since: float = 0.0  # when the inspection that gave `why` began
+    changed_after: float = 0.0  # the last change that an inspection has found was made after this time
+    busy_copy_at: float = 0.0  # when the inspection began that last had it copied as it is
+    busy_copy_mark: int = 0  # the change token of the last such copy that succeeded
     claimed: bool = False  # by another node on the shared root
     orphaned: bool = False  # that node did not ingest it in time
 
@@ -101,6 +119,7 @@ class Inspection:
     lacks: str = ""  # why it is incomplete, or empty
     has_writer: bool = False  # a program has a file in it open for writing
     marked: bool = False  # the framework's completion marker is present
+    is_plain: bool = False  # it lacks nothing, and neither a framework nor a `complete` marker has a say in that
     still_running: bool = False  # its program is still running, and the partial content is useful
     without_logs: int = 0  # for a complete directory with an open log, a change token of the other files
     grouping: bool = False  # it contains checkpoints, which are separate artifacts, so it is not one itself
@@ -111,8 +130,10 @@ class Inspection:
 class CheckpointIngestor:
     """Ingests the checkpoint directories of one root. Methods run on the event loop unless they say otherwise."""
 
-    def __init__(self, ingestor: IngestContext) -> None:
+    def __init__(self, ingestor: Ingestor) -> None:
         self._ingestor = ingestor
+        self._quiet = QuietTimes()
+        self._pacing = CopyPacing()
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
         self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
         self._waiting: dict[str, PendingFolder] = {}
@@ -124,6 +145,11 @@ class CheckpointIngestor:
         self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
         self.split_count = 0  # how often directories were split up; only a later scan sees their files
         self._wake = asyncio.Event()
+
+    @property
+    def _watcher(self) -> Watcher:
+        assert self._ingestor.watcher is not None, "only a watcher reports directories"
+        return self._ingestor.watcher
 
     @cached_property
     def _fingerprints(self) -> Fingerprints:
@@ -153,8 +179,8 @@ class CheckpointIngestor:
             names = self._ingestor.group.possible_names(kind, f"{path}/")
         except InvalidNameError:
             return False
-        newest = [version for name in names for version in self._ingestor.manifest.thread_catalog.versions(name)[:1]]
-        return any(record.state is State.LIVE for record in newest)
+        versions_of = self._ingestor.manifest.thread_catalog.versions
+        return any(newest.state is State.LIVE for name in names for newest in versions_of(name)[:1])
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -167,13 +193,11 @@ class CheckpointIngestor:
         self._settled.pop(found.path, None)
         waiting = self._waiting.setdefault(found.path, PendingFolder(found))
         waiting.found = replace(found, live=found.live or waiting.found.live)
-        if waiting.copied > self._asked:
-            if found.live:  # its program may have exited; until then, an inspection copies nothing before the interval
-                waiting.due = min(waiting.due, waiting.copied + max(INSPECT_SECONDS_MIN, self._settle_seconds))
-                self._wake.set()
-            return
-        waiting.due = min(waiting.due, time.monotonic())
-        self._ingestor.writing.set()
+        if waiting.copied <= self._asked:
+            waiting.due = 0.0
+            self._ingestor.writing.set()
+        elif found.live:  # its program may have exited; until then, an inspection copies nothing before the interval
+            waiting.due = min(waiting.due, waiting.copied + self._settle_seconds)
         self._wake.set()
 
     def recheck_all(self) -> None:
@@ -192,21 +216,20 @@ class CheckpointIngestor:
         further inspections, for which this one does not wait.
         """
         asked = self._asked if asked is None else asked
-        yield from (path for path, each in self._busy.items() if not each.is_incomplete_after(asked))
-        for path, each in self._waiting.items():
-            inspected = self._busy.get(path, each)  # an event during an inspection queues an entry without a result
+        for path, each in (self._waiting | self._busy).items():  # an event during an inspection queues a new entry
             is_left_to_claimer = each.claimed and not each.why
-            if not (inspected.is_incomplete_after(asked) or is_left_to_claimer or each.copied > asked):
+            is_resting = path not in self._busy and (is_left_to_claimer or each.copied > asked)
+            if not (is_resting or each.is_incomplete_after(asked)):
                 yield path
 
     def being_written(self) -> Iterator[tuple[str, str]]:
         """Yield the path and kind of each directory awaiting ingestion, except running jobs' periodically copied
         ones.
         """
-        kinds = self._ingestor.watcher.matcher.found if self._ingestor.watcher is not None else {}
-        for path in dict.fromkeys([*self._busy, *self._waiting]):
-            if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
-                yield path, kinds[path]
+        for path, each in (self._busy | self._waiting).items():
+            kind = self._watcher.matcher.found.get(path)
+            if kind and not each.copied:
+                yield path, kind
 
     def incomplete(self) -> dict[str, Reason]:
         """Return the incomplete directories, with the reason for each. They stay listed during an inspection."""
@@ -227,18 +250,16 @@ class CheckpointIngestor:
 
     async def _process(self, path: str, waiting: PendingFolder) -> None:
         try:
-            began = waiting.began = time.monotonic()
-            half = self._is_kept_as_half(waiting.found)
+            waiting.began = time.monotonic()
             versions = self._ingestor.manifest.versions(self._name(waiting.found))
+            half = self._is_kept_as_half(path, versions)
             inspection = await self._in_thread(self._inspect, path, half, versions)
             self.remainders.pop(path, None)
             if inspection is None:
                 self._gone(path)
-            elif inspection.still_running:
-                await self._copy(waiting, inspection, began)
             elif (
                 inspection.known
-                or (half and inspection.lacks and self._is_taken(path, inspection))
+                or (half and inspection.lacks and not inspection.still_running and self._is_taken(path, inspection))
                 or self._is_safe_rest(path, inspection)
             ):
                 self._known(path)
@@ -246,23 +267,21 @@ class CheckpointIngestor:
                 self._split_up(
                     path, f"{path} now contains separate checkpoints or live files, so it is not one artifact"
                 )
-            elif (due := self._decide(path, waiting, inspection, began)) is not None:
-                self._again(path, replace(waiting, due=due))
             else:
-                await self._accept(waiting.found, inspection, take_over=waiting.orphaned)
+                await self._ingest_or_wait(waiting, inspection)
         except ClaimedElsewhereError as claim:
             self._leave_to(path, waiting, claim)
         except FileChangingError:
-            self._again(path, replace(waiting, due=time.monotonic() + INSPECT_SECONDS_MIN, mark=0, why=NO_REASON))
+            self._again(path, replace(waiting, due=time.monotonic() + INSPECT_SECONDS_MIN, why=NO_REASON))
         except (FileGoneError, FileNotFoundError):
             self._gone(path)
         except Exception as error:  # one directory's failure must not stop the others
             why = f"{error}" if isinstance(error, StoreError | InvalidNameError | OSError) else repr(error)
             failure = Reason(code_of(error), f"{path} was not accepted: {why}")
             self._ingestor.report_once(path, "error", "not_accepted", failure)
-            self._again(
-                path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=_incomplete(why, failure.code))
-            )
+            waiting.why = Reason(failure.code, f"is incomplete: {why}")
+            waiting.due = time.monotonic() + RETRY_SECONDS
+            self._again(path, waiting)
         finally:
             del self._busy[path]
             self._wake.set()
@@ -272,8 +291,7 @@ class CheckpointIngestor:
         if waiting.orphaned:  # the takeover failed, so the claimer has recorded it
             self._known(path)
             return
-        if self._ingestor.watcher is not None:
-            self._ingestor.watcher.provenance.blocked(f"{path}/")
+        self._watcher.provenance.blocked(f"{path}/")
         left_seconds = RECORD_WAIT_SECONDS - claim.age_seconds
         due = time.monotonic() + max(INSPECT_SECONDS_MIN, left_seconds)
         self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
@@ -291,15 +309,19 @@ class CheckpointIngestor:
     def _gone(self, path: str) -> None:
         self._ingestor.gone(Path(path))
         may_be_back = path in self._waiting  # it was reported again during the inspection
-        if self._ingestor.watcher is not None and not may_be_back:
-            self._ingestor.watcher.matcher.forget(path)
-            self._ingestor.watcher.provenance.known(f"{path}/")
+        if not may_be_back:
+            self._watcher.matcher.forget(path)
+            self._stop_waiting(path)
 
     def _known(self, path: str) -> None:
         self._settled[path] = self._busy[path].began
-        if self._ingestor.watcher is not None:
-            self._ingestor.watcher.provenance.known(f"{path}/")
-            self._ingestor.watcher.unprotected.known(path)
+        self._stop_waiting(path)
+
+    def _stop_waiting(self, path: str) -> None:
+        self._quiet.forget(path)
+        self._pacing.note_settled(path)
+        self._watcher.provenance.known(f"{path}/")
+        self._watcher.unprotected.known(path)
 
     def _split_up(self, path: str, why: str) -> None:
         """Stop treating a directory as one artifact, so that its contents are ingested separately."""
@@ -309,22 +331,18 @@ class CheckpointIngestor:
             self._ingestor.post(Withdrawn(place, why))
         if (known := self._ingestor.blobstore.place_at(f"{path}/")) is not None:
             self._split[known.path] = known.inode
-        if self._ingestor.watcher is not None:
-            self._ingestor.watcher.matcher.forget(path)
-            self._ingestor.watcher.provenance.known(f"{path}/")
-            self._ingestor.watcher.unprotected.known(path)
-            self._ingestor.spawn(self._ingestor.watcher.rescan())
+        self._watcher.matcher.forget(path)
+        self._stop_waiting(path)
+        self._ingestor.spawn(self._watcher.rescan())
 
-    def _is_kept_as_half(self, found: FolderFound) -> bool:
-        """Return whether a directory was stored only as incomplete. A tracker file in its parent may yet complete
-        it.
-        """
+    def _is_kept_as_half(self, path: str, versions: Sequence[Record]) -> bool:
+        """Return whether a directory was stored only as incomplete. A tracker file beside it may yet complete it."""
         manifest = self._ingestor.manifest
-        place = manifest.place(f"{found.path}/")
+        place = manifest.place(f"{path}/")
         if place is None or place.published:
             return False
         copied = place.digest == NO_DIGEST
-        records = manifest.versions(self._name(found))[:1] if copied else manifest.sharers(place.digest)
+        records = versions[:1] if copied else manifest.sharers(place.digest)
         return bool(records) and all(OPEN_MARK in record.meta for record in records)
 
     def _is_taken(self, path: str, inspection: Inspection) -> bool:
@@ -355,14 +373,13 @@ class CheckpointIngestor:
             return None
         paths = [entry.path for entry in tree.listing.entries]
         folders = tuple(sorted({path.rpartition("/")[0] for path in paths} - {""}))
-        if (watcher := self._ingestor.watcher) is not None:
-            for inside in tree.left_out.keys() - OWN_LINKS:
-                watcher.unprotected.count.pass_link(f"{path}/{inside}")
+        for inside in tree.left_out.keys() - OWN_LINKS:
+            self._watcher.unprotected.count.pass_link(f"{path}/{inside}")
         known = self._ingestor.blobstore.place_at(f"{path}/")
         if known is None:
             self._ingestor.blobstore.revalidator.links.wait_for_record(f"{path}/", tree.mtime_ns)
         self._repair_if_truncated(known, tree, versions)
-        watched = watcher is not None and bool(watcher.matcher.found.get(path))
+        watched = bool(self._watcher.matcher.found.get(path))
         may_be_rewritten = known is not None and self._would_record_rewrite(known, versions)
         known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched, may_be_rewritten)
         is_same = known is not None and known.inode == mark
@@ -374,34 +391,47 @@ class CheckpointIngestor:
             is_original = known is not None and not known.published
             vacated = is_original or self._ingestor.blobstore.revalidator.links.is_deleted(f"{path}/", rest_of)
             return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of, vacated=vacated)
-        names = {path.partition("/")[0] for path in paths}
+        checkpoint = Checkpoint(folder, tree)
+        names = checkpoint.names
         framework, temp_file = framework_of(folder.name, names), will_be_renamed(folder.name, names)
-        if framework is None and not temp_file and self._groups_others(path, names):
+        if framework is None and not temp_file and holds_others(names) and not self._watcher.matcher.is_stated(path):
             return Inspection(tree, folders, grouping=True)
         lacks = "its name is temporary" if temp_file else broken
-        checkpoint = Checkpoint(folder, tree)
         findings = examine(checkpoint, framework)
-        writing, log, marked = findings.open_file, findings.open_log, findings.marked
+        writing, log = findings.open_file, findings.open_log
         if self._has_live_files(path, paths, writing or log):
             return Inspection(tree, folders, grouping=True)
-        lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)
-        lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "") or findings.lacks
-        if framework is not None:
-            is_rotated = not (lacks or framework.still_running) and is_being_deleted(folder, tree)
-            lacks = "files were just removed from it" if is_rotated else lacks
-        if lacks and not (writing or log) and (intact := self._damaged_copy_of(folder, tree, versions)) is not None:
+        lacks_marker = f"{marker} is missing" if marker and marker not in names else ""
+        lacks = lacks or writing or database_in(paths) or lacks_marker or findings.lacks
+        is_run = framework is not None and framework.still_running
+        if framework and not lacks and not is_run and is_being_deleted(folder, tree):
+            lacks = "files were just removed from it"
+        has_writer = bool(writing or log)
+        if lacks and not has_writer and (intact := self._damaged_copy_of(folder, tree, versions)) is not None:
             return Inspection(tree, folders, lacks=lacks, rest_of=intact)
-        inspection = Inspection(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
-        if framework is not None and framework.still_running:
-            return replace(inspection, still_running=bool(inspection.lacks))
-        if log and not lacks and (framework or marker) and (rest := mark_without_logs(tree, self._settle_seconds)):
-            return replace(inspection, still_running=True, without_logs=rest)
-        return inspection
+        is_vouched_for = framework or marker
+        lacks_only_logs = log and is_vouched_for and not lacks and not is_run
+        without_logs = mark_without_logs(tree, self._settle_seconds) if lacks_only_logs else 0
+        lacks = lacks or log
+        return Inspection(
+            tree,
+            folders,
+            lacks=lacks,
+            has_writer=has_writer,
+            marked=findings.marked,
+            is_plain=not (lacks or is_vouched_for),
+            still_running=bool(lacks if is_run else without_logs),
+            without_logs=without_logs,
+        )
+
+    @property
+    def _routing(self) -> Routing:
+        return self._ingestor.fleet().routing_for(self._ingestor.node)
 
     @property
     def _settle_seconds(self) -> float:
-        return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
+        return max(INSPECT_SECONDS_MIN, self._routing.settle_seconds)
 
     def _would_record_rewrite(self, place: Place, versions: Sequence[Record]) -> bool:
         """Whether equal bytes would be a new version. Those of an outdated replica must not outrank the newest one."""
@@ -414,14 +444,14 @@ class CheckpointIngestor:
         """Return the digest of the version of which this directory is a partly deleted, otherwise unchanged copy."""
         since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
         alike = (digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree))
-        return next((digest for digest in alike if not self._fingerprints.contradict(digest, folder, tree)), None)
+        return self._fingerprints.first_match(alike, folder, tree)
 
     def _damaged_copy_of(self, folder: Path, tree: Tree, versions: Sequence[Record]) -> Digest | None:
         """Return the digest of the version of which an incomplete directory is a damaged replica, or None."""
         trees = self._ingestor.blobstore.trees
         others = (each for each in versions if each.state is State.LIVE and each.origin != self._ingestor.node)
         alike = (each.digest for each in others if trees.is_replica_of(each.digest, modified_ns(each), tree))
-        return next((digest for digest in alike if not self._fingerprints.contradict(digest, folder, tree)), None)
+        return self._fingerprints.first_match(alike, folder, tree)
 
     def _repair_if_truncated(self, replica: Place | None, tree: Tree, versions: Sequence[Record]) -> None:
         """Quarantine a replica whose files shrank without a new mtime, and raise FileChangingError. Blocks."""
@@ -442,29 +472,25 @@ class CheckpointIngestor:
                 leaves = leaves or self._ingestor.manifest.load_leaves(place.digest) or ()
                 self._fingerprints.record(place.digest, self._ingestor.root / place.path, tree, leaves)
 
-    def _groups_others(self, path: str, names: set[str]) -> bool:
-        watcher = self._ingestor.watcher
-        return holds_others(names) and watcher is not None and not watcher.matcher.is_stated(path)
-
     def _has_live_files(self, path: str, paths: list[str], writing: str) -> bool:
         """Return whether a directory among a kind's files has a live database, or is a run with an open metrics file.
 
         Either may stay open for days. Such a directory is ingested file by file from now on, which protects them.
         """
-        watcher = self._ingestor.watcher
-        if watcher is None or not watcher.matcher.is_among_files(path):
+        matcher = self._watcher.matcher
+        if not matcher.is_among_files(path):
             return False
         is_run = framework_of(path.rpartition("/")[2], ()) is None
         if database_in(paths) or (is_run and writing.endswith(".jsonl")):
-            watcher.matcher.ingest_by_file(path)
+            matcher.ingest_by_file(path)
             return True
         return False
 
     def _marker(self, path: str) -> str | None:
         """Return the name of the completion marker that the hosts file sets for this directory's kind."""
-        matcher = self._ingestor.watcher.matcher if self._ingestor.watcher is not None else None
-        kind = self._ingestor.fleet().kind(matcher.found.get(path, "") if matcher is not None else "")
-        return kind.complete if kind and matcher and not matcher.is_among_files(path) else None
+        matcher = self._watcher.matcher
+        kind = self._ingestor.fleet().kind(matcher.found.get(path, ""))
+        return kind.complete if kind and not matcher.is_among_files(path) else None
 
     def _is_kept_by_file(self, path: str, tree: Tree) -> bool:
         """Return whether an older release already ingested every file separately. Such directories stay that way."""
@@ -477,50 +503,90 @@ class CheckpointIngestor:
                 files += 1
         return files > 0
 
-    def _decide(self, path: str, waiting: PendingFolder, inspection: Inspection, began: float) -> float | None:
-        """Return when to inspect a directory again, or None to ingest it now."""
-        now, watcher = time.monotonic(), self._ingestor.watcher
-        if watcher is not None:
-            watcher.watch_below(path, inspection.folders)
-        settle = self._settle_seconds
-        waiting.copied = 0.0
-        stood_still = waiting.mark == inspection.tree.mark
-        if not stood_still:
-            waiting.mark, waiting.looked_at = inspection.tree.mark, now
-        waiting.why = permission_denied() if inspection.lacks.endswith(UNREADABLE) else _incomplete(inspection.lacks)
-        pause = max(INSPECT_SECONDS_MIN, 4 * (now - began))
-        if inspection.lacks:
-            if stood_still and now - waiting.looked_at >= INCOMPLETE_SECONDS:
-                return None
-            if watcher is not None:
-                files = sum(entry.type == "file" for entry in inspection.tree.listing.entries)
-                watcher.unprotected.blocked(path, waiting.why, files, inspection.tree.size_bytes)
-                watcher.provenance.blocked(f"{path}/")
-            return now + max(pause, settle)
-        if inspection.marked or (stood_still and now - waiting.looked_at >= settle):
-            return None
-        return max(now + pause, waiting.looked_at + settle)
+    async def _ingest_or_wait(self, waiting: PendingFolder, inspection: Inspection) -> None:
+        """Ingest a directory if it is ready. Otherwise, or if it changes during the read, queue it again."""
+        path = waiting.found.path
+        self._watcher.watch_below(path, inspection.folders)
+        quiet_seconds = self._quiet.observe(path, inspection.tree.mark)
+        if not quiet_seconds:
+            waiting.changed_after = waiting.why_since
+        settle_seconds = self._settle_seconds
+        wait_seconds = seconds_until_ready(inspection, quiet_seconds, settle_seconds, INCOMPLETE_SECONDS)
+        now = time.monotonic()
+        waiting.due = now + max(INSPECT_SECONDS_MIN, 4 * (now - waiting.began), min(wait_seconds, settle_seconds))
+        try:
+            if inspection.still_running:
+                await self._copy_running(waiting, inspection)
+                return
+            waiting.copied = 0.0
+            waiting.why = _why_incomplete(inspection.lacks)
+            if wait_seconds <= 0:
+                await self._accept(waiting.found, inspection, take_over=waiting.orphaned)
+                return
+        except FileChangingError:
+            waiting.changed_after = waiting.began
+            waiting.due = now + INSPECT_SECONDS_MIN
+            waiting.why = NO_REASON
+        await self._copy_if_busy(waiting, inspection)
+        if waiting.busy_copy_at and waiting.changed_after > self._asked:
+            waiting.why = waiting.why or KEEPS_CHANGING
+        if waiting.why:
+            files = sum(entry.type == "file" for entry in inspection.tree.listing.entries)
+            self._watcher.unprotected.blocked(path, waiting.why, files, inspection.tree.size_bytes)
+            self._watcher.provenance.blocked(f"{path}/")
+        self._again(path, waiting)
 
-    async def _copy(self, waiting: PendingFolder, inspection: Inspection, began: float) -> None:
+    async def _copy_if_busy(self, waiting: PendingFolder, inspection: Inspection) -> None:
+        """Copy a directory that is not ready as it is, if it has waited for long and the last copy's pause is over.
+
+        Each request of a final flush gets one copy at once, except of a complete directory that may still settle.
+        """
+        found = waiting.found
+        tree = inspection.tree
+        kind = self._ingestor.fleet().kind(found.kind)
+        may_settle = not waiting.why and waiting.changed_after <= self._asked
+        is_final = self._ingestor.databases.is_final_flush and waiting.busy_copy_at <= self._asked and not may_settle
+        if self._pacing.wait_seconds(found.path, is_final) or kind is None or inspection.rest_of or not tree.size_bytes:
+            return
+        group = self._ingestor.group
+        is_ours = next(filter(group.is_up, group.members()), None) in (self._ingestor.node, None)
+        if not (is_final or (is_ours and tree.mark != waiting.busy_copy_mark)):  # a mapping may hide the last writes
+            return
+        waiting.busy_copy_at = waiting.began
+        copy = partial(self._copy_busy, kind, inspection, is_final)
+        with self._pacing.copying(found.path):
+            await self._put(found, replace(inspection, lacks=KEEPS_CHANGING, still_running=True), copy)
+        waiting.busy_copy_mark = tree.mark
+
+    def _copy_busy(self, kind: Kind, inspection: Inspection, is_final: bool, path: str, tree: Tree) -> Accepted:
+        """Copy a busy directory. Only a node's own data may get its name, because a save may lack shards. Blocks."""
+        blobstore = self._ingestor.blobstore
+        if not is_final:
+            blobstore.space.require_local(2 * tree.size_bytes)  # the program must be able to go on writing
+        folder = self._ingestor.root / path
+        is_own = kind.namespace == "node" and kind.strategy != "broadcast" and not blobstore.store.shared
+        is_data = is_own and inspection.is_plain and not _may_be_save(Checkpoint(folder, tree))
+        may_be_whole = is_data and _read(folder)[0].mark == tree.mark  # one listing alone may mix two states
+        return copy_as_it_is(blobstore, path, tree, may_be_whole)
+
+    async def _copy_running(self, waiting: PendingFolder, inspection: Inspection) -> None:
         """Copy a running job's directory if it has changed and is due, and schedule the next inspection."""
         path = waiting.found.path
-        interval = self._ingestor.fleet().routing_for(self._ingestor.node).auto_sync_interval_seconds
+        began = waiting.began
+        interval = self._routing.auto_sync_interval_seconds
         pause, taken = max(interval, inspection.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
-        if self._ingestor.watcher is not None:
-            self._ingestor.watcher.watch_below(path, inspection.folders)
         is_due = inspection.without_logs != taken[0] or began >= taken[1] or waiting.copied <= self._asked
         was_closed = waiting.had_writer and not inspection.has_writer
         if (is_due or was_closed) and not self._is_taken(path, inspection):
             await self._accept(waiting.found, inspection, take_over=False)
             taken = inspection.without_logs, began + pause
         elif not is_due:
-            pause = max(INSPECT_SECONDS_MIN, taken[1] - time.monotonic())
+            pause = taken[1] - time.monotonic()
         self._known(path)
-        if inspection.without_logs:  # new weights must not wait for the log's interval
-            pause = max(INSPECT_SECONDS_MIN, self._settle_seconds)
-        if path in self._waiting:  # an event arrived during this inspection
-            pause = min(pause, max(INSPECT_SECONDS_MIN, self._settle_seconds))
-        due = time.monotonic() + (pause if began > self._asked else 0.0)
+        # Neither new weights nor an event that arrived during this inspection may wait for the log's interval.
+        if inspection.without_logs or path in self._waiting:
+            pause = min(pause, self._settle_seconds)
+        due = time.monotonic() + (max(INSPECT_SECONDS_MIN, pause) if began > self._asked else 0.0)
         self._waiting[path] = PendingFolder(
             waiting.found, due, copied=began, taken=taken, had_writer=inspection.has_writer
         )
@@ -531,19 +597,25 @@ class CheckpointIngestor:
         return self._ingestor.group.name_of(kind.name, f"{found.path}/") if kind is not None else ""
 
     async def _accept(self, found: FolderFound, inspection: Inspection, take_over: bool) -> None:
+        """Ingest a directory in its inspected state, which then counts as protected."""
+        if not self._name(found):  # a modified replica of a directory that was put is not an artifact
+            self._split_up(found.path, f"{found.path}/ was changed")
+            return
+        store = partial(self._ingestor.blobstore.accept_folder, take_over=take_over)
+        if inspection.still_running or inspection.tree.linked:
+            store = partial(copy_as_listed, self._ingestor.blobstore, take_over=take_over)
+        await self._put(found, inspection, store)
+        self._known(found.path)
+
+    async def _put(self, found: FolderFound, inspection: Inspection, store: Callable[[str, Tree], Accepted]) -> None:
+        """Store a directory's content with `store`, which runs in a thread, and record it as a version."""
         ingestor, path = self._ingestor, f"{found.path}/"
         name = self._name(found)
-        if not name:  # a modified replica of a directory that was put is not an artifact
-            self._split_up(found.path, f"{path} was changed")
-            return
         status = await self._in_thread(os.stat, ingestor.root / path)  # stat first: the trainer may delete it later
         seen = found_at(path, found.kind, status)
-        accept = partial(ingestor.blobstore.accept_folder, take_over=take_over)
-        if inspection.still_running or inspection.tree.linked:
-            accept = partial(folder_so_far, ingestor.blobstore, take_over=take_over)
         await read_events(ingestor)
         began = time.monotonic()
-        accepted = await self._in_thread(accept, path, inspection.tree)
+        accepted = await self._in_thread(store, path, inspection.tree)
         ingestor.overwrites.note_read(path, began)
         versions = ingestor.manifest.versions(name)
         extended = await self._in_thread(self._extended_by, path, inspection.tree, versions) if versions else []
@@ -558,18 +630,18 @@ class CheckpointIngestor:
             ingestor.report(Report("warning", "incomplete", message))
         await ingestor.wait_for_space()  # its files are already hard-linked or copied
         known = found.live or ingestor.is_new(name, seen, accepted)
-        meta: Meta = ((OPEN_MARK,) if inspection.lacks else ()) + saved_before(
-            inspection.tree, ingestor.manifest.versions(name)
-        )
+        meta: Meta = saved_before(inspection.tree, ingestor.manifest.versions(name))
         # the user's directory is left as it is, and the private copy may be evicted like a replica
         if inspection.tree.linked:
             meta += (LINK_MARK, ROTATED_MARK)
-        if not inspection.lacks:
+        saved_ns = 0
+        if inspection.lacks:
+            meta += (OPEN_MARK if accepted.place else TORN_MARK,)
+        else:
             meta += await cut_folder_meta(ingestor, name, path, inspection.tree)
             meta += extension_of(extended)
-        saved_ns = 0 if inspection.lacks else save_time_ns(inspection.tree)
+            saved_ns = save_time_ns(inspection.tree)
         ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
-        self._known(found.path)
         await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
         await ingestor.committed()  # a barrier ends with this ingestion, and its caller then reads the manifest
 
@@ -586,11 +658,21 @@ class CheckpointIngestor:
         return extended
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))
+        return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
 
 
-def _incomplete(lacks: str, code: Code = Code.CHECKPOINT_INCOMPLETE) -> Reason:
-    return Reason(code, f"is incomplete: {lacks}") if lacks else NO_REASON
+def _why_incomplete(lacks: str) -> Reason:
+    if lacks.endswith(UNREADABLE):
+        return permission_denied()
+    return Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: {lacks}") if lacks else NO_REASON
+
+
+def _may_be_save(directory: Checkpoint) -> bool:
+    """Whether a directory has a file that is named like weights, or fails the checks that hold for any save."""
+    for entry in directory.tree.listing.entries:
+        if (entry.path.endswith(WEIGHTS) or may_be_save(entry.path)) and not mentions_data(entry.path):
+            return True
+    return bool(ANY_PROGRAM.lacks(directory))
 
 
 def _read(folder: Path) -> tuple[Tree, str]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
 
+from node.base.files.paths import with_parents
 from node.capture.root.patterns import NO_GLOBS, KindPatterns, reserved
 from node.saves.frameworks import NAMES_MAX, framework_of, is_temp_file, will_be_renamed
 from node.saves.state_files import is_state
@@ -61,9 +62,10 @@ class CheckpointMatcher:
         """Return the known checkpoint directory that contains or equals a path, or None."""
         if not self.found:
             return None
-        parts = path.split("/")
-        above = ("/".join(parts[:count]) for count in range(1, len(parts) + 1))
-        return next((folder for folder in above if folder in self.found), None)
+        for folder in with_parents(path):
+            if folder in self.found:
+                return folder
+        return None
 
     def at(self, folder: str) -> bool:
         """Return whether a directory is to be ingested as one artifact, and cache a positive result."""
@@ -78,14 +80,11 @@ class CheckpointMatcher:
 
     def find(self, path: str) -> str | None:
         """Return the outermost directory above a file that is ingested as one artifact, or None."""
-        parts = path.split("/")
-        above = ("/".join(parts[:count]) for count in range(1, len(parts)))
-        return next((folder for folder in above if self.at(folder)), None)
+        return next(filter(self.at, with_parents(path)[:-1]), None)
 
     def may_join_checkpoint(self, path: str) -> bool:
         """Return whether a trainer's state beside this file would make its directory a checkpoint. Does no I/O."""
-        parts = path.split("/")
-        return any(self._needs_state("/".join(parts[:count])) for count in range(1, len(parts)))
+        return any(map(self._needs_state, with_parents(path)[:-1]))
 
     def is_stated(self, folder: str) -> bool:
         """Return whether the hosts file names this directory explicitly."""
@@ -93,7 +92,7 @@ class CheckpointMatcher:
 
     def is_among_files(self, folder: str) -> bool:
         """Return whether only a kind's file globs cover this directory, so its files could be ingested separately."""
-        return not (self._stated.kind_of(folder) or self._usual.kind_of(folder)) and bool(self._kind_of_files(folder))
+        return not self._configured_kind(folder) and self._kind_of_files(folder) is not None
 
     def ingest_by_file(self, folder: str) -> None:
         """Stop recognizing a directory among a kind's files, because waiting for all of it would delay each file."""
@@ -107,23 +106,31 @@ class CheckpointMatcher:
     def forget(self, folder: str) -> None:
         self.found.pop(folder, None)
 
-    def _kind_at(self, folder: str) -> str | None:
-        stated = self._stated.kind_of(folder)
-        configured = stated or self._usual.kind_of(folder)
-        usual = configured or self._kind_of_files(folder)
-        name = folder.rpartition("/")[2]
-        names = self._names(folder) if usual is not None else None
-        if not configured and (folder in self._by_file or any(each.endswith(SQLITE_SIDECARS) for each in names or ())):
-            names = None
-        if names is not None and is_temp_file(name):
-            if will_be_renamed(name, names):
-                return usual
-        elif names is not None and (stated or self._is_checkpoint(folder, names, usual or "")):
-            return usual
-        return (usual or "") if self._mark_of(f"{folder}/") is not None else None
+    def _configured_kind(self, folder: str) -> str | None:
+        return self._stated.kind_of(folder) or self._usual.kind_of(folder)
 
-    def _is_checkpoint(self, folder: str, names: list[str], kind: str) -> bool:
+    def _kind_at(self, folder: str) -> str | None:
+        configured = self._configured_kind(folder)
+        kind = configured or self._kind_of_files(folder)
+        if kind is not None and self._qualifies(folder, kind, is_among_files=not configured):
+            return kind
+        return (kind or "") if self._mark_of(f"{folder}/") is not None else None
+
+    def _qualifies(self, folder: str, kind: str, is_among_files: bool) -> bool:
+        """Return whether a directory that a kind's globs cover is one artifact, by its name and its entries."""
+        try:
+            with os.scandir(os.path.join(self._root, folder)) as entries:
+                names = [entry.name for entry in islice(entries, NAMES_MAX)]
+        except OSError:
+            return False  # not a directory, deleted or unreadable
+        if is_among_files and (folder in self._by_file or any(each.endswith(SQLITE_SIDECARS) for each in names)):
+            return False
         name = folder.rpartition("/")[2]
+        if is_temp_file(name):
+            return will_be_renamed(name, names)
+        return self.is_stated(folder) or self._is_checkpoint(folder, name, names, kind)
+
+    def _is_checkpoint(self, folder: str, name: str, names: list[str], kind: str) -> bool:
         if framework_of(name, names) is None:
             return False
         if not self._needs_state(folder) or self._has_version(folder, kind):
@@ -147,13 +154,6 @@ class CheckpointMatcher:
         if kind is None and (inside := self._files.kind_of(f"{folder}/{ANY_FILE}")):
             return inside if framework_of(folder.rpartition("/")[2], ()) else None
         return kind
-
-    def _names(self, folder: str) -> list[str] | None:
-        try:
-            with os.scandir(os.path.join(self._root, folder)) as names:
-                return [name.name for name in islice(names, NAMES_MAX)]
-        except OSError:
-            return None  # not a directory, deleted or unreadable
 
 
 @lru_cache(maxsize=1024)  # the event loop asks for each directory above each new file

@@ -72,7 +72,7 @@ def test_a_directory_that_is_read_during_its_deletion_does_not_return_to_a_repli
 def test_an_inspection_during_a_deletion_reports_a_clean_up(bench):
     record, place = deliver(bench)
     (bench.root / MEMBER).unlink()
-    context = MagicMock(root=bench.root, blobstore=bench.blobstore, watcher=None)
+    context = MagicMock(root=bench.root, blobstore=bench.blobstore)
     context.manifest.place = bench.manifest.places.get
     versions = [replace(record, meta=((MODIFIED, place.mtime_ns),))]
     with closing(CheckpointIngestor(context)) as folders:
