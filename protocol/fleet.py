@@ -220,13 +220,18 @@ class Kind:
 
     def matches_usual(self, path: str) -> bool:
         """Whether a path matches this kind's fallback globs, which apply to files that match no kind's `paths`."""
-        return not is_reserved(path) and any(path_matches(pattern, path.lower()) for pattern in self.usual)
+        globs = (glob for glob in self.usual if glob not in OTHER_FILES)
+        return not is_reserved(path) and any(path_matches(glob, path.lower()) for glob in globs)
 
 
 def _below(folders: str, endings: str) -> tuple[str, ...]:
     """Return globs for the files with these endings anywhere below these directories."""
     return tuple(f"{folder}/**/*{ending}" for folder in folders.split() for ending in endings.split())
 
+
+# These `usual` globs come after all others, and give their files the kind that is named here. Other files than models
+# must not be broadcast, because guests would receive them. The watcher leaves out source code, temp files and secrets.
+OTHER_FILES: Mapping[str, str] = {"games/**/*": "game", "models/**/*": FILE_KIND}
 
 # Do not change `paths`: they are part of the config hash, on which old and new releases must agree, and they take
 # precedence over kinds that a hosts file adds.
@@ -447,8 +452,22 @@ class Fleet:
         """Return the kind of an artifact by its name (`<kind>/…`), or None if the kind is unknown."""
         return self.kind(kind_in(artifact_name))
 
-    def kind_of_path(self, *paths: str) -> Kind | None:
-        """Return the first kind, in file order, that matches a path relative to the root. Earlier paths win."""
+    def kind_of_path(self, path: str) -> Kind | None:
+        """Return the kind of a file by its path relative to the root."""
+        return self.kind_that_names(path) or self._kind_of_other_file(path)
+
+    def is_other_file(self, path: str) -> bool:
+        """Whether only `OTHER_FILES` gives a path a kind, so that it need not be a database or a model."""
+        return self.kind_of_path(path) != self.kind_that_names(path)
+
+    def _kind_of_other_file(self, path: str) -> Kind | None:
+        for glob, name in OTHER_FILES.items():
+            if path_matches(glob, path.lower()) and any(glob in kind.usual for kind in self.kinds):
+                return None if self.in_replicas_folder(path) else self.kind(name)
+        return None
+
+    def kind_that_names(self, *paths: str) -> Kind | None:
+        """Return the first kind, in file order, that matches a path without `OTHER_FILES`. Earlier paths win."""
         for matches in (Kind.matches, Kind.matches_usual):
             for path in paths:
                 found = next((kind for kind in self.kinds if matches(kind, path)), None)
@@ -462,7 +481,8 @@ class Fleet:
         for kind in self.kinds if plain != path else ():
             if any(path_matches(pattern.rstrip("/"), plain) for pattern in kind.folders):
                 return kind
-        return self.kind_of_path(plain, f"{plain}/file")
+        named = self.kind_that_names(plain, f"{plain}/file")
+        return named if plain != path else named or self._kind_of_other_file(path)
 
     def in_replicas_folder(self, path: str) -> bool:
         """Whether a path is below a kind's `replicas` directory, where spore sets a changed file aside."""
@@ -493,7 +513,7 @@ class Fleet:
     def kind_of_end(self, path: str) -> Kind | None:
         """Return the kind that matches the end of an absolute path: `/mnt/run7/models/best.pth` is a model."""
         parts = path.split("/")[1:]
-        return self.kind_of_path(*("/".join(parts[start:]) for start in range(len(parts))))
+        return self.kind_that_names(*("/".join(parts[start:]) for start in range(len(parts))))
 
     def receives(self, node: str, kind: str) -> bool:
         """Whether a node may become a holder of a kind."""

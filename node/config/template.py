@@ -97,8 +97,8 @@ def _megabytes(limit: Bandwidth) -> str:
 
 def kind_line(kind: Kind) -> str:
     """Format a kind as an entry of `kinds`."""
-    # as an explicit glob it would match temp files too
-    globs = [glob for glob in kind.usual if not glob.endswith("/.*")]
+    # as explicit globs, the others would match temp files and secrets too
+    globs = [glob for glob in kind.usual if not glob.endswith(("/.*", "/*"))]
     parts = [f"paths: {json.dumps(globs)}", f"namespace: {kind.namespace}", f"strategy: {kind.strategy}"]
     parts += [f"versions: {kind.versions}"] + ([f"snapshot: {kind.snapshot}"] if kind.snapshot else [])
     parts += [f"keep: {kind.newest_kept}"] if kind.newest_kept else []

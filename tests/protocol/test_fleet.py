@@ -221,7 +221,7 @@ def test_a_configured_glob_takes_precedence_over_an_earlier_kinds_fallback_glob(
 
 
 def test_the_first_suffix_of_a_path_that_matches_a_configured_glob_decides_its_kind() -> None:
-    found = Fleet("test").kind_of_path("checkpoints/run/models/best.pth", "run/models/best.pth", "models/best.pth")
+    found = Fleet("test").kind_that_names("checkpoints/run/models/best.pth", "run/models/best.pth", "models/best.pth")
     assert found == Fleet("test").kind("model")
 
 

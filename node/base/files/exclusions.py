@@ -34,6 +34,13 @@ SECRETS = (
     *(".git-credentials", ".ssh/", ".aws/", ".azure/", ".gnupg/", ".kube/", "**/.config/gcloud/", ".huggingface/"),
     *("id_rsa", "id_dsa", "id_ecdsa", "id_ed25519", "*.pem", "*.p12", "credentials.json", "kaggle.json"),
 )
+# A directory named `models` or `games` is often a package of the user's project.
+SOURCE_CODE = (
+    *("*.py", "*.py[cioxd]", "*.ipynb", "*.sh", "*.[chr]", "*.cc", "*.[ch]pp", "*.cu", "*.cuh", "*.o", "*.so", "*.rs"),
+    *("*.go", "*.java", "*.kt", "*.scala", "*.cs", "*.swift", "*.[jt]s", "*.[jt]sx", "*.jl", "*.lua", "*.rb"),
+    *("Makefile", "CMakeLists.txt", "Dockerfile", "*.egg-info/", "site-packages/"),
+)
+UNFINISHED = ("*.part", "*.partial", "*.temp", "*.crdownload", "*.lock", "*~")
 ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")  # in the top directory of a virtual environment (PEP 405; conda)
 # All that a virtual environment has at its top (PEP 405). Its links lead to the system's Python.
 ENVIRONMENT = {"pyvenv.cfg", "bin", "etc", "include", "lib", "lib64", "share", ".gitignore", ".lock", "CACHEDIR.TAG"}
@@ -46,6 +53,7 @@ Exclusion = Literal["", "ignored", "secret"]
 
 _SECRETS = Patterns(SECRETS)
 _DEFAULTS = Patterns((*REGENERATED, *SECRETS))
+_LEFT_OUT = Patterns((*REGENERATED, *SECRETS, *SOURCE_CODE, *UNFINISHED), any_case=True)
 _INSTALLED = Patterns((*ENVIRONMENT, *CONDA_ENVIRONMENT))
 # Only git's repositories are checked for unpushed work, and users also save files in `.venv` and `.cache`.
 _REGENERATED_IN_ROOT = Patterns((*REGENERATED, "*.py[co]", "*.egg-info/", "!.hg/", "!.svn/", "!.venv/", "!.cache/"))
@@ -106,6 +114,11 @@ def is_regenerated(root: str, path: str, is_folder: bool) -> bool:
         return True
     folder, _, name = path.rpartition("/")
     return bool(folder and _INSTALLED.ignores(name, is_folder)) and is_environment(os.path.join(root, folder))
+
+
+def is_left_out(path: str, is_folder: bool) -> bool:
+    """Whether an entry of the root that no kind names is regenerated, secret, source code or unfinished."""
+    return bool(_LEFT_OUT.ignores(path, is_folder))
 
 
 def is_environment(folder: str) -> bool:

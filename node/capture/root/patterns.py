@@ -10,13 +10,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import cached_property
-from itertools import accumulate, chain
+from functools import cached_property, lru_cache
+from itertools import accumulate, chain, filterfalse
 
 import wcmatch.glob
 
+from node.base.files.exclusions import is_left_out
+from node.saves.frameworks import is_temp_file
 from protocol.errors import Code, SporeError
+from protocol.fleet import OTHER_FILES
 from protocol.names import INDEX_FILES, OWN_FOLDER, PEERS_FOLDER
+from protocol.verdict import ignores_file
 
 SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's auxiliary files, which are never artifacts
 _BRACKET = re.compile(r"\[(!?[^/][^\]/]*)\]")  # an unclosed bracket is a literal character
@@ -41,8 +45,11 @@ class KindPatterns:
         patterns: Mapping[str, Sequence[str]],
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         replica_folders: tuple[str, ...] = (),
+        ignore: Sequence[str] = (),
     ) -> None:
+        """`ignore` has the patterns of `ignore_files`, which take precedence only over `OTHER_FILES`."""
         self._replica_folders = replica_folders
+        self._ignore = ignore
         self._patterns, self._usual_patterns = patterns, usual  # compiling is slow, so it waits for the first use
         for glob in chain(*patterns.values(), *usual.values()):
             _parts(glob)  # raises InvalidPatternError
@@ -59,13 +66,26 @@ class KindPatterns:
 
     @cached_property
     def _usual(self) -> list[tuple[str, re.Pattern[str]]]:
-        return _compiled(self._usual_patterns, wcmatch.glob.IGNORECASE)
+        named = {kind: [*filterfalse(OTHER_FILES.get, globs)] for kind, globs in self._usual_patterns.items()}
+        return _compiled(named, wcmatch.glob.IGNORECASE)
+
+    @cached_property
+    def _others(self) -> list[tuple[str, re.Pattern[str]]]:
+        globs = filter(OTHER_FILES.get, chain(*self._usual_patterns.values()))
+        return _compiled({OTHER_FILES[glob]: [glob] for glob in globs}, wcmatch.glob.IGNORECASE)
 
     def kind_of(self, path: str) -> str | None:
         """Return the kind of the file at this relative path, or None if it is not watched."""
         if reserved(path, self._replica_folders):
             return None
-        return _first(self._stated, path) or (None if _is_temp_file(path) else _first(self._usual, path))
+        stated = _first(self._stated, path)
+        if stated or _is_temp_file(path):
+            return stated
+        return _first(self._usual, path) or self._kind_of_other(path)
+
+    def _kind_of_other(self, path: str) -> str | None:
+        kind = _first(self._others, path)
+        return kind if kind and not ignores_file(path, self._ignore) and _is_output(path) else None
 
     def may_hold(self, folder: str) -> bool:
         """Return whether a file below this relative directory ("" is the root) could match."""
@@ -85,6 +105,20 @@ def _is_temp_file(path: str) -> bool:
     """Return whether a file is hidden and has an extension, like `.step-7.part` before its rename."""
     file = path.rpartition("/")[2]
     return file.startswith(".") and "." in file[1:]
+
+
+def _is_output(path: str) -> bool:
+    """Whether a file that no kind names needs a copy: it is no source code, temp file, sidecar or secret."""
+    if path.endswith(SIDECAR_SUFFIXES) or is_left_out(path, is_folder=False):
+        return False
+    folder, _, name = path.rpartition("/")
+    return not is_temp_file(name) and _holds_outputs(folder)
+
+
+@lru_cache(maxsize=1024)  # each scan asks for every file
+def _holds_outputs(folder: str) -> bool:
+    parent, _, name = folder.rpartition("/")
+    return not folder or (not (is_temp_file(name) or is_left_out(folder, is_folder=True)) and _holds_outputs(parent))
 
 
 def _first(files: Sequence[tuple[str, re.Pattern[str]]], path: str) -> str | None:

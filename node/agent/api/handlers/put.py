@@ -114,7 +114,8 @@ class PutHandler:
     async def _record(self, request: PutRequest, accepted: Accepted, located: Meta) -> r.Put:
         """Make stored content the newest version of a name, and wait for the copies that the request asks for."""
         kind, name = self._name(request)
-        meta: Meta = (SNAPSHOT_MARK,) if kind.snapshot or request.snapshot else ()
+        is_database = request.snapshot or (kind.snapshot and not self.agent.fleet.is_other_file(request.name))
+        meta: Meta = (SNAPSHOT_MARK,) if is_database else ()
         asked, impossible = self.policy.copies_beyond_policy(kind, request)
         meta += ((COPIES_ASKED, asked),) if asked else ()
         meta += stated_meta(request) + accepted.meta

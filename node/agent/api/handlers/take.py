@@ -90,7 +90,7 @@ class TakeHandler:
     def _kind_of(self, path: str, below: str, inside: list[str]) -> Kind | None:
         """Infer the kind as `spore put` does: from the path, its suffix, or the files in a directory."""
         fleet = self.agent.fleet
-        kind = (fleet.kind_of_path(below) if below else None) or fleet.kind_of_end(path)
+        kind = (fleet.kind_that_names(below) if below else None) or fleet.kind_of_end(path)
         of_files = {found.name: found for each in inside if (found := fleet.kind_of_end(f"{path}/{each}"))}
         return kind or (of_files.popitem()[1] if len(of_files) == 1 else None)
 
