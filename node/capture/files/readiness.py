@@ -49,14 +49,18 @@ class QuietTimes:
     def __init__(self) -> None:
         self._observations: dict[str, _Observation] = {}
 
-    def observe(self, path: str, mark: int) -> float:
-        """Return for how many seconds a directory has had this mark. That is exactly 0 if the mark is new."""
+    def observe(self, path: str, mark: int, changed_ns: float = math.inf) -> float:
+        """Return the seconds since a directory's last write. Without `changed_ns`, that is 0 exactly for a new mark.
+
+        The age of its files counts if the caller passes their time. So does the time for which the mark has stayed the
+        same, because a file server's clock may put the files' times in the future.
+        """
         now = time.monotonic()
         last = self._observations.get(path)
         if last is None or last.mark != mark:
             last = _Observation(mark, now)
             self._observations[path] = last
-        return now - last.since
+        return max(now - last.since, time.time() - changed_ns / 1e9)
 
     def forget(self, path: str) -> None:
         self._observations.pop(path, None)

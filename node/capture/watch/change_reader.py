@@ -157,8 +157,7 @@ class ChangeReader:
         before = inspect(folder, framework, self._unchecked_in(path), selects(self._settings.checkpoint_globs, path))
         changes = self._scan_checkpoint(path)
         has_new_files = changes.has_new_files
-        # The age of its files is not enough, because a file server's clock may put their times in the future.
-        quiet_seconds = max(quiet.observe(path, before.mark), time.time() - before.changed_ns / 1e9)
+        quiet_seconds = quiet.observe(path, before.mark, before.changed_ns)
         before = self._require_ready(path, before, changes, quiet_seconds)
         self._check_crash_damage(self._saved_files(changes))
         if has_new_files and not before.is_results:

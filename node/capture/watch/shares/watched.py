@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from node.base.files.paths import name_of, parent_of
 from node.capture.context.context import AgentContext
+from node.capture.files.readiness import QuietTimes
 from node.capture.watch.access import Access
 from node.capture.watch.deferral import CHANGING, Deferred
 from node.capture.watch.read_probe import ReadProbe
-from node.capture.watch.readiness import QuietTimes
 from node.capture.watch.registry import Registration
 from node.capture.watch.settings import Settings
 from node.capture.watch.shares.registry import Shared, Shares
