@@ -84,7 +84,7 @@ class TornCopies:
     def _is_obsolete(self, copy: Record, successors: Sequence[Record]) -> bool:
         ctx = self._ctx
         backlog = self._acceptance.backlog
-        if not successors or any(ctx.logging(each.digest) for each in successors):
+        if not successors or any(ctx.under_way(each) and not ctx.is_naming(each) for each in successors):
             return False
         are_durable = all(backlog.enough(each, 0, 0) or backlog.is_backed_up(each) for each in successors)
         if copy.origin == ctx.node:

@@ -28,9 +28,10 @@ from protocol import shell
 from protocol.context import Context
 from protocol.events import Put
 from protocol.fleet import ROLE_DEFAULT, Kind
-from protocol.names import INCOMPLETE, called, is_composite, is_folder, name_apart, path_key
+from protocol.names import INCOMPLETE, called, is_composite, is_folder, name_apart
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.removals import standing
+from protocol.replication.speculative import rank_alias
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import CONFLICT_OF, LINK_MARK, NO_DIGEST, OPEN_MARK, STAND_IN, Place, Record, State, text_in
 
@@ -102,8 +103,11 @@ def redirected(ctx: Context, put: Put) -> Put:
 
 
 def _as_torn_copy(ctx: Context, put: Put) -> Put:
-    """Return the put of a torn copy. All copies of one file go to the same holders, which have its unchanged chunks."""
-    fields = dict((*put.meta, (CONFLICT_OF, put.name), (STAND_IN, path_key(put.name)), OPEN_MARK, WITHHELD_MARK))
+    """Return the put of a torn copy.
+
+    It goes to the holders of the file's earlier copies and speculative upload, which have its unchanged chunks.
+    """
+    fields = dict((*put.meta, (CONFLICT_OF, put.name), (STAND_IN, rank_alias(put.name)), OPEN_MARK, WITHHELD_MARK))
     if _delivers_torn_copies(ctx, put.name):
         fields.update([DELIVERED_MARK])
     name = torn_name(ctx, put.name, COMPANION_MARK in put.meta)

@@ -36,9 +36,12 @@ async def ingest_barrier(
 
     Return why each remaining file or database was not ingested. With `unfinished`, also wait for open files to close.
     Only a caller that `has_deadline` waits for a member of its NFS group that is late with a database.
+    In the final flush, each barrier also starts a torn copy of the open files, which stay reported.
     """
     if path and await ingestor.live.sync(path, until_seconds):  # write-through: no scan and no polling
         return ingestor.databases.troubles(path)
+    if ingestor.databases.is_final_flush and not path:
+        ingestor.torn.hurry()
     with ingestor.databases.awaiting(path) if has_deadline else nullcontext():
         behind = await _ingest_all_writes(ingestor, until_seconds, path, unfinished)
     troubles = ingestor.databases.troubles(path)

@@ -31,6 +31,7 @@ class Candidate:
     identity: FileIdentity | None = None
     looked_at_seconds: float = 0.0
     closed_at_seconds: float | None = None  # set while it waits for the other files of a possible checkpoint
+    unnoticed_seconds: float = 0.0  # if a scan found it: for how long it may have been written before
     may_wait: bool = False  # it is probably a small new file, which can share a batch with the next ones
 
 

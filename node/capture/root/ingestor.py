@@ -22,6 +22,7 @@ from typing import Any
 
 from node.base.files.budget import Budget
 from node.base.files.stability import FileIdentity, has_log
+from node.capture.files.pacing import CopyPacing
 from node.capture.root import open_logs, overwrites
 from node.capture.root.checkpoints.ingest import CheckpointIngestor
 from node.capture.root.context import Ingested
@@ -41,6 +42,7 @@ from node.capture.root.preexisting import FACT, PreexistingFiles
 from node.capture.root.rechecks import keeps_as_written, read_events, reveal_reported_writes, reveal_writes
 from node.capture.root.scan import FileSeen, State
 from node.capture.root.source_sync import SourceSync
+from node.capture.root.torn_files import TornFiles
 from node.capture.root.unprotected import WAITING
 from node.capture.root.wall_clock import SteadyClock
 from node.capture.root.watcher import Watcher
@@ -58,7 +60,7 @@ from protocol.names import InvalidNameError, is_folder_path, is_held
 from protocol.replication.group import name_under
 from protocol.replication.links import target_field
 from protocol.replication.user_files import is_written_again
-from protocol.replication.withholding import CUT_MARK
+from protocol.replication.withholding import CUT_MARK, TORN_MARK
 from protocol.values import APPENDED_MARK, LINK_MARK, OPEN_MARK, Batch, Digest, NodeId, Place, Record
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
@@ -133,6 +135,7 @@ class Ingestor:
     folders: CheckpointIngestor = field(init=False)
     overwrites: Overwrites = field(init=False)
     sources: SourceSync = field(init=False)
+    torn: TornFiles = field(init=False)
     running: set[str] = field(default_factory=set)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     writing: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the speculative uploader
@@ -150,7 +153,7 @@ class Ingestor:
     unlink_held: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
     links: dict[str, set[str]] = field(default_factory=dict)  # the ingested symlinks, by their target's path
     missing_due_seconds: float = 0.0
-    pace: open_logs.CopyThrottle = field(default_factory=open_logs.CopyThrottle)
+    pacing: CopyPacing = field(default_factory=CopyPacing)
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
     def __post_init__(self) -> None:
@@ -159,6 +162,7 @@ class Ingestor:
         self.folders = CheckpointIngestor(self)
         self.overwrites = Overwrites(self.root, self.blobstore.revalidator.places)
         self.sources = SourceSync(FileLayer(), lambda: self.databases.is_final_flush)
+        self.torn = TornFiles(self, self.pacing, lambda: self.databases.is_final_flush)
         self.blobstore.revalidator.keeps_as_written = partial(keeps_as_written, self)
         self.blobstore.revalidator.places.awaits_version = self._awaits_version
 
@@ -220,6 +224,8 @@ class Ingestor:
             on_gone=self.gone,
             on_renamed=self._renamed,
             on_open=self.writing.set,
+            on_unsettled=self.torn.note_unsettled,
+            on_settled=self.torn.note_settled,
             on_hidden_write=lambda path: self.spawn(self._recheck(path)),
             on_unchanged=self.preexisting.mark_ingested,
             on_scanned=self._scanned,
@@ -311,7 +317,7 @@ class Ingestor:
         self._note_refilled(found.path)
         if not found.snapshot and self.live.offer(found):
             return
-        if found.is_open and not self.pace.is_due(found.path, found.size_bytes, self._interval_seconds()):
+        if found.is_open and self.pacing.pause_seconds(found.path):
             return
         if found.snapshot and self.databases.needs_snapshots(found):
             self.databases.found(found)
@@ -321,16 +327,15 @@ class Ingestor:
             self.queue[found.path] = replace(found, final=True) if is_awaited else found
         self.wake.set()
 
-    def _interval_seconds(self) -> float:
-        return self.fleet().routing_for(self.node).auto_sync_interval_seconds
-
     def gone(self, path: Path) -> None:
         """Handle a deleted or moved path: stop counting its files as local copies. The artifacts are not deleted."""
-        self.queue.pop(path.as_posix(), None)
-        self.databases.gone(path.as_posix())
-        self.live.gone(path.as_posix())
-        self.folders.remainders.pop(path.as_posix(), None)
-        self.spawn(self._withdraw_missing(path.as_posix()))
+        gone = path.as_posix()
+        self.queue.pop(gone, None)
+        self.databases.gone(gone)
+        self.live.gone(gone)
+        self.torn.note_settled(gone)
+        self.folders.remainders.pop(gone, None)
+        self.spawn(self._withdraw_missing(gone))
 
     async def _withdraw_missing(self, below: str) -> None:
         """Unregister the local copies whose files no longer exist, at or under a path."""
@@ -560,6 +565,9 @@ class Ingestor:
         ingested = []
         for (found, request), (name, taken) in zip(asked, answers, strict=True):
             if isinstance(taken, Ingested):
+                self.torn.note_settled(found.path)
+                if torn_copy := self.torn.running.get(found.path):
+                    await torn_copy.wait()  # only a later whole version retires it
                 self.overwrites.note_read(found.path, began)
                 self.troubles.pop(found.path, None)
                 self.failures.file_read(found.path, NO_REASON)
@@ -656,7 +664,9 @@ class Ingestor:
 
     def _ingest_one(self, asked: FileRequest) -> Ingested:
         if asked.is_open:
-            return Ingested(open_logs.copied_so_far(self.blobstore, asked.path, asked.final), meta=open_logs.META)
+            interval_seconds = self.fleet().routing_for(self.node).auto_sync_interval_seconds
+            with self.pacing.copying(asked.path, max(interval_seconds, asked.stamp.size / open_logs.BYTES_PER_SECOND)):
+                return Ingested(open_logs.copied_so_far(self.blobstore, asked.path, asked.final), meta=open_logs.META)
         if not os.path.islink(self.root / asked.path):
             return self._ingest_file(asked)
         # A symlink such as `latest.pt` becomes a second name for its target's content, and stays a symlink on disk.
@@ -713,6 +723,8 @@ class Ingestor:
                 return
             case FileChangingError():
                 self.changing[found.path] = None
+                if not (found.snapshot or found.is_open):
+                    self.torn.note_unsettled(found)
                 self._again(found)
             case ClaimedElsewhereError():
                 if self.watcher is not None:  # no queue has it now, and in a burst it may not be listed yet
@@ -794,7 +806,9 @@ class Ingestor:
         accepted, reset, self.put_at = taken.accepted, taken.reset, time.time()
         if reset.message:
             self.report(Report("warning", "begun_anew", reset.message))
-        meta = taken.meta + accepted.meta + reset.note + self.rank_alias(name, accepted.digest, accepted.leaves)
+        meta = taken.meta + accepted.meta + reset.note
+        if TORN_MARK not in meta:  # the speculative upload of its file goes on
+            meta += self.rank_alias(name, accepted.digest, accepted.leaves)
         if accepted.place is not None:
             meta += self.clock.save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
             if is_folder_path(accepted.place.path):

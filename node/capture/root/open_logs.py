@@ -8,9 +8,8 @@ artifact. The original is left alone, because its program is still writing it. A
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from protocol.values import OPEN_MARK
 from storage.blobstore.access import umask_meta
@@ -25,30 +24,11 @@ TEXT_ENDINGS = (".log", ".jsonl", ".csv", ".tsv")  # copied up to the last compl
 LOG_ENDINGS = (".log", ".jsonl", ".wandb")  # programs only ever append to these
 BYTES_PER_SECOND = 1_000_000  # average copy rate per file; a disk sustains dozens, and only new chunks are sent
 SOON_BYTES = 64 << 20  # logs up to this size are copied at every safety check, which takes under a second
-PACED_MAX = 10_000  # beyond this, the oldest files may be copied a little early
 BLOCK_BYTES = 1 << 20
 
 
 Meta = tuple[tuple[str, str], ...]
 META: Meta = (OPEN_MARK,)
-
-
-@dataclass(slots=True)
-class CopyThrottle:
-    """Limits how often each log is copied."""
-
-    _due_seconds: dict[str, float] = field(default_factory=dict)
-
-    def is_due(self, path: str, size_bytes: int, interval_seconds: float) -> bool:
-        """Return whether a file may be copied now. If so, schedule the next copy, later for larger files."""
-        now_seconds = time.monotonic()
-        if now_seconds < self._due_seconds.get(path, now_seconds):
-            return False
-        self._due_seconds.pop(path, None)
-        self._due_seconds[path] = now_seconds + max(interval_seconds, size_bytes / BYTES_PER_SECOND)
-        while len(self._due_seconds) > PACED_MAX:
-            del self._due_seconds[next(iter(self._due_seconds))]
-        return True
 
 
 def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accepted:

@@ -487,8 +487,9 @@ class Watcher:
         if not known or seen.logged or seen.kind in self._settings.snapshot_kinds:
             live = live or self.provenance.scanned(seen.path, seen.status, remember=not known)
             was_open = seen.path in self._open  # it may be closed by now
+            interval = self._settings.rescan_seconds
             if was_open or seen.logged or not self._known.is_queued(seen):
-                self._queue(Candidate(seen.path, seen.kind, live), hurry=was_open)
+                self._queue(Candidate(seen.path, seen.kind, live, unnoticed_seconds=interval), hurry=was_open)
 
     def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
         if not self._candidates.add(candidate, hurry=hurry):
@@ -536,6 +537,7 @@ class Watcher:
         if isinstance(state, InCheckpoint):
             self.provenance.known(candidate.path)
             self.unprotected.known(candidate.path)
+            self._callbacks.on_settled(candidate.path)
             self._enter_checkpoint(CheckpointSeen(state.folder, state.status), candidate.live)
             return
         if isinstance(state, State) and state.writer is OpenState.PRESENT and not state.database:
@@ -571,6 +573,7 @@ class Watcher:
                 self._report(candidate, status, was_copied_open)
             case State(_, writer) if candidate.created:  # its writer may still be active, so wait for the close event
                 if writer is OpenState.PRESENT:  # a new hard link to an open file gets no close event
+                    self._note_unsettled(candidate, state.status)
                     self._candidates.again(candidate)
             case State(is_left_to_writer=True):
                 self.provenance.blocked(candidate.path)
@@ -592,9 +595,16 @@ class Watcher:
         """Record that a file has a writer, and report it anyway if it is a log."""
         self._note_open(candidate.path, status)
         self.provenance.blocked(candidate.path)
+        self._note_unsettled(candidate, status)
         if candidate.path in self.logs and not self._known.is_known(candidate.path, status):
             found = found_at(candidate.path, candidate.kind, status, live=candidate.live, is_open=True)
             self._call_safely(self._callbacks.on_found, found)
+
+    def _note_unsettled(self, candidate: Candidate, status: os.stat_result) -> None:
+        if candidate.path in self.logs:
+            self._callbacks.on_settled(candidate.path)
+        else:
+            self._callbacks.on_unsettled(found_at(candidate.path, candidate.kind, status), candidate.unnoticed_seconds)
 
     def _await_checkpoint(self, candidate: Candidate, status: os.stat_result, was_copied_open: bool) -> None:
         """Delay a new file by the settle time, in which a trainer's next file can make its directory a checkpoint."""
@@ -620,6 +630,7 @@ class Watcher:
 
     def _decide_database(self, candidate: Candidate, state: State) -> None:
         path, mark = candidate.path, state.log_identity
+        self._callbacks.on_settled(path)
         self.provenance.blocked(path)  # only its snapshots become known, never the file itself
         log_changed = mark is not None and self._log_marks.get(path) != mark
         if state.is_replica or (not log_changed and self._known.is_known(path, state.status)):
@@ -655,6 +666,7 @@ class Watcher:
         """Report a closed file. The stat of a log that was copied while open does not prove that it is unchanged."""
         if not was_copied_open and self._knows(candidate.path, status):
             self.provenance.known(candidate.path)
+            self._callbacks.on_settled(candidate.path)
             was_written = self._overwrites is not None and candidate.path in self._overwrites
             if candidate.live and (was_written or self.hides_writes):
                 self._call_safely(self._callbacks.on_hidden_write, candidate.path)

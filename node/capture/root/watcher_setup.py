@@ -59,6 +59,9 @@ class WatcherCallbacks:
     on_gone: Callable[[Path], None]  # a path was deleted or moved
     on_renamed: Callable[[str, str, str], None] = lambda kind, path, final: None  # see `Renames`
     on_open: Callable[[], None] = lambda: None  # a file has a writer
+    # A file that is no log is open or changing. It may have been so for the given seconds without being noticed.
+    on_unsettled: Callable[[Found, float], None] = lambda found, unnoticed_seconds: None
+    on_settled: Callable[[str], None] = lambda path: None  # a file was closed unchanged, or gets other copies
     on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
     on_unchanged: Callable[[str], None] = lambda path: None  # a scan has found a file as `stats_at` describes it
     on_scanned: Callable[[], None] = lambda: None  # a full scan has ended, so the watcher's `provenance` is up to date

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 import pytest
 
 from node.capture.root import open_logs
-from node.capture.root.open_logs import CopyThrottle, copied_so_far
+from node.capture.root.open_logs import copied_so_far
 from node.saves.names import stays_open
 from protocol.effects import Inline, PrivateCopy
 from protocol.values import NO_DIGEST, OPEN_MARK
@@ -71,23 +70,6 @@ def test_only_complete_lines_of_a_large_text_file_are_copied(tmp_path: Path, mon
     bench.write("b.jsonl", b"x" * 5_000)
     with pytest.raises(FileGoneError):
         copied_so_far(bench.blobstore, "b.jsonl")
-
-
-@pytest.mark.ci
-def test_the_next_copy_waits_a_second_per_megabyte_and_at_least_one_interval(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = 1_000.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
-    pace = CopyThrottle()
-    sizes = {"small.log": 10, "large.log": 2_000_000_000}
-    copied: dict[str, list[float]] = {path: [] for path in sizes}
-    for now in range(1_000, 1_000 + 3_600, 2):
-        for path, size in sizes.items():
-            if pace.is_due(path, size, 60.0):
-                copied[path].append(now)
-    assert len(copied["small.log"]) == 60
-    assert copied["large.log"] == [1_000, 3_000]
 
 
 @pytest.mark.ci

@@ -68,7 +68,7 @@ def test_a_log_that_is_reported_again_while_the_checks_copy_is_queued(
         ingestor.found(found_at(PATH, "run", (node.root / PATH).stat(), is_open=True))
 
     async def story(ingestor: Ingestor) -> None:
-        monkeypatch.setattr(type(ingestor.pace), "is_due", lambda *_: True)
+        monkeypatch.setattr(ingestor.pacing, "pause_seconds", lambda _: 0.0)
         with (node.root / PATH).open("wb", buffering=0) as log:
             log.write(CONTENT)
             await until(lambda: PATH in ingestor.watcher.being_written, "the writer to be noticed")

@@ -1,0 +1,230 @@
+"""Copies the files that stay open or keep changing, such as HDF5 and LMDB files, as they are.
+
+Such a copy may be torn, so the core records it under another name (`protocol.replication.withholding`). The file itself
+stays unknown to the manifest, and so still counts as unprotected. Logs and SQLite databases have better copies.
+
+A program may keep its newest data in a *companion*, whose name is that of another open file with one more extension.
+Both are copied together. A companion that has vanished is copied as empty, or the next reader would apply it twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from posixpath import splitext
+
+from node.base.files.stability import FileIdentity
+from node.capture.files.pacing import CopyPacing
+from node.capture.root.context import IngestContext, Ingested
+from node.capture.root.found import Found
+from node.saves.names import may_be_save
+from node.sqlite.snapshot import close_between_copies
+from protocol.chunks import CHUNK_BYTES
+from protocol.errors import Reason, SporeError, code_of
+from protocol.replication.withholding import COMPANION_MARK, TORN_MARK
+from protocol.values import MODIFIED, NO_DIGEST, Digest
+from storage.blobstore.access import umask_meta
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.detaching import detach
+from storage.blobstore.file_io import TEMP_FILE_FLAGS, try_reflink
+from storage.blobstore.ingest import Accepted
+from storage.blobstore.mappings import COARSE_TICK_NS, protect_pages
+from storage.blobstore.safe_paths import discard_temp_file, open_below
+from storage.errors import FileGoneError
+from storage.files import FileLayer, opened
+
+WORKERS = 2  # files copied at once, so that one large file delays no other
+LAST_HOLE_BYTES_MAX = 64 << 20  # a longer hole at the end is reserved address space, often a terabyte
+RETRY_SECONDS = 0.25  # a file that is written during its copy is read again for this long; most writers pause
+SAVE_STEP_BYTES = 1 << 20  # a save that grows by this much between two examinations will be whole soon
+BLOCK_BYTES = 512  # the unit of `st_blocks`, see stat(2)
+
+
+@dataclass(slots=True)
+class UnsettledFile:
+    """A file that is open or changing, and its last torn copy."""
+
+    found: Found
+    checked_at: float  # when its last copy began, or it was found unchanged
+    size_bytes_max: int = 0
+    is_being_saved: bool = False
+    digest: Digest = NO_DIGEST
+    identity: FileIdentity | None = None  # None if a later write could have left the stat as it was
+    copy_seconds: float = 0.0
+    companions: dict[str, UnsettledFile] = field(default_factory=dict)
+
+
+def has_left(ingestor: IngestContext, digest: Digest) -> bool:
+    """Whether a torn copy is on another node or is not recorded. Until then, further copies would only pile up."""
+    holders = {holding.node for holding in ingestor.manifest.holdings(digest)}
+    return digest == NO_DIGEST or bool(holders - {ingestor.node}) or ingestor.is_durable(digest)
+
+
+class TornFiles:
+    """Schedules the torn copies of the files below the root. Methods run on the event loop."""
+
+    def __init__(self, ingestor: IngestContext, pacing: CopyPacing, is_final_flush: Callable[[], bool]) -> None:
+        self._ingestor = ingestor
+        self._pacing = pacing
+        self._is_final_flush = is_final_flush
+        self._files: dict[str, UnsettledFile] = {}
+        self._workers = asyncio.Semaphore(WORKERS)
+        self._hurried_at = 0.0
+        self.running: dict[str, asyncio.Event] = {}  # each is set when the copy of its path ends
+
+    def note_unsettled(self, found: Found, unnoticed_seconds: float = 0.0) -> None:
+        """Note that a file is open or has changed again, and copy it if that is due."""
+        now = time.monotonic()
+        first_checked_at = 0.0 if self._is_final_flush() else now
+        file = self._files.pop(found.path, None) or UnsettledFile(found, first_checked_at)
+        main_path = splitext(found.path)[0]
+        if main_path in self._files and splitext(main_path)[1]:
+            self._files[main_path].companions.setdefault(found.path, file)
+            return
+        self._files[found.path] = file
+        is_save = may_be_save(found.path)
+        self._pacing.unsettled_since.setdefault(found.path, now if is_save else now - unnoticed_seconds)
+        file.is_being_saved = is_save and found.size_bytes > file.size_bytes_max + SAVE_STEP_BYTES
+        file.size_bytes_max = max(file.size_bytes_max, found.size_bytes)
+        self._copy_if_due(file)
+
+    def note_settled(self, path: str) -> None:
+        """Note that a file is whole, is gone, or gets other copies."""
+        self._files.pop(path, None)
+        self._pacing.note_settled(path)
+
+    def hurry(self) -> None:
+        """Copy each changed file once without a pause, smallest first, because the machine is about to stop."""
+        self._hurried_at = time.monotonic()
+        for file in sorted(self._files.values(), key=lambda file: file.size_bytes_max):
+            self._copy_if_due(file)
+
+    def copy_seconds(self) -> float:
+        """Estimate how long `hurry` takes to copy the files."""
+        return sum(file.copy_seconds for file in self._files.values())
+
+    def _copy_if_due(self, file: UnsettledFile) -> None:
+        path = file.found.path
+        is_due = not self._pacing.wait_seconds(path) and has_left(self._ingestor, file.digest)
+        is_hurried = file.checked_at < self._hurried_at
+        if (is_due or is_hurried) and not (file.is_being_saved or path in self.running):
+            self.running[path] = asyncio.Event()
+            self._ingestor.spawn(self._copy_with_companions(file))
+
+    async def _copy_with_companions(self, main: UnsettledFile) -> None:
+        path = main.found.path
+        files = [*main.companions.values(), main]
+        try:
+            async with self._workers:
+                main.checked_at = time.monotonic()
+                if await self._have_changed(files) and path in self._files:
+                    with self._pacing.copying(path):
+                        await self._copy(files)
+                    main.copy_seconds = time.monotonic() - main.checked_at
+        except (SporeError, OSError) as error:
+            why = Reason(code_of(error), f"{path} is open or changing, and could not be copied: {error}")
+            self._ingestor.report_once(path, "error", "not_accepted", why)
+        finally:
+            self.running.pop(path).set()
+        if main.checked_at < self._hurried_at and path in self._files:
+            self._copy_if_due(main)
+
+    async def _have_changed(self, files: list[UnsettledFile]) -> bool:
+        ingestor = self._ingestor
+        assert ingestor.watcher is not None, "it has reported these files"
+        hides_writes = ingestor.watcher.hides_writes
+        catalog = ingestor.manifest.thread_catalog
+
+        def has_changed(file: UnsettledFile) -> bool:
+            try:
+                status = os.lstat(ingestor.root / file.found.path)
+            except FileNotFoundError:
+                return file.identity is not None
+            is_copied = file.identity == FileIdentity.of(status) and (
+                not status.st_size or catalog.sharers(file.digest)
+            )
+            is_stored = is_copied or ingestor.is_known(file.found.path, status)
+            return stat.S_ISREG(status.st_mode) and (hides_writes or not is_stored)
+
+        return await asyncio.to_thread(any, map(has_changed, files))
+
+    async def _copy(self, files: list[UnsettledFile]) -> None:
+        """Copy and record the companions and then their main file, into which a program moves their data."""
+        ingestor = self._ingestor
+        await ingestor.wait_for_space()
+        for file in files:
+            path = file.found.path
+            name = ingestor.group.name_of(file.found.kind, path)
+            is_companion = file is not files[-1]
+            try:
+                accepted, file.identity = await asyncio.to_thread(copy_as_it_is, ingestor.blobstore, path)
+            except FileGoneError:
+                if not is_companion:
+                    return
+                accepted, file.identity = await asyncio.to_thread(ingestor.blobstore.accept_bytes, b""), None
+            if accepted.size or (is_companion and file.digest != NO_DIGEST):
+                file.digest = accepted.digest
+                meta = (TORN_MARK, COMPANION_MARK) if is_companion else (TORN_MARK,)
+                ingestor.put(name, Ingested(accepted, meta=meta), True)
+        await ingestor.committed()
+        await asyncio.to_thread(ingestor.sources.sync, ingestor.root, [file.found.path for file in files])
+
+
+def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdentity | None]:
+    """Store a file's current content, without its holes. Also return its stat, if any later write changes that. Blocks.
+
+    The program's locks are not affected, because POSIX locks belong to a process, and flock(2) locks to a descriptor.
+    """
+    files, root = FileLayer(), blobstore.store.root
+    fd, status = open_below(files, root, path)
+    try:
+        detach(fd)
+        protect_pages(fd)
+        is_racy = time.time_ns() - status.st_mtime_ns < COARSE_TICK_NS
+        temp_file = blobstore.temp_file(min(status.st_size, status.st_blocks * BLOCK_BYTES))
+        try:
+            with opened(files, temp_file, TEMP_FILE_FLAGS) as target_fd:
+                _copy_between_writes(files, fd, target_fd)
+            accepted = blobstore.accept_temp_file(temp_file, status.st_mode)
+        finally:
+            discard_temp_file(files, temp_file)
+    finally:
+        close_between_copies(fd, status)
+    meta = ((MODIFIED, status.st_mtime_ns), *umask_meta(root, root / path))
+    return replace(accepted, meta=meta), None if is_racy else FileIdentity.of(status)
+
+
+def _copy_between_writes(files: FileLayer, fd: int, target_fd: int) -> None:
+    """Copy a file from front to back, and again if it was written meanwhile and there is time."""
+    until = time.monotonic() + RETRY_SECONDS
+    while True:
+        before = files.fstat(fd)
+        is_cloned = try_reflink(files, fd, target_fd)
+        end = 0
+        for start, end in _extents(fd, before.st_size):
+            for offset in () if is_cloned else range(start, end, CHUNK_BYTES):
+                files.pwrite(target_fd, files.pread(fd, min(CHUNK_BYTES, end - offset), offset), offset)
+        keeps_size = 0 < before.st_size - end <= LAST_HOLE_BYTES_MAX
+        files.ftruncate(target_fd, before.st_size if keeps_size else end)
+        if FileIdentity.of(files.fstat(fd)) == FileIdentity.of(before) or time.monotonic() > until:
+            return
+        files.ftruncate(target_fd, 0)
+
+
+def _extents(fd: int, size_bytes: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges that have data. The last may end beyond `size_bytes`: the header can refer to new data."""
+    end = 0
+    while end <= size_bytes:
+        try:
+            start = os.lseek(fd, end, os.SEEK_DATA)
+            end = os.lseek(fd, start, os.SEEK_HOLE)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        yield start, end
