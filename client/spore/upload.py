@@ -72,7 +72,7 @@ def put(
     consistent snapshot. Raises TimedOut if the copies do not exist after `timeout` seconds; the agent keeps the
     artifact and replicates it later.
 
-    Replacing a version that came from a different source path logs a warning and sets `Saved.replaced`.
+    Without `name`, it refuses to replace other content that was put from a different path.
 
     This node keeps its copy permanently, unless `rotated` is set. Then it evicts the copy as other nodes do, once newer
     artifacts of the series are durable.
@@ -97,6 +97,7 @@ def put(
             others = wait_for_copies(agent, taken["name"], wait, domains, limit, progress) if wait else 0
             return parse(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
         asked: JsonObject = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
+        asked["default_name"] = not name
         if isinstance(given, Path) and not rotated and (answer := _as_snapshot(agent, given, asked, limit, progress)):
             return _saved(answer)
         with _opened(given) as content:
@@ -136,6 +137,7 @@ def _as_snapshot(
     if request is None:
         return {}
     terms = {"wait_copies": asked["wait_copies"], "domains": asked["domains"], "timeout_seconds": limit.left()}
+    terms["default_name"] = asked["default_name"] and not path.is_symlink()  # the request has only the target
     with reporting(agent, f"{asked['kind']}/{asked['name']}", progress if asked["wait_copies"] else None):
         answer: JsonObject = agent.ask("put_directory", **request, **terms)
     return answer
@@ -165,16 +167,11 @@ def _numbers_beside(path: Path, name: str) -> str:
 
 
 def _saved(answer: JsonObject) -> Saved:
-    replaced = answer.get("replaced")
-    if replaced:
-        import logging
-
-        logging.getLogger("spore").warning("spore: %s", replaced["message"])
     if "warning" in answer:
         import logging
 
         logging.getLogger("spore").warning("%s: %s", answer["name"], answer["warning"])
-    return parse(Saved, answer, replaced=replaced["digest"] if replaced else "")
+    return parse(Saved, answer)
 
 
 def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Deadline) -> JsonObject:

@@ -61,7 +61,7 @@ class Saved:
     digest: str
     size: int
     copies: int
-    replaced: str = ""  # the digest of a version from a different source path that this put replaced
+    replaced: str = ""  # always empty; replacing content from a different source path needs `name`
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Derives the meta fields of a put from its source file, and detects a put that replaces a version from another path.
+"""Derives the meta fields of a put from its source file, and refuses a put that would replace an unrelated file.
 
 An example is `runB/results.npz` replacing `runA/results.npz`. A client sends the absolute source path, percent-encoded,
 in the meta field `source`. The record stores only a short hash of the path, so its size is fixed and other nodes do not
@@ -13,21 +13,18 @@ from hashlib import blake2b
 from pathlib import Path
 from urllib.parse import unquote_to_bytes
 
-from node.agent.api import responses as r
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import PutRequest
-from node.capture.directories.marks import BYTES, is_directory
-from protocol import shell
+from protocol.errors import Code
 from protocol.names import called, is_folder
 from protocol.replication.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
-from protocol.values import MODIFIED, ROTATED_MARK, Record, State, number_in, text_in
+from protocol.values import MODIFIED, NO_DIGEST, ROTATED_MARK, Digest, Record, State, number_in, text_in
 from protocol.wire.fields import as_meta
 from storage.archive.tree import read_tree
 from storage.blobstore.access import CLOSED_META, real_root, umask_meta
 
 SOURCE_FIELD = "source"
-DIGEST_DIGITS = 12  # as the command line's tables show a digest
 
 Meta = tuple[tuple[str, str | int], ...]
 
@@ -86,26 +83,16 @@ def _hash(source: Path | None) -> str:
     return blake2b(os.fsencode(source), digest_size=6).hexdigest() if source else ""
 
 
-def replaces_other_source(previous: Record, digest: bytes, source: Path | None) -> bool:
-    """Whether a put differs from the current version `previous` in both content and source path."""
-    differs = previous.state is State.LIVE and previous.digest != digest
-    return differs and _hash(source) != text_in(previous.meta, SOURCE_FIELD)
+def require_same_source(previous: Record | None, source: Path | None, digest: Digest = NO_DIGEST) -> None:
+    """Raise ApiError if a put differs from a name's current version in both content and source path.
 
-
-def came_from_watched_file(previous: Record, source: Path | None, watched: Path) -> bool:
-    """Whether a put comes from the same watched file as `previous`. The file watcher records no source path."""
-    return source == watched and not text_in(previous.meta, SOURCE_FIELD)
-
-
-def notice(previous: Record) -> r.Replaced:
-    """Build the warning that a put replaced a version from another path, with the command that restores it."""
-    recorded = text_in(previous.meta, SOURCE_FIELD)
-    name, version = called(previous.name), previous.digest.hex()[:DIGEST_DIGITS]
-    origin = "came from a different source path" if recorded else "is not known to come from this path"
-    command, size = ("get", number_in(previous.meta, BYTES)) if is_directory(previous) else ("undelete", previous.size)
-    message = (
-        f"this put replaced version {version} of {name}, which {origin}; use --name (name= in Python) to keep both "
-        f"under different names; to get the replaced version back, run "
-        f"`{shell.command('spore', command, name, '--version', version)}` within 24 hours"
-    )
-    return {"digest": previous.digest.hex(), "size": size or 0, "origin": previous.origin, "message": message}
+    Call it only if the user has not chosen the name, so that two unrelated files may have got the same one.
+    """
+    if previous is None or previous.state is not State.LIVE:
+        return
+    if previous.digest != digest and _hash(source) != text_in(previous.meta, SOURCE_FIELD):
+        message = (
+            f"{called(previous.name)} already exists and was not put from {source}; pass --name (name= in Python): "
+            "a new name keeps both, and the same name makes this its next version"
+        )
+        raise ApiError(message, EXIT_USAGE, code=Code.CONFLICT)

@@ -72,17 +72,9 @@ class Obstacle(NameReason):
 # --- storing and reading ---
 
 
-class Replaced(TypedDict):
-    digest: str
-    size: int
-    origin: str
-    message: str
-
-
 class Put(Version):
     kind: str
     copies: int  # including the origin's
-    replaced: NotRequired[Replaced]  # the put replaced content from another source path
     warning: NotRequired[str]  # as in `wait`: a repeated put relies on copies that it could not confirm
     why_archive: NotRequired[str]  # only from `spore put`: why a directory of many files is not a snapshot
 

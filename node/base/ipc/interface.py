@@ -31,6 +31,7 @@ class PutRequest:
     # percent-encoded; only its hash is stored. `["on_disk", "28,29,30"]` needs `source`, and lists the step numbers in
     # its directory, so that a full cluster knows which steps the trainer has deleted.
     meta: str = ""
+    default_name: bool = False  # the user has not chosen `name`: fail if it has other content from another `source`
     outside: bool = False  # ignored
     snapshot: bool = False  # the content is a SQLite snapshot, which receivers check
     folder: bool = False  # the content is a directory archive

@@ -58,7 +58,7 @@ def put(
 
     FILE is a file, a directory, or - for standard input. A directory is one artifact and is replicated atomically. The
     command returns once spore has its own copy on this node's disk. With --wait K, it returns once K other nodes have
-    confirmed their copies too.
+    confirmed their copies too. Replacing an artifact that was put from another path needs --name.
     """
     from node.commands.workflows.artifact_names import name_sources
     from node.commands.workflows.put.pipeline import Terms
@@ -75,7 +75,6 @@ def put(
         print_json(answers if len(sources) > 1 else answers[0]) if answers or len(sources) > 1 else None
     else:
         _print(answers, time.monotonic() - started)
-    _print_replaced([answer["replaced"] for answer in answers if answer.get("replaced")])
     for warning in dict.fromkeys(answer["warning"] for answer in answers if "warning" in answer):
         print_note(warning)
     _fail([(s, o) for s, o in zip(sources, outcomes, strict=True) if isinstance(o, CommandError)])
@@ -158,14 +157,6 @@ def _print(answers: list[dict[str, Any]], seconds: float) -> None:
         size = sum(answer["size"] for answer in answers)
         rate = len(answers) / seconds if seconds > 0 else 0
         print(f"{counted(len(answers), 'file')}, {in_bytes(size)}, in {in_time(seconds)} ({rate:,.0f} files/s)")
-
-
-def _print_replaced(replaced: list[dict[str, Any]]) -> None:
-    for each in replaced[:LISTED_MAX]:
-        print_note(each["message"])
-    if len(replaced) > LISTED_MAX:
-        more = counted(len(replaced) - LISTED_MAX, "more file")
-        print_note(f"{more} replaced a version from another source path; --json lists all")
 
 
 def _fail(failed: list[tuple[Source, CommandError]]) -> None:

@@ -28,7 +28,11 @@ def name_sources(files: tuple[str, ...], kind: str | None, name: str | None, dir
     for file in files:
         path = None if file == "-" else Path(file)
         named = name if name is not None else Path(os.path.abspath(file)).name
-        sources.append(Source(path, kind or _kind_of(path or Path(named), fleet, path is not None), named))
+        sources.append(
+            Source(
+                path, kind or _kind_of(path or Path(named), fleet, path is not None), named, default_name=name is None
+            )
+        )
     _reject_duplicate_names(sources)
     return sources
 

@@ -142,7 +142,7 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
     ours, theirs = write_folder(tmp_path / "ours", FILES), write_folder(tmp_path / "theirs", FILES | {"b": b"of b"})
     with running() as fleet:
         put(fleet, "a", ours)
-        assert "spore get" in put(fleet, "b", theirs)["replaced"]["message"]
+        put(fleet, "b", theirs)
         knows(fleet, "c", durable(fleet, "b", f"{NAME}~a")["digest"], f"{NAME}~a")
         assert fleet.ask("b", "status")["set_apart"] == {"artifacts": 1, "bytes": Archive(ours).size}
         assert fleet.ask("b", "where", name=NAME)["set_apart"] == [
@@ -167,7 +167,6 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
         (ours / "outside").symlink_to(theirs / "b")  # only an archive stores a link's target
         archive = put(fleet, "a", ours)
         assert "symlink" in archive["why_archive"]
-        assert f"spore get {NAME} --version" in archive["replaced"]["message"]
         assert fleet.ask("a", "where", name=NAME)["blake3"] == hash_of(ours)
         shows(fleet, "abc", ours)
         newest = versions(fleet, "b")[1]  # b also has an earlier conflict copy, from before its last put

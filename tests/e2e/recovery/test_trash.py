@@ -16,7 +16,9 @@ import pytest
 
 import spore
 from node.cli.demo.local_fleet import LocalFleet
+from storage.portable.sources import MANY_FILES
 from tests.support.clusters.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, written
+from tests.support.clusters.final_flushes import held_by
 from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, PLAY, RECREATE, no_faults, shows
 from tests.support.components.live_files import dump_of, program
 
@@ -203,27 +205,42 @@ def test_rm_asks_on_a_terminal(fleet: LocalFleet, options: tuple[str, ...]) -> N
 
 
 @pytest.mark.ci
-def test_a_put_from_another_path_says_how_to_get_the_old_version_back(
-    fleet: LocalFleet, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    def put_from(run: str, content: bytes) -> str:
+def test_a_put_from_another_path_needs_a_name(fleet: LocalFleet, tmp_path: Path) -> None:
+    def put_from(run: str, content: bytes, *options: str, node: str = "a") -> subprocess.CompletedProcess[str]:
         (tmp_path / run).mkdir(exist_ok=True)
         (tmp_path / run / "results.npz").write_bytes(content)
-        return fleet.spore("a", "put", str(tmp_path / run / "results.npz"), "--kind", "npz", "--wait", "2").stderr
+        source = str(tmp_path / run / "results.npz")
+        return fleet.spore(node, "put", source, "--kind", "npz", "--wait", "2", *options, check=False)
 
     name, first, second = "npz/results.npz", os.urandom(100 * 4096), os.urandom(101 * 4096)
-    assert [put_from("A", b"draft"), put_from("A", first), put_from("B", first)] == ["", "", ""]
-    notice = put_from("B", second)
-    assert "--name" in notice
-    in_trash(fleet, "b", first)
-    [row] = printed(fleet, "b", *notice.split("`")[1].split()[1:])
-    assert got(fleet, "c", row["restored_as"], tmp_path / "old").read_bytes() == first
-    assert durable(fleet, "b", name)["blake3"] == plain(second)
+    accepted = [put_from("A", b"draft", node="b"), put_from("A", first), put_from("B", first)]
+    assert [(each.returncode, each.stderr) for each in accepted] == [(0, "")] * 3
+    for refused in (put_from("B", b"small"), put_from("B", second, node="b")):
+        assert (refused.returncode, "--name" in refused.stderr) == (2, True)
+    with pytest.raises(spore.SporeError, match="name= in Python"):
+        spore.put(tmp_path / "B/results.npz", kind="npz", directory=fleet.nodes["a"].folder)
+    assert durable(fleet, "b", name)["blake3"] == plain(first)
+    assert plain(second) not in held_by(fleet, "a") | held_by(fleet, "b")
 
-    printed(fleet, "a", "undelete", name, "--version", row["digest"], "--replace")
-    holds(fleet, "a", "results.npz", first)
-    saved = spore.put(tmp_path / "B/results.npz", kind="npz", directory=fleet.nodes["a"].folder)
-    assert (saved.replaced, "--name" in caplog.text) == (row["digest"], True)
+    assert put_from("B", second, "--name", "results.npz").returncode == 0
+    assert durable(fleet, "b", name)["blake3"] == plain(second)
+    in_trash(fleet, "b", first)
+
+
+@pytest.mark.parametrize("count", [2, MANY_FILES])
+def test_a_directory_from_another_path_needs_a_name(fleet: LocalFleet, tmp_path: Path, count: int) -> None:
+    name, node = f"set-{count}", fleet.nodes["a"].folder
+    for run in "AB":
+        (tmp_path / run / name).mkdir(parents=True)
+        for number in range(count):
+            (tmp_path / run / name / str(number)).write_text(run)
+    spore.put(tmp_path / "A" / name, directory=node)
+    (tmp_path / "A" / name / "0").write_text("changed")
+    spore.put(tmp_path / "A" / name, directory=node)
+    assert "--name" in fleet.spore("a", "put", str(tmp_path / "B" / name), check=False).stderr
+    with pytest.raises(spore.SporeError, match="name= in Python"):
+        spore.put(tmp_path / "B" / name, directory=node)
+    spore.put(tmp_path / "B" / name, name=name, directory=node)
 
 
 def test_a_small_put_that_never_left_the_wal_can_be_restored(tmp_path: Path) -> None:

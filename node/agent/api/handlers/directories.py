@@ -16,7 +16,7 @@ from node.agent.api.artifacts import blocks_of
 from node.agent.api.directory_reader import DirectoryCopy
 from node.agent.api.handlers.put import PutHandler, apply_back_pressure
 from node.agent.api.lookup import deadline_ms, newest_of
-from node.agent.api.put_source import notice, replaces_other_source, source_meta
+from node.agent.api.put_source import require_same_source, source_meta
 from node.agent.api.snapshots import described
 from node.agent.api.waiting import wait_for_holders, wait_for_version
 from node.base.ipc.errors import EXIT_USAGE, ApiError
@@ -27,8 +27,9 @@ from node.capture.directories.choice import Request, why_archive
 from protocol.chunks import Hasher
 from protocol.composites import INHERITED_MARK
 from protocol.errors import Code, SporeError, code_of, reason_of
-from protocol.names import InvalidNameError, name_of
+from protocol.names import InvalidNameError, folder_name, name_of
 from protocol.values import Digest
+from storage.blobstore.access import real_root
 from storage.errors import FileChangingError
 from storage.portable.sources import changed_error
 
@@ -55,6 +56,7 @@ class DirectoryHandler:
         mark: int,
         user: int,
         explain: bool = False,  # respond with `why_archive` instead of an empty object
+        default_name: bool = False,  # as for `put`
         wait_copies: Copies = 0,  # as for `put`
         domains: Copies = 0,  # as for `put`
         timeout_seconds: Seconds = 0.0,  # as for `put`
@@ -71,6 +73,8 @@ class DirectoryHandler:
             name = name_of(kind, artifact, agent.node, known.namespace == "node")
         except InvalidNameError:
             return {}
+        if default_name and path != Path(real_root(agent.store.root), artifact):
+            require_same_source(self.puts.newest(folder_name(name)), path)
         request = Request(known, name, path, mark, user, max(wait_copies, domains), source_meta(path))
         try:
             if why := await why_archive(agent, request, agent.directories.is_free(name)):
@@ -87,17 +91,13 @@ class DirectoryHandler:
             raise ApiError(reason_of(error)) from error
         except OSError as error:
             raise ApiError(f"{path} cannot be read ({error.strerror})", code=code_of(error)) from error
-        replaced = notice(previous) if previous and replaces_other_source(previous, index.digest, path) else None
         until_ms = deadline_ms(agent, timeout_seconds)
         warning = ""
-        try:
-            if wait_copies and previous:  # only a first put has no old receipts
-                waited = await wait_for_holders(agent, index, wait_copies, domains, until_ms)
-                warning = waited.get("warning", "")
-            elif wait_copies:
-                await wait_for_version(agent, index, wait_copies, domains, until_ms)
-        except ApiError as error:
-            raise ApiError(f"{replaced['message']}; {error.message}", code=error.code) if replaced else error from None
+        if wait_copies and previous:  # only a first put has no old receipts
+            waited = await wait_for_holders(agent, index, wait_copies, domains, until_ms)
+            warning = waited.get("warning", "")
+        elif wait_copies:
+            await wait_for_version(agent, index, wait_copies, domains, until_ms)
         inherited = (each for each in agent.core.streams.whole(index) or () if INHERITED_MARK in each.meta)
         is_here = not agent.core.ctx.excluded and all(agent.core.backlog.has_bytes(each.digest) for each in inherited)
         copies = max(agent.core.streams.remote_copies(index), wait_copies) + is_here
@@ -105,7 +105,7 @@ class DirectoryHandler:
         response = r.Put(name=name, digest=index.digest.hex(), size=size, kind=kind, copies=copies)
         if warning:
             response["warning"] = warning
-        return {**response, "replaced": replaced} if replaced else response
+        return response
 
     async def as_archive(self, name: str) -> str:
         """Store a name's newest version as an archive if it is a directory's snapshot. Return its record name."""

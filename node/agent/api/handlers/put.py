@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sqlite3
 import sys
 import time
@@ -18,13 +17,11 @@ from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.content import Content
 from node.agent.api.handlers.policy import PolicyHandler
-from node.agent.api.lookup import ask_core, deadline_ms, trash_logged
+from node.agent.api.lookup import ask_core, deadline_ms
 from node.agent.api.put_source import (
     Meta,
-    came_from_watched_file,
-    notice,
     put_meta,
-    replaces_other_source,
+    require_same_source,
     sent_meta,
     source_meta,
     stated_meta,
@@ -44,14 +41,14 @@ from protocol.clock import HLC_MAX
 from protocol.effects import INLINE_BYTES_MAX
 from protocol.errors import Code
 from protocol.fleet import FILE_KIND, Kind
-from protocol.names import called, folder_name, name_of
+from protocol.names import called, folder_name, is_folder, name_of
 from protocol.replication.exposure import is_too_much
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.retention.live_expiry import is_too_old
 from protocol.values import COPIES_ASKED, MODIFIED, NO_DIGEST, SNAPSHOT_MARK, Digest, Record, number_in
 from protocol.wire.fields import META_BYTES_MAX, WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.spooling import Followed, Stream
-from storage.blobstore.trash import TrashReason
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
@@ -128,7 +125,8 @@ class PutHandler:
         meta += source_meta(source) + located
         if _is_sent_ahead(request):
             meta = _extended(meta, self.agent.ingestor.rank_alias(name, accepted.digest, accepted.leaves))
-        replaced = await self._replaced(request, name, accepted.digest, source)
+        if request.default_name and PUT_FROM_ROOT_MARK not in located:  # a name's own path may always change it
+            await self._protect_other_file(name, accepted, source)
         until_ms = deadline_ms(self.agent, request.timeout_seconds)
         previous = self.agent.core.ctx.current(name)
         event = partial(
@@ -146,23 +144,20 @@ class PutHandler:
         )
         try:
             answer = await ask_core(self.agent, event)
-        except ApiError as error:
-            raise self._with_notice(error, name, accepted.digest, replaced) from None
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
                 self.agent.blobstore.unpin(accepted.source.place)
         record = answer.record
         assert record is not None, "the core answers an accepted put with its record"
         if impossible:
-            too_few = ApiError(f"{record.name} is accepted here; {impossible}", code=Code.NOT_ENOUGH_NODES)
-            raise self._with_notice(too_few, name, accepted.digest, replaced)
+            raise ApiError(f"{record.name} is accepted here; {impossible}", code=Code.NOT_ENOUGH_NODES)
         response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
         if request.wait_copies and record == previous:  # its receipts are from an earlier put
             async with self._repeats:
                 waited = await wait_for_holders(self.agent, record, request.wait_copies, request.domains, until_ms)
             if "warning" in waited:
                 response["warning"] = waited["warning"]
-        return {**response, "replaced": replaced} if replaced and record.name == name else response
+        return response
 
     @command  # Says whether `put` accepts `files`.
     async def descriptors(self) -> Descriptors:
@@ -180,28 +175,20 @@ class PutHandler:
         arguments = (self.agent.store.root, source, name, per_node)
         return await asyncio.get_running_loop().run_in_executor(self._sources, put_meta, *arguments)
 
-    async def _replaced(self, request: PutRequest, name: str, digest: Digest, source: Path | None) -> r.Replaced | None:
-        """If a put overwrites a version from another source path, copy the old one to the trash and return a
-        warning.
-        """
-        snapshots = self.agent.directories.snapshots(called(name))[:1] if request.folder else []
+    def newest(self, name: str) -> Record | None:
+        """Return a name's newest version, which for a directory may be an archive or a snapshot."""
+        snapshots = self.agent.directories.snapshots(called(name))[:1] if is_folder(name) else []
         current = filter(None, [self.agent.core.ctx.current(name), *snapshots])
-        previous = max(current, key=lambda record: record.order, default=None)
-        if previous is None or not replaces_other_source(previous, digest, source):
-            return None
-        root = await asyncio.to_thread(os.path.realpath, self.agent.store.root)
-        if came_from_watched_file(previous, source, Path(root, request.name)):
-            return None
-        if previous not in snapshots:  # a snapshot stays among the versions for a day
-            await trash_logged(self.agent, [previous], TrashReason.SUPERSEDED)
-        return notice(previous)
+        return max(current, key=lambda record: record.order, default=None)
 
-    def _with_notice(self, problem: ApiError, name: str, digest: Digest, replaced: r.Replaced | None) -> ApiError:
-        """Add the overwrite warning to the error of a put that was stored locally but did not get its remote copies."""
-        current = self.agent.core.ctx.current(name)
-        if not replaced or current is None or current.digest != digest:
-            return problem
-        return ApiError(f"{replaced['message']}; {problem.message}", problem.exit_code, code=problem.code)
+    async def _protect_other_file(self, name: str, accepted: Accepted, source: Path | None) -> None:
+        """Raise ApiError and discard a put's content if it would replace a file from another path."""
+        try:
+            require_same_source(self.newest(name), source, accepted.digest)
+        except ApiError:
+            if isinstance(accepted.source, f.PrivateCopy):
+                await discard_unused(self.agent, accepted.source.place)
+            raise
 
     async def _look_up_together(self, name: str, digest: Digest) -> None:
         """Prefetch in one batch the two manifest lookups that the core makes for each put of this loop iteration."""

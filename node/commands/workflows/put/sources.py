@@ -44,6 +44,7 @@ class Source:
     kind: str
     name: str
     folder: bool = False
+    default_name: bool = False  # the user has not chosen the name
 
     @property
     def encoded_path(self) -> str:
