@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from pathlib import Path
 
+from node.capture.files.crashes import is_cut_by_crash
 from node.capture.root.context import IngestContext
-from node.capture.root.power_cut import PAGE_BYTES, crash_noticed_ns, has_crashed_since
+from node.capture.root.power_cut import crash_noticed_ns, has_crashed_since
 from node.sqlite.snapshot import close_between_copies
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import modified_ns
@@ -36,10 +36,8 @@ FETCH_BYTES_MAX = 256 << 20  # a larger version would not arrive in that time
 async def cut_file_meta(ingestor: IngestContext, name: str, path: str, accepted: Accepted) -> Meta:
     """Return `CUT_MARK` if a file has only the beginning of the replica that it was, or a power cut has hit it."""
     replica = ingestor.blobstore.revalidator.shrunk.pop(path, None)
-    if _is_short_after_power_cut(ingestor, name, accepted):
-        noticed_ns = crash_noticed_ns(ingestor.manifest)
-        if await asyncio.to_thread(_is_unchanged_since, ingestor.root / path, noticed_ns):
-            return (CUT_MARK,)
+    if await _is_short_after_power_cut(ingestor, name, path, accepted):
+        return (CUT_MARK,)
     if replica is None or accepted.size >= replica.size:
         return ()
     version = next((each for each in ingestor.manifest.versions(name) if each.digest == replica.digest), None)
@@ -52,22 +50,14 @@ async def cut_file_meta(ingestor: IngestContext, name: str, path: str, accepted:
     return (CUT_MARK,) if is_cut else ()
 
 
-def _is_short_after_power_cut(ingestor: IngestContext, name: str, accepted: Accepted) -> bool:
-    """Whether a file from before a crash is shorter than the version that it replaces, and ends with a page.
-
-    A file system may store a rename or a truncation before the new content. The file is then usually empty.
-    """
-    if accepted.size % PAGE_BYTES or accepted.place is None:
-        return False
-    if not has_crashed_since(ingestor.manifest, accepted.place.mtime_ns):
-        return False
-    return any(accepted.size < newest.size for newest in standing(ingestor.manifest.versions(name))[:1])
-
-
-def _is_unchanged_since(path: Path, time_ns: int) -> bool:
-    """Whether a file is unchanged since this time. A user who moves an old file back changes its ctime."""
-    with suppress(OSError):
-        return path.stat().st_ctime_ns < time_ns
+async def _is_short_after_power_cut(ingestor: IngestContext, name: str, path: str, accepted: Accepted) -> bool:
+    """Whether a crash has cut off a file that would replace a version."""
+    manifest = ingestor.manifest
+    if accepted.place is not None and has_crashed_since(manifest, accepted.place.mtime_ns):
+        for newest in standing(manifest.versions(name))[:1]:
+            with suppress(OSError):
+                status = await asyncio.to_thread((ingestor.root / path).stat)
+                return is_cut_by_crash(status, newest.size, crash_noticed_ns(manifest))
     return False
 
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
+from node.capture.files.crashes import booted_ns
 from storage.manifest.file import CRASH_NOTICED
 from storage.manifest.manifest import Manifest
-
-PAGE_BYTES = 4096  # the kernel writes whole pages back, or multiples of them
 
 
 def crash_noticed_ns(manifest: Manifest) -> int:
@@ -18,7 +15,3 @@ def crash_noticed_ns(manifest: Manifest) -> int:
 def has_crashed_since(manifest: Manifest, time_ns: int) -> bool:
     """Whether the machine has booted after this time, and an agent has found an unclean stop since that boot."""
     return time_ns < booted_ns() < crash_noticed_ns(manifest)
-
-
-def booted_ns() -> int:
-    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)

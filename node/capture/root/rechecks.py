@@ -11,7 +11,7 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -55,7 +55,7 @@ async def reveal_writes(ingestor: IngestContext, path: str = "") -> Revealed:
     began, began_ns = time.monotonic(), time.time_ns()
     logs = [each for each in watcher.being_written if each in watcher.logs and path in ("", each)]
     places = [place for each in logs if (place := _copy_of_log(ingestor, each)) is not None]
-    changed = await asyncio.to_thread(_reveal, ingestor.blobstore, watcher, places) if places else {}
+    changed = await asyncio.to_thread(_reveal, ingestor, places) if places else {}
     if path:
         places = list(filter(None, map(ingestor.blobstore.place_at, (path, f"{path}/"))))
         changed |= await _reveal_unreported(ingestor, watcher, places)
@@ -84,7 +84,7 @@ async def reveal_reported_writes(ingestor: IngestContext, path: str = "") -> Rev
     if not written:
         return {}
     began = time.monotonic()
-    changed, compared = await asyncio.to_thread(_reveal_at, ingestor.blobstore, watcher, written)
+    changed, compared = await asyncio.to_thread(_reveal_at, ingestor, written)
     for each in compared:
         overwrites.note_read(each, began)
     return changed
@@ -98,10 +98,8 @@ def keeps_as_written(ingestor: IngestContext, place: Place) -> bool:
     may_be_written = place.path in overwrites or overwrites.may_have_unreported_write(place)
     if not (may_be_written or folder_hides_writes(str(blobstore.store.own))):
         return False
-    with suppress(OSError, StoreError):
-        if path := _changed(blobstore, place):
-            return _touch(blobstore, ingestor.watcher, path)
-    return True  # it has changed visibly meanwhile
+    path = _changed(blobstore, place)
+    return not path or _touch(ingestor, path)  # without a path, it has changed visibly meanwhile
 
 
 async def _save_check(ingestor: IngestContext) -> None:
@@ -111,20 +109,10 @@ async def _save_check(ingestor: IngestContext) -> None:
 
 async def _reveal_unreported(ingestor: IngestContext, watcher: Watcher, places: Sequence[Place]) -> Revealed:
     if watcher.hides_writes:
-        return await asyncio.to_thread(_reveal, ingestor.blobstore, watcher, places)
+        return await asyncio.to_thread(_reveal, ingestor, places)
     own = list(filter(is_users_copy, places))
-    return await asyncio.to_thread(_reveal_by_ctime, ingestor, watcher, own) if own else {}
-
-
-def _reveal_by_ctime(ingestor: IngestContext, watcher: Watcher, places: Sequence[Place]) -> Revealed:
-    changed = Revealed()
-    for place in filter(ingestor.overwrites.may_have_unreported_write, places):
-        began_ns = time.time_ns()
-        found = _reveal(ingestor.blobstore, watcher, [place])
-        if not found:
-            ingestor.overwrites.note_comparison(place, began_ns)
-        changed |= found
-    return changed
+    doubtful = filter(ingestor.overwrites.may_have_unreported_write, own)  # evaluated in the thread
+    return await asyncio.to_thread(_reveal, ingestor, doubtful) if own else {}
 
 
 def _copy_of_log(ingestor: IngestContext, path: str) -> Place | None:
@@ -138,83 +126,76 @@ def _copy_of_log(ingestor: IngestContext, path: str) -> Place | None:
     return None if copy is None or copy.size != place.size else replace(place, digest=copy.digest)
 
 
-def _reveal_at(blobstore: BlobStore, watcher: Watcher, paths: Sequence[str]) -> tuple[Revealed, list[str]]:
+def _reveal_at(ingestor: IngestContext, paths: Sequence[str]) -> tuple[Revealed, list[str]]:
     """Compare the files at these paths. Also return the paths that need no further comparison.
 
-    A file with another stat does, because its program may yet set its time back.
+    A file with another stat does, because its program may yet set its time back. So does one without a location, which
+    may be in the middle of its ingestion.
     """
-    changed, compared = Revealed(), []
-    for path in paths:
-        place = blobstore.place_at(path)
-        if place is None:
-            continue  # it may be in the middle of its ingestion
-        if not is_users_copy(place):
-            compared.append(path)
-        elif _has_recorded_stat(blobstore, place):
-            found = _reveal(blobstore, watcher, [place])
-            changed |= found
-            if not found and _has_recorded_stat(blobstore, place):
-                compared.append(path)
+    changed: Revealed = {}
+    compared = []
+    for place in filter(None, map(ingestor.blobstore.place_at, paths)):
+        path = _changed(ingestor.blobstore, place) if is_users_copy(place) else ""
+        if path:
+            changed[path] = _touch(ingestor, path)
+        elif path is not None:
+            compared.append(place.path)
     return changed, compared
 
 
-def _has_recorded_stat(blobstore: BlobStore, place: Place) -> bool:
-    path = blobstore.store.root / place.path
-    try:
-        if is_folder_path(place.path):
-            return read_tree(path).mark == place.inode
-        return same_file(place, signature_of(path.lstat()))
-    except OSError:
-        return False
-
-
-def _reveal(blobstore: BlobStore, watcher: Watcher, places: Sequence[Place]) -> Revealed:
+def _reveal(ingestor: IngestContext, places: Iterable[Place]) -> Revealed:
     changed = {}
     for place in places:
         if place.digest == NO_DIGEST or not place.size or place.path.startswith(f"{OWN_FOLDER}/"):
             continue
-        try:
-            path = _changed(blobstore, place)
-        except (OSError, StoreError):
-            continue  # it was changed or deleted visibly, which a scan reports
-        if path:
-            changed[path] = _touch(blobstore, watcher, path)
+        began_ns = time.time_ns()
+        if path := _changed(ingestor.blobstore, place):
+            changed[path] = _touch(ingestor, path)
+        else:
+            ingestor.overwrites.note_comparison(place, began_ns)
     return changed
 
 
-def _changed(blobstore: BlobStore, place: Place) -> str:
-    return _changed_in_folder(blobstore, place) if is_folder_path(place.path) else _changed_file(blobstore, place)
+def _changed(blobstore: BlobStore, place: Place) -> str | None:
+    """Return the file that differs from its location's digest, or "". None means a change that a scan reports."""
+    compare = _changed_in_folder if is_folder_path(place.path) else _changed_file
+    with suppress(OSError, StoreError):
+        return compare(blobstore, place)
+    return None
 
 
-def _changed_file(blobstore: BlobStore, place: Place) -> str:
+def _changed_file(blobstore: BlobStore, place: Place) -> str | None:
     files = FileLayer()
     fd, status = open_below(files, blobstore.store.root, place.path)
     try:
-        differs = same_file(place, signature_of(status)) and hash_file(files, fd).digest != place.digest
-        return place.path if differs and same_file(place, signature_of(os.fstat(fd))) else ""
+        if not same_file(place, signature_of(status)):
+            return None
+        changed = "" if hash_file(files, fd).digest == place.digest else place.path
+        return changed if same_file(place, signature_of(os.fstat(fd))) else None
     finally:
         close_between_copies(fd, status)
 
 
-def _changed_in_folder(blobstore: BlobStore, place: Place) -> str:
+def _changed_in_folder(blobstore: BlobStore, place: Place) -> str | None:
     """Return the largest file of a directory that has changed. The digest does not tell which file it was."""
     trees, folder = blobstore.trees, blobstore.store.root / place.path
     tree = read_tree(folder)
     if tree.mark != place.inode:
-        return ""
+        return None
     layout = layout_of(trees.folder / f"{place.digest.hex()}.json", tree)
     if trees.hash(folder, tree, layout).digest == place.digest:
-        return ""
+        return "" if read_tree(folder).mark == place.inode else None
     largest = max(tree.listing.entries, key=lambda entry: entry.size, default=None)
     return place.path + largest.path if largest is not None else ""
 
 
-def _touch(blobstore: BlobStore, watcher: Watcher | None, path: str) -> bool:
+def _touch(ingestor: IngestContext, path: str) -> bool:
     """Update a file's time. A barrier that overlaps any part of this call must scan again."""
+    watcher = ingestor.watcher
     if watcher is not None:
         watcher.revealed_at = math.inf
     try:
-        os.utime(blobstore.store.root / path, follow_symlinks=False)
+        os.utime(ingestor.root / path, follow_symlinks=False)
     except OSError:
         return False
     finally:

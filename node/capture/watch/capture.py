@@ -13,14 +13,16 @@ import stat
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
-from node.base.files.paths import name_of
+from blake3 import blake3
+
+from node.base.files.paths import name_of, parent_of
+from node.capture.files.formats import format_state
 from node.capture.watch import content
 from node.capture.watch.access import Access
-from node.capture.watch.crash_damage import is_cut_by_crash, warn_once
+from node.capture.watch.crash_damage import has_crash_damage, warn_once
 from node.capture.watch.databases import Database, Databases
 from node.capture.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
 from node.capture.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
@@ -33,7 +35,7 @@ from node.capture.watch.scan import NO_STAMP, OUTDATED
 from node.capture.watch.settings import Settings
 from node.saves.checkpoint_globs import selects
 from node.saves.checkpoints import NEVER_FINISHED
-from node.saves.containers import State, state_of
+from node.saves.containers import State
 from node.saves.growth import GrowingLogs, stays_empty
 from node.saves.names import SAVE_ENDINGS, is_log, may_be_save
 from node.sqlite.snapshot import SnapshotError
@@ -64,26 +66,13 @@ class Captured(NamedTuple):
     copy_of: str = ""  # for an entry `NAME~incomplete`: the path of the unfinished file
 
 
-class _Integrity(Enum):
-    UNKNOWN = auto()  # the format was not checked, or does not show where the file ends
-    WHOLE = auto()
-    ABANDONED = auto()  # it is cut off, and nobody is expected to finish it
-
-
-class _FormatCheck(NamedTuple):
-    is_save: bool
-    integrity: _Integrity
-
-
-_UNCHECKED = _FormatCheck(is_save=False, integrity=_Integrity.UNKNOWN)
-
-
 class Capture:
     """Reads the files of one watched directory. `restored_ns` is when `spore restore` finished writing it, or 0."""
 
     def __init__(self, access: Access, listing: Listing, parts: Parts, restored_ns: int) -> None:
         self._access = access
         self._listing = listing
+        self._parts = parts
         self._restored_ns = restored_ns
         self._logs = GrowingLogs()
         self.settings = Settings(0, 0, 0)
@@ -139,18 +128,43 @@ class Capture:
                 link = _read_symlink(folder_fd, path)
                 self.moment.note_read(path, link.entry.mtime_ns)
                 return link
-            try:
-                status = os.fstat(fd)
-                if not stat.S_ISREG(status.st_mode):
-                    raise FileChangingError("it was replaced")
-                self._access.check(fd, status)
+            with self._checked(fd) as status:
                 database = Database(folder_fd, path, status, database_stamp)
                 if self.databases.is_live(fd, database):
                     self.lags.note_change(path, fd, has_log=database_stamp != 0)
                     return self._read_database(database, is_paced=bool(database_stamp) or not is_checked)
                 return self._read_file(fd, path, status, is_checked)
-            finally:
-                os.close(fd)
+
+    @contextmanager
+    def _checked(self, fd: int) -> Iterator[os.stat_result]:
+        """Yield the status of a regular file that the user may read, and then close the file."""
+        try:
+            status = os.fstat(fd)
+            if not stat.S_ISREG(status.st_mode):
+                raise Deferred(CHANGING, 0.2)  # it was replaced
+            self._access.check(fd, status)
+            yield status
+        finally:
+            os.close(fd)
+
+    def read_small(self, path: str, planned: os.stat_result) -> bytes | None:
+        """Return a small file's content if it is closed and whole, and still has the status `planned`."""
+        with suppress(OSError, Deferred), self._access.folder(parent_of(path)) as folder_fd:
+            fd = os.open(name_of(path), FILE_FLAGS, dir_fd=folder_fd)
+            with self._checked(fd):
+                data = os.pread(fd, planned.st_size, 0)
+                is_closed = writer_of(fd) is OpenState.NONE
+                if is_closed and len(data) == planned.st_size and stamp_of(os.fstat(fd)) == stamp_of(planned):
+                    state = format_state(data, planned.st_size, path)
+                    return None if state and state.damage else data
+        return None
+
+    def store_small(self, path: str, status: os.stat_result, data: bytes) -> Captured:
+        """Store the result of `read_small` for a file that has been rewritten since."""
+        extents = (self._parts.pack(path, status.st_mode, data),) if data else ()
+        self.moment.note_read(path, status.st_ctime_ns)
+        mode = stat.S_IMODE(status.st_mode)
+        return Captured(Entry(path, OUTDATED, "f", mode, status.st_mtime_ns, blake3(data).hexdigest(), extents))
 
     def _read_database(self, database: Database, is_paced: bool) -> Captured:
         """Store a live database at its newest commit. Raises Deferred if it is not due, or if the copy fails.
@@ -191,7 +205,7 @@ class Capture:
             return Captured(entry, path in index.incomplete, path in index.checkpoints, is_continuous=is_continuous)
         age_ns = time.time_ns() - status.st_ctime_ns
         file = SourceFile(fd, path, status, writer_of(fd))
-        if is_cut_by_crash(old, status, self.settings.crash_noticed_ns):
+        if has_crash_damage(old, status, self.settings.crash_noticed_ns):
             warn_once(self._access.root, path)
             return Captured(self.files.store_beside(file, self.path_of_copy(path)), copy_of=path)
         if self._is_log(file):
@@ -206,11 +220,10 @@ class Capture:
             if not stays_empty(path, status) or self._is_finished_version(self._listing.get(path)):
                 raise Deferred(OPEN, 1.0)  # `unfinished` copies it if it stays open
             return Captured(self.files.store(file, may_grow=True), had_writer=True)  # such as a lock file
-        if is_checked:
-            return self._read_closed_file(file, old, _UNCHECKED, age_ns)
-        self._require_settled(file, age_ns)
-        self.moment.postpone_if_later(file, old)
-        return self._read_closed_file(file, old, self._check_format(file), age_ns)
+        if not is_checked:
+            self._require_settled(file, age_ns)
+            self.moment.postpone_if_later(file, old)
+        return self._read_closed_file(file, old, age_ns, is_checked)
 
     def _has_only_new_stamp(self, fd: int, old: Entry, status: os.stat_result) -> bool:
         """Whether a file need not be read, because a restore or the agent's own hard link explains its new stamp.
@@ -267,23 +280,24 @@ class Capture:
         self.pacing.note_copied(file.path, time.monotonic() - began, self.settings)
         return entry
 
-    def _read_closed_file(self, file: SourceFile, old: Entry | None, check: _FormatCheck, age_ns: int) -> Captured:
+    def _read_closed_file(self, file: SourceFile, old: Entry | None, age_ns: int, is_checked: bool) -> Captured:
         """Store a file without a known writer. One that is cut off is listed beside a finished version, if any.
 
         The kernel also closes the files of a killed program. A recent file may therefore be unfinished, unless its
         format proves that it is whole.
         """
-        is_abandoned = check.integrity is _Integrity.ABANDONED
+        is_save, state = (False, State.UNKNOWN) if is_checked else self._check_format(file)
+        is_abandoned = bool(state.damage)
         if is_abandoned and self._is_finished_version(old):
             entry = self.files.store_beside(file, self.path_of_copy(file.path))
             return Captured(entry, copy_of=file.path)
-        is_save = check.is_save and not is_abandoned
+        is_save &= not is_abandoned
         if is_save:
             self.files.next_save.note_save(file.status.st_size)  # so that disk space stays free for the next one
         entry = self.files.store(file)
         self.moment.note_read(file.path, file.status.st_ctime_ns)
         was_open = file.path in self.pacing.unsettled.unsettled_since or file.path in self.pacing.next_copy_at
-        may_be_unclosed = (age_ns < RECENT_NS or was_open) and check.integrity is not _Integrity.WHOLE
+        may_be_unclosed = (age_ns < RECENT_NS or was_open) and state is not State.WHOLE
         return Captured(entry, is_incomplete=is_abandoned, is_save=is_save, may_be_unclosed=may_be_unclosed)
 
     def _require_settled(self, file: SourceFile, age_ns: int) -> None:
@@ -292,8 +306,8 @@ class Capture:
         if file.writer is OpenState.UNKNOWN and 0 <= age_ns < settle_seconds * SECOND_NS:
             raise Deferred(CHANGING, settle_seconds - age_ns / SECOND_NS)
 
-    def _check_format(self, file: SourceFile) -> _FormatCheck:
-        """Check whether a closed file is whole, if it may be a save or replaces a finished version.
+    def _check_format(self, file: SourceFile) -> tuple[bool, State]:
+        """Return whether a closed file is a save, and whether it is whole. Most other files are not checked.
 
         A file that is cut off raises Deferred while it may yet be finished, and for as long as it would replace a
         whole save. Otherwise it counts as abandoned.
@@ -304,18 +318,18 @@ class Capture:
         has_save_name = is_selected or may_be_save(path)
         replaces_finished = self._is_finished_version(self._listing.get(path))
         if not (has_save_name or replaces_finished or path.endswith(".bin")):
-            return _UNCHECKED
+            return False, State.UNKNOWN
         was_emptied = was_save and status.st_size == 0
-        state = State.EMPTY if was_emptied else state_of(fd, status.st_size, path)
+        state = State.EMPTY if was_emptied else format_state(fd, status.st_size, path)
         is_save = has_save_name and (is_selected or state is not None or path.endswith(SAVE_ENDINGS))
         if state is None or not state.damage:
-            return _FormatCheck(is_save, _Integrity.WHOLE if state is State.WHOLE else _Integrity.UNKNOWN)
+            return is_save, state or State.UNKNOWN
         quiet_seconds = max(0.0, time.time() - status.st_mtime)
         may_be_finished = quiet_seconds < self.settings.incomplete_seconds
         replaces_whole_save = was_save or (is_save and replaces_finished)
         if may_be_finished or replaces_whole_save:
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {state.damage}"), 2.0)
-        return _FormatCheck(is_save, _Integrity.ABANDONED)
+        return is_save, state
 
     def _is_finished_version(self, old: Entry | None) -> bool:
         """Whether a listed entry has content that its program closed, which an unfinished file must not displace."""
@@ -338,20 +352,13 @@ class Capture:
         if path_problem(entry_path):
             raise Deferred(NAME_TOO_LONG, 10.0)
         fd = os.open(name_of(path), FILE_FLAGS, dir_fd=folder_fd)
-        try:
-            status = os.fstat(fd)
-            if not stat.S_ISREG(status.st_mode):
-                raise Deferred(CHANGING, 1.0)
-            self._access.check(fd, status)
+        with self._checked(fd) as status, _deferring():
             file = SourceFile(fd, path, status, writer_of(fd))
-            with _deferring():
-                if not file.has_writer:
-                    with suppress(FileChangingError):  # a file at rest may be linked instead of copied
-                        return Captured(self.files.store_beside(file, entry_path))
-                entry = self.files.store_continuous(SourceFile(fd, entry_path, os.fstat(fd), file.writer))
-                return Captured(entry, had_writer=file.has_writer)
-        finally:
-            os.close(fd)
+            if not file.has_writer:
+                with suppress(FileChangingError):  # a file at rest may be linked instead of copied
+                    return Captured(self.files.store_beside(file, entry_path))
+            entry = self.files.store_continuous(SourceFile(fd, entry_path, os.fstat(fd), file.writer))
+            return Captured(entry, had_writer=file.has_writer)
 
 
 @contextmanager

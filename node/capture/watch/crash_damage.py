@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 
-from node.capture.root.power_cut import PAGE_BYTES, booted_ns
+from node.capture.files.crashes import booted_ns, is_cut_by_crash
 from node.capture.watch.deferral import Deferred
 from protocol.errors import Code, Reason
 from storage.snapshots.entries import Entry
@@ -22,15 +22,11 @@ log = logging.getLogger(__name__)
 WARNED_MAX = 10_000  # files; further ones may be logged again
 
 
-def is_cut_by_crash(listed: Entry | None, status: os.stat_result, noticed_ns: int) -> bool:
-    """Whether a file from before a crash is shorter than its listed version, and ends with a page.
-
-    `noticed_ns` is the agent's first start after the crash. A user who moves an old file back changes its ctime. If
-    that happened before this start, the file is older than its listed version, which an interrupted write never is.
-    """
-    if listed is None or status.st_size >= listed.size or status.st_size % PAGE_BYTES:
+def has_crash_damage(listed: Entry | None, status: os.stat_result, noticed_ns: int) -> bool:
+    """Whether a crash has cut off a listed file. One that is older than its entry was moved back by a user instead."""
+    if listed is None or status.st_mtime_ns < listed.mtime_ns:
         return False
-    return status.st_ctime_ns < noticed_ns and listed.mtime_ns <= status.st_mtime_ns < booted_ns()
+    return is_cut_by_crash(status, listed.size, noticed_ns)
 
 
 @lru_cache(maxsize=WARNED_MAX)
@@ -52,10 +48,9 @@ def check_save(root: str, listing: Listing, changed: Iterable[str], noticed_ns: 
     for path in changed:
         with suppress(OSError):  # the read of the file reports that
             statuses[path] = os.lstat(f"{root}/{path}")
-    cut = [path for path, status in statuses.items() if is_cut_by_crash(listing.get(path), status, noticed_ns)]
+    cut = [path for path, status in statuses.items() if has_crash_damage(listing.get(path), status, noticed_ns)]
     is_old = [status.st_mtime_ns < booted_ns() for path, status in statuses.items() if path not in cut]
-    has_new_save = is_grouped and not all(is_old)
-    if cut and any(is_old) and not has_new_save:
+    if cut and any(is_old) and (all(is_old) or not is_grouped):
         why = f"is incomplete: a crash has cut off {cut[0]!a}; save it again, or `touch` that file if it is correct"
         raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, why), 10.0)
     return cut

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import islice
 from pathlib import Path
 
 from node.base.files.paths import is_within, name_of, parent_of, with_parents
@@ -36,6 +37,8 @@ from storage.snapshots.listing import joined
 
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
+SMALL_BYTES_MAX = 64 << 10  # of a file that is read into memory as soon as its save is found
+SMALL_FILES_MAX = 256  # per update
 REOPENED_WAITS = 10  # each lasts NOTICE_SECONDS; a busy `spore run` surveys the open files less often
 TAIL_ROUNDS = 4  # a database or a rewritten log can outdate the moment again, and a read can fail
 
@@ -44,6 +47,7 @@ class RunReader(ChangeReader):
     """The reader for a directory in which `spore run` has started a command."""
 
     _saves: Sequence[Save] = ()  # all but the checkpoint directories that are read alone
+    _small_files: Mapping[str, bytes | None] = {}  # as they were when their saves were found
     _checkpoint_reads: Mapping[str, Callable[[], Batch]]  # of the checkpoint directories in `_saves`
 
     @cached_property
@@ -120,8 +124,25 @@ class RunReader(ChangeReader):
             if has_deletions or folder not in self._listing.folders:  # either may say that an item is done
                 self._capture.moment.note_read(folder, self._mtime_ns(folder))
         self._saves = self._finder.saves_in(folders, self._update.checkpoints)
+        self._read_small_files()
         of_saves = {entry.path for save in self._saves for entry in save.folders}
         super().list_folders({folder: found for folder, found in folders.items() if folder not in of_saves})
+
+    def _read_small_files(self) -> None:
+        """Read the small overwritten files at once. A counter may be rewritten many times before its turn comes.
+
+        The second pass reads none, because a later counter could call an item done whose file that pass has missed.
+        """
+        if self._capture.moment.is_repeated:
+            return
+        files = (each for save in self._saves for each in save.files.items() if self._may_be_counter(*each))
+        read = self._capture.read_small
+        self._small_files = {path: read(path, status) for path, status in islice(files, SMALL_FILES_MAX)}
+        self._update.opened.update(self._small_files)
+
+    def _may_be_counter(self, path: str, status: os.stat_result) -> bool:
+        is_overwritten = self._listing.get(path) is not None and path not in self._listing.index.checkpoints
+        return is_overwritten and status.st_size <= SMALL_BYTES_MAX
 
     def read_folders(self, folders: Mapping[str, FolderChanges]) -> list[str]:
         """Read the saves before the other files, and withhold the deletions that a pending save depends on."""
@@ -175,11 +196,19 @@ class RunReader(ChangeReader):
         gate.note_stored(save)
 
     def _read_member(self, path: str, planned: os.stat_result, batch: Batch) -> None:
-        """Add a file to the batch of its save. Raises Deferred if it has been written since the save was examined."""
-        with self._access.folder(parent_of(path)) as fd:
-            captured = self._capture_file(fd, path)
-        if captured.entry.mtime_ns != planned.st_mtime_ns and not captured.had_writer:
-            raise Deferred(CHANGING, 0.05)
+        """Add a file to the batch of its save, as it was when the save was found. Raises Deferred if that is gone."""
+        try:
+            with self._access.folder(parent_of(path)) as fd:
+                captured = self._capture_file(fd, path)
+            if captured.entry.mtime_ns != planned.st_mtime_ns and not captured.had_writer:
+                raise Deferred(CHANGING, 0.05)
+        except Deferred as deferred:
+            data = self._small_files.get(path)
+            if data is None or deferred.why not in (CHANGING, OPEN):
+                raise
+            captured = self._capture.store_small(path, planned, data)
+            self._require_no_pending_target(captured)
+            self._update.retry_within(deferred.seconds)  # for its later state
         batch.captured.append(captured)
         self._staging.flush_if_full()
 
@@ -196,7 +225,8 @@ class RunReader(ChangeReader):
         text = entry.text if entry.type == "l" else ""
         if entry.type == "f" and entry.size <= POINTER_BYTES_MAX and resembles_pointer(entry.path):
             with suppress(DamagedError, UnicodeError):
-                text = read_whole(Path(self._access.root, entry.path), POINTER_BYTES_MAX).decode()
+                data = self._small_files.get(entry.path)
+                text = (data or read_whole(Path(self._access.root, entry.path), POINTER_BYTES_MAX)).decode()
         for path in self._pending_saves() if text else ():
             name = name_of(path)
             is_named = name in text or numbers_in(text) == (numbers_in(os.path.splitext(name)[0]) or None)

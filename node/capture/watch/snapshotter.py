@@ -282,12 +282,8 @@ class Snapshotter:
         for path in work.checkpoints:
             update.defer(path, why, retry_seconds)
         for folder, found in work.folders.items():
-            if found.changed or found.removed:
+            if found.changed or found.removed or folder not in self.listing.folders:
                 update.defer(folder, why, retry_seconds)
-        for folder, found in work.folders.items():
-            is_new = found.entry is not None and folder not in self.listing.folders
-            if is_new:
-                update.defer(folder, why, seconds)
 
     def _parts_to_replace(self, is_urgent: bool) -> set[int]:
         """Return the lost parts, and some packs that are mostly garbage or are small and numerous.
@@ -317,9 +313,8 @@ class Snapshotter:
         self._mark_unclosed(unclosed)
         listed_checkpoints = {path: index.checkpoints[path] for path in self._listed(index.checkpoints)}
         index.checkpoints = _most_recent(listed_checkpoints)
-        index.incomplete = set(self._listed(index.incomplete))
-        index.open_files = set(self._listed(index.open_files))
-        index.continuous = set(self._listed(index.continuous))
+        for paths in (index.incomplete, index.open_files, index.continuous):
+            paths.intersection_update(self._listed(paths))
         if not self._update.trouble:
             self._update.trouble = self.root.trouble(status)  # a restore may have begun meanwhile
         if not self._update.trouble:

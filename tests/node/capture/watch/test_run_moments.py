@@ -5,7 +5,7 @@ import random
 import shutil
 import sqlite3
 import time
-from contextlib import closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 
 import pytest
 
@@ -298,8 +298,30 @@ def test_a_busy_counter_does_not_let_a_log_get_ahead_of_a_database(run, monkeypa
         run.snapshot(settings=Settings(0, 0, 0, is_supervised=True, is_attempt=True))
     files = run.files()
     assert int.from_bytes(files["results.db"][60:64]) >= files["done.log"].count(LINE) > 1
-    with known_fault("Old counter file"):
-        assert len(files["position"]) > len(NEW)
+    assert files["done.log"].count(LINE) >= len(files["position"]) / len(NEW) > 1
+
+
+@pytest.mark.parametrize(("name", "stays_open"), [("step.txt", False), ("position", False), ("state.json", True)])
+def test_a_counter_that_is_rewritten_before_each_read_advances_with_its_save(run, monkeypatch, name, stays_open):
+    counter = write(run.top / name, b"0")
+    run.saved_earlier("state.chk")
+    read = run.snapshotter.capture.read
+    for step in (b"1", b"2", b"3"):
+        with monkeypatch.context() as patch, ExitStack() as stack:
+
+            def rewrite_and_read(*arguments, stack=stack, **options):
+                time.sleep(0.02)  # a tick of the clock
+                write(counter, b"later")
+                if stays_open:
+                    stack.enter_context(counter.open("ab"))
+                return read(*arguments, **options)
+
+            write(run.top / "state.chk", step * len(OLD))
+            write(counter, step)
+            patch.setattr(run.snapshotter.capture, "read", rewrite_and_read)
+            patch.setattr(run.snapshotter.rechecks, "has_unlisted_writes", lambda: False)
+            run.update()
+        assert run.files() == {name: step, "state.chk": step * len(OLD)}
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])
