@@ -24,7 +24,7 @@ from protocol.replication.conflicts import continues
 from protocol.replication.lineage import LINEAGE, SESSION
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, TORN_MARK, torn_name
-from protocol.values import SPACE_MARK, STREAMED_MARK, Record, State, text_in
+from protocol.values import SPACE_MARK, STREAMED_MARK, Record, State, stores_of, text_in
 
 CHECKS_PER_TICK = 50  # a few cached lookups each; the copies of vanished rentals stay in the round
 
@@ -88,7 +88,11 @@ class TornCopies:
             return False
         are_durable = all(backlog.enough(each, 0, 0) or backlog.is_backed_up(each) for each in successors)
         if copy.origin == ctx.node:
-            is_stored = any(backlog.receipts(each) or backlog.backups.has(each) for each in ctx.versions(copy.name))
-            return are_durable or not is_stored
+            return are_durable or not any(map(self._has_left, ctx.versions(copy.name)))
         is_our_turn = not (ctx.host.ephemeral or backlog.members.is_alive(copy.origin))
         return are_durable and is_our_turn and ctx.holds(successors[0].digest)
+
+    def _has_left(self, copy: Record) -> bool:
+        """Whether a bucket or another store has a copy, even if that store cannot be reached."""
+        stores = stores_of(self._ctx.catalog.holdings(copy.digest)) - {self._ctx.store}
+        return bool(stores) or self._acceptance.backlog.backups.has(copy)

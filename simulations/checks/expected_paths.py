@@ -51,7 +51,7 @@ def replica_paths(fleet: Fleet, version: Record) -> list[str]:
         is_hidden = "/." in f"/{path}"
         paths = [fallback] if is_hidden else [path, fallback]
         return [] if version.conflict_of else paths
-    if version.conflict_of:
+    if version.conflict_of and not version.name.endswith("~incomplete"):
         stem, extension = splitext(written_path(kind, version.conflict_of))
         path = stem + version.name.removeprefix(version.conflict_of) + extension
     return [f"{kind.replicas or 'peers'}/{called(version.name).split('/')[1]}/{path}", fallback]

@@ -2,6 +2,7 @@
 
 A version may be dropped if a user deleted it, or if enough newer versions exist and its own writer has a replicated
 newer one. A checkpoint that is superseded within its series needs only one remote copy.
+A torn copy may be dropped once a later one by its writer has left its machine.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from protocol.clock import SCANNED_MAX, age_ms, modified_ns, saved_stamp
 from protocol.composites import position_of, retirement_name, retirement_of
 from protocol.fleet import Fleet, Kind
 from protocol.names import called, is_composite
+from protocol.replication.withholding import TORN_MARK
 from protocol.values import SPACE_MARK, Digest, NodeId, Record, RecordKey, State
 from simulations.engine.disks import EPOCH_MS, LocalDisk, StoreDisk
 from simulations.engine.schedule import Schedule
@@ -87,6 +89,8 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     if any(r.order > record.order and r.deletes(record.digest) for r in known):
         return True
     newer = [r for r in known if r.order > record.order and (r.digest != but or r.state is State.DELETED)]
+    if TORN_MARK in record.meta and any(_is_same_writer(history, r, record) and history.copies(r) for r in newer):
+        return True
     kind = history.kind(record.name)
     goes_on = kind is not None and len(newer) >= kind.versions and any(_succeeds(history, r, record) for r in newer)
     apart = history.conflict_copies.get(record.key)

@@ -25,7 +25,7 @@ from protocol.gossip.capabilities import declaration
 from protocol.names import held_path, is_folder_path, kind_in, rescued_path
 from protocol.replication.group import name_in_root
 from protocol.replication.removals import standing
-from protocol.replication.withholding import CUT_MARK
+from protocol.replication.withholding import CUT_MARK, TORN_MARK
 from protocol.values import NO_DIGEST, Digest, Place
 from simulations.checks.rules import records
 from simulations.engine.disks import SimFile, folder_digest
@@ -283,6 +283,14 @@ class SimWatcher:
         if file.digest in self.cut:
             meta += (CUT_MARK,)
         self.node.handle(Put(0, name, file.digest, file.digest, file.size, 0o644, source, place, known, meta=meta))
+
+    def copy_torn(self, path: str, digest: Digest, size: int) -> None:
+        """Record a state of a file that stays open, as the agent does from time to time."""
+        node, kind = self.node, self.node.env.fleet.kind_of_path(path)
+        if kind is None or not node.is_ready() or node.store.gone:
+            return
+        source = PrivateCopy(node.blobstore.keep(digest, size, node.env.schedule.now_ms))
+        node.handle(Put(0, self._name(path, kind), digest, digest, size, 0o644, source, None, True, meta=(TORN_MARK,)))
 
     def _keep_last_save(self, path: str, file: SimFile) -> None:
         """Keep the replaced weights as the delta base for the new ones."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from protocol.clock import SCANNED_MAX
+from protocol.replication.withholding import TORN_MARK
 from protocol.values import RENAMED_MARK, SPACE_MARK, Digest, NodeId, Record
 from simulations.checks import retention
 from simulations.checks.failures import Failure
@@ -32,6 +33,8 @@ def recording(oracle: Oracle, record: Record) -> None:
     known = oracle.records.get(record.key)
     if known is None and RENAMED_MARK in record.meta:
         _deleting_temporary(oracle, record)
+    elif known is None and SPACE_MARK in record.meta and (copies := _torn_copies_of(oracle, record)):
+        _retiring_torn_copy(oracle, record, copies[-1])
     elif known is None and SPACE_MARK in record.meta:
         _making_space(oracle, record)
     elif known is not None and known.digest != record.digest:
@@ -51,6 +54,22 @@ def _deleting_temporary(oracle: Oracle, tombstone: Record) -> None:
         is_deleted = version.origin == tombstone.origin and version.order < tombstone.order
         if is_deleted and version.size and version.digest not in durable and not oracle.superseded(version):
             oracle.violation(f"{version.name} was deleted as temporary without a durable final name", Failure.LOSS)
+
+
+def _torn_copies_of(oracle: Oracle, tombstone: Record) -> list[Record]:
+    versions = oracle.by_name.get(tombstone.name, {}).values()
+    return [version for version in versions if TORN_MARK in version.meta and tombstone.deletes(version.digest)]
+
+
+def _retiring_torn_copy(oracle: Oracle, tombstone: Record, copy: Record) -> None:
+    """Check that the same store wrote a later whole version, and that it is durable if the deleter knows a holder."""
+    store = oracle.written_on(copy)
+    versions = oracle.by_name.get(copy.conflict_of, {}).values()
+    whole = [each for each in versions if each.size and each.order > copy.order and oracle.written_on(each) is store]
+    holders = {holding.store for holding in oracle.disks[tombstone.origin].catalog.holdings(copy.digest)}
+    has_left = bool(holders - {store.store})
+    if not any(oracle.copies(each) >= oracle.needed(each) or not has_left for each in whole):
+        oracle.violation(f"{tombstone.origin} retired {copy.name} without a durable whole version", Failure.LOSS)
 
 
 def _making_space(oracle: Oracle, tombstone: Record) -> None:

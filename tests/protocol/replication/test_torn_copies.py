@@ -6,6 +6,9 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol.collector.admission import Admission
+from protocol.collector.contents import TrashContents
+from protocol.collector.entries import TrashReason
 from protocol.fleet import Host, Kind
 from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, TORN_MARK, own_copies
 from protocol.scope import Access, GuestScope
@@ -104,6 +107,21 @@ def test_a_copy_that_has_not_left_makes_way_for_the_whole_version() -> None:
     copy = torn(alpha, MODEL, 5, to=())
     replicated(alpha, alpha.accepted(MODEL, 6), to=())
     assert kept(alpha, copy) == []
+
+
+def test_a_copy_on_unreachable_holders_waits_for_the_whole_version() -> None:
+    alpha = ready()
+    copy = torn(alpha, MODEL, 5)
+    for peer in PEERS:
+        alpha.loses(peer)
+    alpha.tick(3_600_000)
+    replicated(alpha, alpha.accepted(MODEL, 6), to=())
+    assert kept(alpha, copy) == [copy]
+
+
+@pytest.mark.parametrize(("reason", "is_kept"), [(TrashReason.SUPERSEDED, False), (TrashReason.DELETED, True)])
+def test_only_a_copy_that_a_user_has_deleted_enters_the_trash(reason: TrashReason, is_kept: bool) -> None:
+    assert Admission("alpha", TrashContents()).keeps(torn(ready(), MODEL, 5), reason) == is_kept
 
 
 def test_the_whole_version_of_a_renamed_file_retires_its_copy() -> None:

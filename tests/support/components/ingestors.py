@@ -79,6 +79,9 @@ class Memory:
     def versions(self, name: str) -> Sequence[Record]:
         return self.records.get(name, ())
 
+    def holdings(self, digest: Digest) -> tuple[()]:
+        return ()
+
     def sharers(self, digest: Digest) -> list[Record]:
         return [record for records in self.records.values() for record in records if record.digest == digest]
 
