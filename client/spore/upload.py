@@ -97,11 +97,10 @@ def put(
             others = wait_for_copies(agent, taken["name"], wait, domains, limit, progress) if wait else 0
             return parse(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
         asked: JsonObject = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
-        asked["default_name"] = not name
         if isinstance(given, Path) and not rotated and (answer := _as_snapshot(agent, given, asked, limit, progress)):
             return _saved(answer)
         with _opened(given) as content:
-            meta = _metadata(given, content.mtime_ns, named["name"], rotated)
+            meta = _metadata(given, content.mtime_ns, named["name"], rotated, default_name=not name)
             return _saved(_send(agent, {**asked, "meta": meta}, content, limit, progress))
 
     return call(directory, work, limit)
@@ -137,17 +136,16 @@ def _as_snapshot(
     if request is None:
         return {}
     terms = {"wait_copies": asked["wait_copies"], "domains": asked["domains"], "timeout_seconds": limit.left()}
-    terms["default_name"] = asked["default_name"] and not path.is_symlink()  # the request has only the target
     with reporting(agent, f"{asked['kind']}/{asked['name']}", progress if asked["wait_copies"] else None):
         answer: JsonObject = agent.ask("put_directory", **request, **terms)
     return answer
 
 
-def _metadata(source: Path | memoryview, mtime_ns: int, name: str, rotated: bool) -> str:
+def _metadata(source: Path | memoryview, mtime_ns: int, name: str, rotated: bool, default_name: bool = False) -> str:
     meta: list[tuple[str, object]] = [("mtime", mtime_ns or time.time_ns()), *[("rotated", 1)] * rotated]
     if isinstance(source, Path):
         path = encode_source_path(source.parent.resolve() / source.name)
-        meta.append(("source", path))
+        meta += [("source", path), *[("default_name", 1)] * default_name]
         if rotated and (numbers := _numbers_beside(source, name)) and len(path) + len(numbers) <= SOURCE_PATH_MAX:
             meta.append(("on_disk", numbers))
     return json.dumps(meta)

@@ -25,6 +25,7 @@ from storage.archive.tree import read_tree
 from storage.blobstore.access import CLOSED_META, real_root, umask_meta
 
 SOURCE_FIELD = "source"
+DEFAULT_NAME_MARK = ("default_name", 1)  # the user has not chosen the name, so an unrelated file may have it
 
 Meta = tuple[tuple[str, str | int], ...]
 
@@ -83,16 +84,16 @@ def _hash(source: Path | None) -> str:
     return blake2b(os.fsencode(source), digest_size=6).hexdigest() if source else ""
 
 
-def require_same_source(previous: Record | None, source: Path | None, digest: Digest = NO_DIGEST) -> None:
-    """Raise ApiError if a put differs from a name's current version in both content and source path.
-
-    Call it only if the user has not chosen the name, so that two unrelated files may have got the same one.
-    """
+def is_other_file(previous: Record | None, source: Path | None, digest: Digest = NO_DIGEST) -> bool:
+    """Whether a put differs from a name's current version in both content and source path."""
     if previous is None or previous.state is not State.LIVE:
-        return
-    if previous.digest != digest and _hash(source) != text_in(previous.meta, SOURCE_FIELD):
-        message = (
-            f"{called(previous.name)} already exists and was not put from {source}; pass --name (name= in Python): "
-            "a new name keeps both, and the same name makes this its next version"
-        )
-        raise ApiError(message, EXIT_USAGE, code=Code.CONFLICT)
+        return False
+    return previous.digest != digest and _hash(source) != text_in(previous.meta, SOURCE_FIELD)
+
+
+def name_taken(name: str, source: Path | None) -> ApiError:
+    message = (
+        f"{called(name)} already exists and was not put from {source}; pass --name (name= in Python): "
+        "a new name keeps both, and the same name makes this its next version"
+    )
+    return ApiError(message, EXIT_USAGE, code=Code.CONFLICT)

@@ -29,9 +29,9 @@ class PutRequest:
     # A JSON list of pairs. `["mtime", NANOSECONDS]` is the modification time. With `["rotated", 1]`, this node's copy
     # may be evicted once newer checkpoints of its series are durable. `["source", PATH]` is the absolute source path,
     # percent-encoded; only its hash is stored. `["on_disk", "28,29,30"]` needs `source`, and lists the step numbers in
-    # its directory, so that a full cluster knows which steps the trainer has deleted.
+    # its directory, so that a full cluster knows which steps the trainer has deleted. With
+    # `["default_name", 1]`, the put fails if the name has other content that did not come from `source`.
     meta: str = ""
-    default_name: bool = False  # the user has not chosen `name`: fail if it has other content from another `source`
     outside: bool = False  # ignored
     snapshot: bool = False  # the content is a SQLite snapshot, which receivers check
     folder: bool = False  # the content is a directory archive

@@ -16,7 +16,7 @@ from node.agent.api.artifacts import blocks_of
 from node.agent.api.directory_reader import DirectoryCopy
 from node.agent.api.handlers.put import PutHandler, apply_back_pressure
 from node.agent.api.lookup import deadline_ms, newest_of
-from node.agent.api.put_source import require_same_source, source_meta
+from node.agent.api.put_source import is_other_file, source_meta
 from node.agent.api.snapshots import described
 from node.agent.api.waiting import wait_for_holders, wait_for_version
 from node.base.ipc.errors import EXIT_USAGE, ApiError
@@ -29,7 +29,6 @@ from protocol.composites import INHERITED_MARK
 from protocol.errors import Code, SporeError, code_of, reason_of
 from protocol.names import InvalidNameError, folder_name, name_of
 from protocol.values import Digest
-from storage.blobstore.access import real_root
 from storage.errors import FileChangingError
 from storage.portable.sources import changed_error
 
@@ -56,7 +55,6 @@ class DirectoryHandler:
         mark: int,
         user: int,
         explain: bool = False,  # respond with `why_archive` instead of an empty object
-        default_name: bool = False,  # as for `put`
         wait_copies: Copies = 0,  # as for `put`
         domains: Copies = 0,  # as for `put`
         timeout_seconds: Seconds = 0.0,  # as for `put`
@@ -73,10 +71,10 @@ class DirectoryHandler:
             name = name_of(kind, artifact, agent.node, known.namespace == "node")
         except InvalidNameError:
             return {}
-        if default_name and path != Path(real_root(agent.store.root), artifact):
-            require_same_source(self.puts.newest(folder_name(name)), path)
         request = Request(known, name, path, mark, user, max(wait_copies, domains), source_meta(path))
         try:
+            if artifact == path.name and is_other_file(self.puts.newest(folder_name(name)), path):
+                raise NeedsArchive("its name was put from another path")  # only `put` knows who chose the name
             if why := await why_archive(agent, request, agent.directories.is_free(name)):
                 raise NeedsArchive(why)
             if wait_copies:

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.agent.agent import Agent
@@ -19,9 +18,11 @@ from node.agent.api.content import Content
 from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.lookup import ask_core, deadline_ms
 from node.agent.api.put_source import (
+    DEFAULT_NAME_MARK,
     Meta,
+    is_other_file,
+    name_taken,
     put_meta,
-    require_same_source,
     sent_meta,
     source_meta,
     stated_meta,
@@ -125,8 +126,11 @@ class PutHandler:
         meta += source_meta(source) + located
         if _is_sent_ahead(request):
             meta = _extended(meta, self.agent.ingestor.rank_alias(name, accepted.digest, accepted.leaves))
-        if request.default_name and PUT_FROM_ROOT_MARK not in located:  # a name's own path may always change it
-            await self._protect_other_file(name, accepted, source)
+        may_replace = DEFAULT_NAME_MARK not in sent_meta(request) or PUT_FROM_ROOT_MARK in located
+        if not may_replace and is_other_file(self.newest(name), source, accepted.digest):
+            if isinstance(accepted.source, f.PrivateCopy):
+                await discard_unused(self.agent, accepted.source.place)
+            raise name_taken(name, source)
         until_ms = deadline_ms(self.agent, request.timeout_seconds)
         previous = self.agent.core.ctx.current(name)
         event = partial(
@@ -180,15 +184,6 @@ class PutHandler:
         snapshots = self.agent.directories.snapshots(called(name))[:1] if is_folder(name) else []
         current = filter(None, [self.agent.core.ctx.current(name), *snapshots])
         return max(current, key=lambda record: record.order, default=None)
-
-    async def _protect_other_file(self, name: str, accepted: Accepted, source: Path | None) -> None:
-        """Raise ApiError and discard a put's content if it would replace a file from another path."""
-        try:
-            require_same_source(self.newest(name), source, accepted.digest)
-        except ApiError:
-            if isinstance(accepted.source, f.PrivateCopy):
-                await discard_unused(self.agent, accepted.source.place)
-            raise
 
     async def _look_up_together(self, name: str, digest: Digest) -> None:
         """Prefetch in one batch the two manifest lookups that the core makes for each put of this loop iteration."""

@@ -27,7 +27,6 @@ def put_as_snapshot(directory: Path, terms: Terms, source: Source) -> dict[str, 
         return MustSend()
     if (request := snapshot_request(source.path, source.kind, source.name)) is None:
         return MustSend()
-    request["default_name"] = source.default_name
     with Client(directory) as client:
         try:
             answer: dict[str, Any] = client.ask("put_directory", **request, **terms.arguments(), explain=True)

@@ -177,8 +177,8 @@ class _Run:
             self._waiting[index] = source
         self._tally.total_bytes += found.size
         header = {"kind": source.kind, "name": source.name, "size": found.size, "mode": found.mode}
-        header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.encoded_path}"]]'
-        header["default_name"] = source.default_name
+        named = f'["default_name",{source.default_name:d}]'
+        header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.encoded_path}"],{named}]'
         if found.snapshot or found.folder:
             header["folder" if found.folder else "snapshot"] = True
         if passing:
