@@ -26,7 +26,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from node.base.host.accounts import permission_denied
-from node.capture.files.pacing import CopyPacing
 from node.capture.files.readiness import QuietTimes, seconds_until_ready
 from node.capture.root.checkpoints.copies import copy_as_it_is, copy_as_listed
 from node.capture.root.checkpoints.matcher import CheckpointMatcher
@@ -35,6 +34,7 @@ from node.capture.root.cut_replicas import cut_folder_meta, shrunk_files
 from node.capture.root.found import FolderFound, found_at
 from node.capture.root.open_logs import BYTES_PER_SECOND
 from node.capture.root.rechecks import read_events
+from node.capture.root.torn_files import has_left
 from node.capture.root.watcher import Watcher
 from node.saves.contents import broken_link, database_in, left_out_of, save_time_ns, saved_before
 from node.saves.fingerprints import Fingerprints
@@ -101,6 +101,7 @@ class PendingFolder:
     changed_after: float = 0.0  # the last change that an inspection has found was made after this time
     busy_copy_at: float = 0.0  # when the inspection began that last had it copied as it is
     busy_copy_mark: int = 0  # the change token of the last such copy that succeeded
+    busy_copy_digest: Digest = NO_DIGEST
     claimed: bool = False  # by another node on the shared root
     orphaned: bool = False  # that node did not ingest it in time
 
@@ -133,7 +134,7 @@ class CheckpointIngestor:
     def __init__(self, ingestor: Ingestor) -> None:
         self._ingestor = ingestor
         self._quiet = QuietTimes()
-        self._pacing = CopyPacing()
+        self._pacing = ingestor.pacing
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
         self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
         self._waiting: dict[str, PendingFolder] = {}
@@ -341,9 +342,11 @@ class CheckpointIngestor:
         place = manifest.place(f"{path}/")
         if place is None or place.published:
             return False
-        copied = place.digest == NO_DIGEST
-        records = versions[:1] if copied else manifest.sharers(place.digest)
-        return bool(records) and all(OPEN_MARK in record.meta for record in records)
+        if place.digest == NO_DIGEST:  # it was copied
+            return bool(versions) and OPEN_MARK in versions[0].meta
+        # The version of a periodic copy keeps its `OPEN_MARK` if the directory is then ingested with the same content.
+        records = manifest.sharers(place.digest)
+        return bool(records) and all(f"~{INCOMPLETE}" in record.name for record in records)
 
     def _is_taken(self, path: str, inspection: Inspection) -> bool:
         """Return whether a directory was already ingested in its current state."""
@@ -550,12 +553,14 @@ class CheckpointIngestor:
             return
         group = self._ingestor.group
         is_ours = next(filter(group.is_up, group.members()), None) in (self._ingestor.node, None)
-        if not (is_final or (is_ours and tree.mark != waiting.busy_copy_mark)):  # a mapping may hide the last writes
+        has_changed = tree.mark != waiting.busy_copy_mark  # a final flush ignores this, as a mapping may hide writes
+        if not (is_final or (is_ours and has_changed and has_left(self._ingestor, waiting.busy_copy_digest))):
             return
         waiting.busy_copy_at = waiting.began
         copy = partial(self._copy_busy, kind, inspection, is_final)
         with self._pacing.copying(found.path):
-            await self._put(found, replace(inspection, lacks=KEEPS_CHANGING, still_running=True), copy)
+            unfinished = replace(inspection, lacks=KEEPS_CHANGING, still_running=True)
+            waiting.busy_copy_digest = await self._put(found, unfinished, copy)
         waiting.busy_copy_mark = tree.mark
 
     def _copy_busy(self, kind: Kind, inspection: Inspection, is_final: bool, path: str, tree: Tree) -> Accepted:
@@ -607,8 +612,8 @@ class CheckpointIngestor:
         await self._put(found, inspection, store)
         self._known(found.path)
 
-    async def _put(self, found: FolderFound, inspection: Inspection, store: Callable[[str, Tree], Accepted]) -> None:
-        """Store a directory's content with `store`, which runs in a thread, and record it as a version."""
+    async def _put(self, found: FolderFound, inspection: Inspection, store: Callable[[str, Tree], Accepted]) -> Digest:
+        """Store a directory with `store`, which runs in a thread, record it as a version. Returns its digest."""
         ingestor, path = self._ingestor, f"{found.path}/"
         name = self._name(found)
         status = await self._in_thread(os.stat, ingestor.root / path)  # stat first: the trainer may delete it later
@@ -644,6 +649,7 @@ class CheckpointIngestor:
         ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
         await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
         await ingestor.committed()  # a barrier ends with this ingestion, and its caller then reads the manifest
+        return accepted.digest
 
     def _extended_by(self, path: str, tree: Tree, versions: Sequence[Record]) -> list[Record]:
         """Return the versions from other nodes to which a directory has only added files. Blocks."""

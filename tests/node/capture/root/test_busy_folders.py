@@ -26,10 +26,12 @@ from storage.archive.tree import read_tree
 from storage.blobstore.ingest import Accepted
 from storage.errors import FileChangingError
 from storage.portable.tar_format import ALIGNED_BYTES
-from tests.support.components.ingestors import Node
+from tests.support.components.ingestors import Memory, Node
 from tests.support.components.net import until
 from tests.support.disks.folders import read_folder, write_folder
 from tests.support.programs.checkpoints import STATE
+
+pytestmark = pytest.mark.costly
 
 PATH = "sets/first"
 OWN = Kind("set", folders=("sets/*",), namespace="node")
@@ -40,6 +42,7 @@ GAMES = {"games.dat": b"first game", "metadata.json": b"{}"}
 @pytest.fixture
 def busy_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pacing, "BUSY_SECONDS", 0)
+    monkeypatch.setattr(Memory, "holdings", lambda memory, digest: (), raising=False)
 
 
 def node_with(tmp_path: Path, kind: Kind = OWN, settle_seconds: float = 3600) -> Node:
@@ -63,6 +66,39 @@ def test_a_whole_state_of_a_nodes_own_data_gets_its_name(tmp_path: Path) -> None
     node.live(NAME, known=False)
     assert TORN_MARK not in node.puts[NAME].meta
     assert content_of(node, node.puts[NAME]) == GAMES
+
+
+@pytest.mark.usefixtures("busy_at_once")
+def test_a_directory_that_settles_as_it_was_copied_is_ingested_only_once(tmp_path: Path) -> None:
+    node = node_with(tmp_path, settle_seconds=0.05)
+    write_folder(node.root / PATH, GAMES)
+
+    async def story(ingestor: Ingestor) -> None:
+        await until(lambda: NAME in node.puts and OPEN_MARK not in node.puts[NAME].meta, "the directory to settle")
+        assert OPEN_MARK in node.memory.versions(NAME)[0].meta
+        node.puts.clear()
+        assert (await ask(ingestor), node.puts) == ({}, {})
+
+    node.play(story)
+
+
+@pytest.mark.usefixtures("busy_at_once")
+@pytest.mark.parametrize("has_left", [False, True])
+def test_the_next_copy_waits_for_its_pause_and_for_the_last_one_to_leave(tmp_path: Path, has_left: bool) -> None:
+    node = node_with(tmp_path, replace(OWN, complete="DONE"))
+    node.is_durable = lambda digest: has_left
+    folder = write_folder(node.root / PATH, GAMES)
+
+    async def story(ingestor: Ingestor) -> None:
+        await ask(ingestor)
+        write_folder(folder, {"games.dat": b"second game"})
+        await ask(ingestor)
+        assert len(node.memory.versions(NAME)) == 1
+        ingestor.pacing.next_copy_at.clear()
+        await ask(ingestor)
+        assert len(node.memory.versions(NAME)) == 1 + has_left
+
+    node.play(story)
 
 
 @pytest.mark.usefixtures("busy_at_once")
