@@ -109,7 +109,6 @@ class Capture:
         self.moment.clear()
         self.pacing.forget_idle(pending)
         self.databases.keep_only(self.pacing.next_copy_at)
-        self.files.limit_memory()
 
     def read(self, folder_fd: int, path: str, database_stamp: int = 0, *, is_checked: bool = False) -> Captured:
         """Read a file, a symlink or a live SQLite database. `database_stamp` is nonzero if it has a WAL or journal.
