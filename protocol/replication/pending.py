@@ -241,6 +241,10 @@ class ReplicationBacklog:
         """Whether a digest has a pending replication or a waiting request."""
         return digest in self._by_digest or digest in self._waits
 
+    def has_wait(self, digest: Digest) -> bool:
+        """Whether a request waits for the copies of a digest."""
+        return digest in self._waits
+
     def of(self, digest: Digest) -> list[PendingReplication]:
         """Return the pending replications of a digest."""
         return [self.open[key] for key in self._by_digest.get(digest)]

@@ -16,8 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from protocol.chunks import CHUNK_BYTES
 from protocol.composites import INHERITED_MARK, Numbers, Position, needs_of, position_of
-from protocol.names import called
+from protocol.names import called, is_composite
 from protocol.replication.pending import PendingReplication
 from protocol.replication.save_parts import MINOR_RATIO, is_save_part
 from protocol.shares.records import is_shared
@@ -44,8 +45,15 @@ def parts_in_turn(view: StreamView) -> set[RecordKey]:
 
 
 def turns(view: StreamView) -> dict[RecordKey, int]:
-    """Return the turn of each part without a copy: the position of the first save in its stream's order to need it."""
+    """Return the turn of each part without a copy: the position of the first save in its stream's order to need it.
+
+    The turn of an older version is the number of its name's newer ones.
+    """
     found: dict[RecordKey, int] = {}
+    for pending in view.backlog.open.values():
+        record = pending.record
+        if record.size > CHUNK_BYTES and not is_composite(record.name):
+            found[record.key] = sum(version.order > record.order for version in view.ctx.versions(record.name))
     for queue in _queues(view):
         for turn, parts in enumerate(queue):
             for pending in parts:

@@ -2,6 +2,7 @@
 
 A program loads the newest model that it finds, so each broadcast kind has a lane that is served newest first. All other
 downloads share a lane in the order of the queue. Small and large artifacts have separate lanes, and lanes take turns.
+The large versions of one name follow each other (`version_order`).
 
 New artifacts may keep coming. After `OVERTAKES_MAX` of them, a lane therefore continues its way down the backlog.
 """
@@ -16,6 +17,7 @@ from protocol.context import Context
 from protocol.replication.save_times import SaveOrder, delivery_order, is_newest_first
 from protocol.transfers.inbound_state import Wanted
 from protocol.transfers.outbound import BATCH_BYTES, SMALL_BYTES
+from protocol.transfers.version_order import download_waits
 from protocol.values import Digest, Record
 
 OVERTAKES_MAX = 3  # a backlog gets at least a quarter of its lane's downloads
@@ -102,6 +104,9 @@ class FetchOrder:
         while queues:
             key = min(queues, key=lambda each: self._turns.get(each, 0))
             for digest in queues[key]:
+                record = self._wanted[digest].record
+                if record.size > SMALL_BYTES and download_waits(self.ctx, record, self._wanted, self._is_running):
+                    continue
                 yield digest
                 if self._is_running(digest):
                     self._started += 1

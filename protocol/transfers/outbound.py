@@ -1,7 +1,8 @@
 """Pushes pending artifacts to their target stores, and handles refusals and failures.
 
 A push is Offer → Take → Upload → Receipt. Small artifacts are batched; a large one has its own offer, so that it never
-delays them. The large parts of saves wait for their turn (`protocol.streams.upload_order`).
+delays them. The large parts of saves wait for their turn (`protocol.streams.upload_order`), and so do the large
+versions of one name (`version_order`).
 
 After a refusal or failure, the next eligible store is tried at once and the first is retried later.
 
@@ -48,6 +49,7 @@ from protocol.transfers.forwarding import Forwarding
 from protocol.transfers.indirect_queries import IndirectQueries
 from protocol.transfers.pieces import Layout
 from protocol.transfers.uplink import Uplink
+from protocol.transfers.version_order import upload_waits
 from protocol.values import Digest, Holding, NodeId, OfferItem, Record, RecordKey
 
 SMALL_BYTES = 1 << 20  # artifacts of up to one chunk are batched
@@ -378,9 +380,9 @@ class Outbound:
             lane.large.popleft()
         running = [offer for offer in lane.counted() if offer.large]
         has_slot = len(lane.counted()) < OFFERS_PER_PEER and len(running) < LARGE_PER_PEER and self._large_space(node)
-        pending = self._next_in_turn(lane) if has_slot else None
+        pending = self._next_in_turn(node, lane) if has_slot else None
         is_extra = pending is None
-        pending = pending or self._next_extra(lane)
+        pending = pending or self._next_extra(node, lane)
         if pending is None:
             return False
         lane.large.remove(pending.record.key)
@@ -390,23 +392,27 @@ class Outbound:
         lane.offers[self._transfer].overtakes = is_extra and not forwarded
         return True
 
-    def _next_in_turn(self, lane: PeerQueue) -> PendingReplication | None:
-        pending = self._first_ready(lane)
+    def _next_in_turn(self, node: NodeId, lane: PeerQueue) -> PendingReplication | None:
+        pending = self._first_ready(node, lane)
         if pending is None and lane.large:
             self._in_turn = self.parts_in_turn()
-            pending = self._first_ready(lane)
+            pending = self._first_ready(node, lane)
         return pending
 
-    def _first_ready(self, lane: PeerQueue) -> PendingReplication | None:
+    def _first_ready(self, node: NodeId, lane: PeerQueue) -> PendingReplication | None:
         for key in lane.large:
             pending = self.backlog.open.get(key)
             if pending is None or (self.forwarding.has_source(pending) and not _may_forward(lane)):
                 continue
-            if key in self._in_turn or not pending.awaits_turn():
+            if (key in self._in_turn or not pending.awaits_turn()) and not self._awaits_version(node, pending):
                 return pending
         return None
 
-    def _next_extra(self, lane: PeerQueue) -> PendingReplication | None:
+    def _awaits_version(self, node: NodeId, pending: PendingReplication) -> bool:
+        offered = {offer.route for offer in self.offers() if offer.large}
+        return upload_waits(self.backlog, pending, node, offered)
+
+    def _next_extra(self, node: NodeId, lane: PeerQueue) -> PendingReplication | None:
         """Return an artifact that need not wait for the running uploads: it is far smaller, or a holder forwards it."""
         offers = [offer for each in self.lanes.values() for offer in each.counted() if offer.large]
         running = [offer for offer in lane.counted() if offer.large] or offers
@@ -418,7 +424,7 @@ class Outbound:
             if pending is None:
                 continue
             if self.forwarding.has_source(pending):
-                if _may_forward(lane):
+                if _may_forward(lane) and not self._awaits_version(node, pending):
                     return pending
             elif pending.record.size <= (min(bytes_max, OUT_OF_TURN_BYTES) if pending.awaits_turn() else bytes_max):
                 return pending
@@ -570,7 +576,10 @@ class Outbound:
     def on_holding(self, holding: Holding) -> None:
         """Shorten the wait for a peer's receipt once gossip shows that it has stored the artifact, from any source."""
         lane = self.lanes.get(holding.node) if holding.present else None
-        for offer in lane.offers.values() if lane else ():
+        if lane is None:
+            return
+        lane.examined = ()  # a first copy ends the turn of its version
+        for offer in lane.offers.values():
             if offer.fetching and offer.records[0].digest == holding.digest:
                 offer.deadline_ms = min(offer.deadline_ms, self.ctx.now_ms + RECEIPT_DUE_MS)
 

@@ -16,11 +16,12 @@ from protocol.effects import Answer, CheckHeld, Index, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
 from protocol.names import is_composite, publishable
+from protocol.replication.conflicts import continues
 from protocol.replication.deletion import Deletions, is_root_peers_file
 from protocol.replication.lineage import PAGES, is_per_node_file, is_small_database
 from protocol.replication.path_rule import ANOTHER_NODE
 from protocol.replication.policy import Policy, is_snapshot
-from protocol.replication.removals import names_removed
+from protocol.replication.removals import names_removed, standing
 from protocol.replication.user_files import IN_ROOT_MARK, PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
 from protocol.values import (
@@ -322,7 +323,7 @@ class Publications:
         The exceptions are a damaged file, a version that replaces a removed one or a replica, and `spore get --here`.
         An excluded node writes only private files.
         """
-        paths = [] if self.ctx.excluded else self.policy.paths(record)
+        paths = [] if self.ctx.excluded else self.policy.paths(self._ranked_for_path(record) if received else record)
         if self.policy.is_inherited(record):
             return [self._followed[record.key][1]] if record.key in self._followed else paths
         is_repair = self._repairs.pop(record.key, True) is None
@@ -335,6 +336,19 @@ class Publications:
         if IN_ROOT_MARK in record.meta and PUT_FROM_ROOT_MARK not in record.meta:
             return []  # programs that search the root would find the deleted file below `peers/`
         return [path for path in paths if path != self.policy.wished_path(record)]
+
+    def _ranked_for_path(self, record: Record) -> Record:
+        """Rank a large version as its name's newest, if we await its writer's newer ones and have none of them.
+
+        A name that is saved faster than it is sent has a newer version whenever one arrives.
+        """
+        versions = standing(self.ctx.versions(record.name)) if record.size > CHUNK_BYTES else []
+        if record not in versions[1:] or self.policy.was_cleaned_up(record):
+            return record
+        for newer in versions[: versions.index(record)]:
+            if self.ctx.holds(newer.digest) or self.ctx.is_naming(newer) or not continues(self.ctx, newer, record):
+                return record
+        return replace(record, hlc=versions[0].hlc) if self.policy.places_here(versions[0]) else record
 
     def _replaces_replica(self, record: Record) -> bool:
         """Whether a version's path holds a replica of an older version, so no user deleted it there.
