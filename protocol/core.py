@@ -39,6 +39,7 @@ from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.forgetting import Forgetting
 from protocol.maintenance.former_stores import in_former_stores, withdraw_former
 from protocol.maintenance.held_saves import HeldSaves
+from protocol.maintenance.linked_versions import LinkedVersions
 from protocol.maintenance.own_parts import OwnParts
 from protocol.maintenance.propagation import Propagation
 from protocol.maintenance.replica_paths import ReplicaPaths
@@ -176,6 +177,7 @@ class NodeCore:
         keeping = OwnParts(self.streams, self.eviction).keeping
         self.releases = Releases(self.publications, keeping, self.eviction.add_own)
         self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
+        self.linked_versions = LinkedVersions(self.publications, self.retention, self.outbound)
         self.sweep = Sweep(
             self.ctx,
             self.members,
@@ -253,7 +255,7 @@ class NodeCore:
             e.BackupVerified: self._on_backup_verified,
             e.BackupLost: self.backlog.backups.on_lost,
             e.DiskChanged: self._on_disk_changed,
-            e.VolumeMeasured: self.held_saves.on_measured,
+            e.VolumeMeasured: self._on_volume_measured,
             e.FleetChanged: self._on_fleet_changed,
             e.ScopeChanged: self._on_scope_changed,
             e.Timer: self._on_timer,
@@ -514,6 +516,7 @@ class NodeCore:
         self.deleted_replicas.on_arrived(rows.records)
         for record in rows.records:
             self.retention.on_record(record)
+            self.temporary_names.torn_copies.on_record(record)
             self.predecessors.on_record(record)
             if set_back := self.acceptance.lineages.on_record(record):
                 self.acceptance.declare(set_back)
@@ -680,7 +683,8 @@ class NodeCore:
         self.ctx.failed(event.first, event.upto, event.error)
 
     def _heal(self) -> None:
-        if not self.acceptance.healthy and not self._healing and self.ctx.now_ms >= self._heal_due_ms:
+        is_due = self.outbound.held or self.ctx.now_ms >= self._heal_due_ms  # a flush has freed the spare space
+        if not self.acceptance.healthy and not self._healing and is_due:
             self._healing = True
             self.ctx.commit(Batch(), lambda: None)
 
@@ -696,6 +700,10 @@ class NodeCore:
             self.sweep.hurry(self.ctx.now_ms)  # a full node queues no fetches
         self.eviction.is_full = not (event.accepting or event.trouble)
         self._advertise_backlog()
+
+    def _on_volume_measured(self, event: e.VolumeMeasured) -> None:
+        if not self.linked_versions.on_measured(event):  # a spare copy gives way before an unsent save does
+            self.held_saves.on_measured(event)
 
     def _on_fleet_changed(self, event: e.FleetChanged) -> None:
         self.ctx.change_fleet(event.fleet)

@@ -532,6 +532,11 @@ class Fleet:
         """Return the size up to which a node copies a new file of this kind to protect it. Larger ones are linked."""
         return self.routing_for(node).copy_max_bytes if kind.copy_max_bytes is None else kind.copy_max_bytes
 
+    def may_copy(self, kind: Kind, node: str, size_bytes: int) -> bool:
+        """Whether a node may copy a file that its program may overwrite. Only the user's own `copy_max` forbids it."""
+        is_limited = kind.copy_max_bytes is not None or "copy_max_bytes" in self.routing_for(node).stated
+        return not is_limited or size_bytes <= self.copy_max_bytes(kind, node)
+
 
 def split_address(address: str) -> tuple[str, int]:
     """Host and port of a checked `host:port` or `[ipv6]:port`; the host comes without brackets."""

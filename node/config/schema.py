@@ -178,7 +178,8 @@ class SharedSettings(Section):
         "how long a stopping agent uploads at-risk data; the default depends on the provider",
     )
     copy_max: Annotated[int | None, _bytes(0)] = _setting(
-        "size", "files up to this size are copied at ingestion; larger ones are ingested by reference"
+        "size",
+        "files up to this size are copied at ingestion; if it is unset, larger ones get a copy that fits",
     )
     wal_bytes_max: Annotated[int | None, _bytes(MIB)] = _setting(
         "size", "the size limit of the write-ahead log; new artifacts wait while it is full"

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from protocol.clock import is_same_mtime, modified_ns
+from protocol.context import Context
 from protocol.fleet import Kind
-from protocol.names import is_rescued, rescued_path
+from protocol.names import is_folder, is_rescued, rescued_path
 from protocol.values import NO_DIGEST, Place, Record, State
 
 # In a record's meta: a user wrote the file in the root of its origin. The record is in the WAL, so the mark survives a
@@ -15,6 +16,12 @@ IN_ROOT_MARK = ("in_root", 1)
 # In a record's meta: the source of this put had the path of its name in the origin's root. The watcher may not know
 # that file, so the origin keeps its own copy, but never at that path.
 PUT_FROM_ROOT_MARK = ("in_root", 2)
+
+
+def is_large_original(ctx: Context, record: Record) -> bool:
+    """Whether a version is a directory or a file above `copy_max` in its origin's root, which links it by default."""
+    kind = ctx.kind(record.name) if IN_ROOT_MARK in record.meta else None
+    return kind is not None and (is_folder(record.name) or record.size > ctx.fleet.copy_max_bytes(kind, ctx.node))
 
 
 def identity_of(place: Place) -> int:

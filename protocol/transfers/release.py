@@ -4,6 +4,7 @@
 |---|---|
 | a duplicate of a file in the root | it is deleted |
 | all that is left of a file that its user deleted | it is deleted |
+| a replaced version from the root, above `copy_max` | it is deleted |
 | a disposable part on an ephemeral origin | it is deleted |
 | a disposable part on a persistent origin | it stays, or is evicted; `maintenance.own_parts` decides |
 | on an excluded origin | it is evicted |
@@ -23,9 +24,10 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.composites import INHERITED_MARK
 from protocol.effects import Release
 from protocol.names import is_composite, is_held, is_rescued
+from protocol.replication.conflicts import continues
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
-from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.replication.user_files import IN_ROOT_MARK, is_large_original
 from protocol.transfers.publication import PUBLISH_COUNT, Publications
 from protocol.values import ROTATED_MARK, Digest, Place, Record
 
@@ -250,7 +252,7 @@ class Releases:
         return is_composite(record.name) or is_snapshot(self.ctx.kind(record.name), record)
 
     def _is_removed(self, record: Record, removed: Place | None) -> bool:
-        """Whether the user deleted this version's file, as opposed to replacing it with a newer version."""
+        """Whether the user deleted this version's file. A file above `copy_max` also counts if it was replaced."""
         if is_composite(record.name):
             return False
         places = self.ctx.catalog.places(record.digest)
@@ -261,6 +263,8 @@ class Releases:
         if places and all(is_held(place.path) for place in places):
             return True
         newest = self.ctx.current(record.name)
+        if newest is not None and is_large_original(self.ctx, record) and continues(self.ctx, newest, record):
+            return True  # the next save's copy needs the space
         named = removed is not None and not self.publications.lacks_name(record, (removed,))
         return named and newest is not None and newest.key == record.key and not self._needed_privately(record)
 

@@ -57,11 +57,10 @@ def hash_from_disk(files: FileLayer, fd: int, pace: Pace | None = None) -> Diges
 
 
 def copy_hashed(files: FileLayer, source_fd: int, target_fd: int) -> Hashed:
-    hasher = Hasher()
-    while block := files.pread(source_fd, CHUNK_BYTES, hasher.size):
-        files.pwrite(target_fd, block, hasher.size)
-        hasher.update(block)
-    return finish(hasher)
+    def write(chunk: bytes | bytearray | memoryview, offset: int) -> None:
+        files.pwrite(target_fd, chunk, offset)
+
+    return finish(hashed_in_turns(lambda offset: _chunk_at(files, source_fd, offset), write))
 
 
 def clone_hashed(files: FileLayer, source_fd: int, target_fd: int) -> Hashed:

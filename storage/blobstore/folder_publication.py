@@ -29,7 +29,7 @@ from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.private import PrivateFiles
-from storage.blobstore.publication import Outcome
+from storage.blobstore.publication import DAMAGED, Outcome
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (
     checked_parts,
@@ -44,7 +44,7 @@ from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees, layout_of
 from storage.blobstore.under_way import UnderWay
 from storage.blobstore.unpacking import begin_tree
-from storage.errors import InvalidPathError, StoreError, storage_errors
+from storage.errors import InvalidPathError, StoreError, WrongBytesError, storage_errors
 from storage.files import FileLayer
 from storage.portable.attributes import set_mode
 
@@ -227,7 +227,7 @@ class FolderPublisher:
             raise
 
     def _make_of_blob(self, record: Record, path: Path, blob: FolderBlob, spare: bool) -> _TempFile:
-        """Copy a stored directory. The large files of a spare private copy are linked instead."""
+        """Copy a stored directory and verify the copy. The large files of a spare private copy are linked instead."""
         links: list[Path] = []
 
         def link(inside: str) -> Path | None:
@@ -238,7 +238,10 @@ class FolderPublisher:
         try:
             source = BlobSource(self.trees, blob, link)
             maker = begin_tree(self.trees, self.space, record, source, path)
-            return _TempFile(path, maker.finish(source), maker.layout)
+            tree = maker.finish(source)
+            if not spare and self.trees.hash(path, tree, blob.layout).digest != record.digest:
+                raise WrongBytesError(DAMAGED.format(record.name))
+            return _TempFile(path, tree, maker.layout)
         finally:
             for temp_file in links:
                 discard_temp_file(self.trees.files, temp_file)

@@ -2,13 +2,14 @@
 
 - Up to 64 KiB, the content is stored in the WAL entry.
 - A larger file gets a private copy: a reflink if possible, else a full copy up to `copy_max_bytes`.
-- Beyond that, or if the disk is full, the user's file is hard-linked. The user may then delete or replace it, but
-  writing to it loses the version. If no hard link is possible, deleting it loses the version too.
+- Beyond that, or if the disk is full, the user's file is hard-linked. The user may then delete or replace it. Writing
+  to it loses the version, until `protocol.maintenance.linked_versions` has made a copy. If no hard link is possible,
+  deleting it loses the version too.
 
 Losses are reported. The digest is always computed from the bytes that are kept.
 
-A large file is not copied, because copying 100 GB would stall the trainer. It is linked before it is hashed, because
-hashing can take minutes and trainers delete their checkpoints sooner.
+The caller raises `copy_max_bytes` for a file that its program overwrites in place. Any other large file is linked, so
+that its upload begins sooner. It is linked before it is hashed, because trainers may delete it during those minutes.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 
 from protocol.chunks import Hasher
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
+from protocol.maintenance.headroom import needed_bytes
 from protocol.names import is_held, is_rescued
 from protocol.values import Digest, Place
 from storage.archive.tree import MODE_MASK
@@ -51,7 +53,7 @@ from storage.blobstore.safe_paths import (
 from storage.blobstore.spooling import SpooledStream, Stream
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChangingError, StoreError, is_disk_full, storage_errors
+from storage.errors import FileChangingError, NoSpaceError, StoreError, is_disk_full, storage_errors
 from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 
@@ -163,6 +165,11 @@ class Spool:
             self.require_unchanged(fd, relpath, stamp, hashed)
             place = place_of(relpath, hashed.digest, stamp)
             return accepted_from(hashed, 0, Inline(content), place)
+        if copy_max_bytes == stamp.size:  # the caller expects another save of this size
+            try:
+                self._space.require_local(stamp.size + needed_bytes(stamp.size))
+            except NoSpaceError:
+                copy_max_bytes = 0
         return self.private_copy(fd, relpath, stamp, copy_max_bytes) or self.refer(
             fd, relpath, stamp, self._private.link_to_temp(self._store.root / relpath, stamp)
         )

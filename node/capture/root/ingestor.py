@@ -22,6 +22,7 @@ from typing import Any
 
 from node.base.files.budget import Budget
 from node.base.files.stability import FileIdentity, has_log
+from node.capture.files.inodes import Inodes
 from node.capture.files.pacing import CopyPacing
 from node.capture.root import open_logs, overwrites
 from node.capture.root.checkpoints.ingest import CheckpointIngestor
@@ -136,6 +137,7 @@ class Ingestor:
     overwrites: Overwrites = field(init=False)
     sources: SourceSync = field(init=False)
     torn: TornFiles = field(init=False)
+    inodes: Inodes = field(default_factory=Inodes)
     running: set[str] = field(default_factory=set)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     writing: asyncio.Event = field(default_factory=asyncio.Event)  # wakes the speculative uploader
@@ -603,7 +605,7 @@ class Ingestor:
             self._not_accepted(found, StoreError(why))
             return None
         stamp = StatSignature(found.device, found.inode, found.size_bytes, found.mtime_ns)
-        copy_max = self.fleet().copy_max_bytes(kind, self.node)
+        copy_max = self._copy_max_bytes(kind, name, found)
         versions = self.databases.versions_to_compare(found.kind, found.path) if found.snapshot else None
         unheard = self.unheard.get(found.path) == found.mtime_ns
         take_over = self._may_take_over(found)
@@ -620,6 +622,15 @@ class Ingestor:
             self._has_grown(name, found),
             self._is_outranked(name, found),
         )
+
+    def _copy_max_bytes(self, kind: Kind, name: str, found: Found) -> int:
+        """Return the size up to which a file is copied while it is read. One that was overwritten in place is."""
+        fleet = self.fleet()
+        usual_bytes = fleet.copy_max_bytes(kind, self.node)
+        if found.size_bytes <= usual_bytes or not fleet.may_copy(kind, self.node, found.size_bytes):
+            return usual_bytes
+        is_rewritten = self.inodes.note(found.path, found.inode) == found.inode and self.manifest.versions(name)
+        return found.size_bytes if is_rewritten else usual_bytes
 
     def _is_outranked(self, name: str, found: Found) -> bool:
         """Whether a root peer's version of a closed file ranks below our slower copy from when the file was open."""

@@ -140,7 +140,10 @@ class RiskHandler:
         if pending.kept or INHERITED_MARK in pending.record.meta:  # other nodes have an inherited part
             return "copy"
         places = self.agent.core.ctx.places(pending.record.digest)
-        return "link" if any(is_held(place.path) for place in places) else "file"
+        links = [is_held(place.path) for place in places if place.private]
+        if not links:
+            return "file"
+        return "link" if all(links) else "copy"
 
     def _with_backups(self, rows: list[r.RiskRow], cluster: bool = False) -> list[r.RiskRow]:
         """Add to each row the buckets that are known to have its version."""
