@@ -4,7 +4,7 @@
 - `watch` is the loop of one directory. `inbox`, `events` and `schedule` say when it updates, and `updater` commits.
 - `snapshotter` brings a listing up to date in a thread, in these steps:
   1. `root` refuses a directory that is unmounted or half restored. `rechecks` and `scan` find the changes.
-  2. `change_reader` groups them into batches. `node.saves`, `readiness` and `file_sets` decide which are whole.
+  2. `change_reader` groups them into batches. `node.saves`, `files.readiness` and `file_sets` find the whole ones.
      For `spore run`, `run_reader` extends it: `saves` groups the files of any format, and `save_gate` admits them.
      `moment` says up to which size the appended files are read.
   3. `capture` decides about each file. `file_store`, `databases`, `continuous` and `parts` store the content.

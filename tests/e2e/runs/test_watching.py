@@ -249,3 +249,18 @@ def test_a_directory_on_another_file_system_is_rewritten_recreated_and_taken_bac
         result = restored(fleet, "a", here, newest, policy=LocalPolicy(keep_newer=True))
         assert (sorted(result.set_aside), result.kept) == (["array.npy", "table/old.parquet"], ["notes"])
         assert contents(here, "notes") == contents(there)
+
+
+def test_a_final_flush_sends_what_a_program_keeps_open(tmp_path: Path) -> None:
+    here, there = tmp_path / "outputs", tmp_path / "there"
+    write(here / "table.h5", b"closed")
+    with running({**HOSTS, "d": {"ephemeral": True}}, flush_seconds=20) as fleet:
+        fleet.spore("d", "watch", str(here), "--name", "run", "--wait")
+        with open(here / "table.h5", "ab", 0) as table, open(here / "replay.pt", "wb", 0) as replay:
+            table.write(b"\0")
+            replay.write(b"\0" * LARGE)
+            assert fleet.terminate("d") == 1  # the copies may be torn
+        restore(fleet.nodes["a"].folder, "run", there)
+    restored_files = {path.name: path.read_bytes() for path in there.glob("[!.]*")}
+    copies = {"table.h5~incomplete": b"closed\0", "replay.pt~incomplete": b"\0" * LARGE}
+    assert restored_files == {"table.h5": b"closed", **copies}
