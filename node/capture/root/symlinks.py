@@ -47,7 +47,7 @@ class KindFiles:
         return False
 
 
-def replacement_command(link: str) -> str:
+def replacement_command(link: str, may_move: bool = True) -> str:
     """Return the shell line that replaces a symlink with its target. Raises OSError.
 
     A directory on the same file system trades places with the link, so that both paths keep working. Any other target
@@ -56,7 +56,7 @@ def replacement_command(link: str) -> str:
     target = os.path.realpath(link)
     folder, name = os.path.split(link)
     steps: list[tuple[str, ...]]
-    if os.path.isdir(target) and os.stat(target).st_dev == os.stat(folder).st_dev and _is_movable(target):
+    if may_move and os.path.isdir(target) and os.stat(target).st_dev == os.stat(folder).st_dev and _is_movable(target):
         steps = [("rm", link), ("mv", target, link), ("ln", "-s", link, target)]
     else:
         temp = f"{folder}/.{name}.copy"  # no kind matches it while it is incomplete

@@ -49,7 +49,7 @@ class Folder:
     aside: list[str] = field(default_factory=list)  # subdirectories that cannot
     links: set[str] = field(default_factory=set)  # the paths of the symlinks that the scan does not follow
     is_exempt: bool = False  # its unmatched files need no copy
-    taken: bool = False  # an entry matches a kind or is exempt, so no advice may cover the whole directory
+    taken: bool = False  # an entry is protected or exempt, so no advice may cover the whole directory
     again: set[str] = field(default_factory=set)  # names that every scan rechecks, even if the directory is unchanged
     counted: bool = False  # the counts are valid until the directory changes
     unchanged: bool = False  # the set of names is certainly the same as at the last listing
@@ -155,9 +155,11 @@ class Count:
     def count_unmatched(self, folder: Folder, entry: os.DirEntry[str]) -> None:
         """Count an entry that matches no kind."""
         path = f"{folder.path}/{entry.name}" if folder.path else entry.name
-        if folder.counted or folder.is_exempt or reserved(path, self.replica_folders):
+        if folder.counted or folder.is_exempt:
             return
-        if entry.is_dir(follow_symlinks=False):
+        if reserved(path, self.replica_folders):
+            folder.taken = True
+        elif entry.is_dir(follow_symlinks=False):
             if not self._exemptions.covers(path, is_folder=True):
                 folder.aside.append(path)
         elif entry.is_symlink():
@@ -176,8 +178,9 @@ class Count:
             status = entry.stat(follow_symlinks=False)
         except OSError:
             return  # deleted in the meantime
-        if self._is_known(path, status):
-            return  # a replica of an artifact that was put under this name
+        if self._is_known(path, status):  # a replica of an artifact that was put under this name
+            folder.taken = True
+            return
         folder.files += 1
         folder.size_bytes += status.st_size
         folder.example = folder.example or path
@@ -230,10 +233,13 @@ class Unmatched:
 def gathered(folders: Iterable[Folder]) -> list[Unmatched]:
     """Summarize the unmatched files in as few groups as possible."""
     known = list(folders)
+    listed = {folder.path for folder in known}
     mixed = {""}
     for folder in known:
         path = folder.path
-        while folder.taken and path not in mixed:
+        # A subdirectory that was not listed is an artifact, or may contain some.
+        is_mixed = folder.taken or not listed >= {*folder.below, *folder.aside}
+        while is_mixed and path not in mixed:
             mixed.add(path)
             path = _above(path)
     found: dict[str, Unmatched] = {}

@@ -72,9 +72,12 @@ class Group:
     size_bytes: int = 0
     since: float | None = None  # Unix time
     whole: bool = False  # the group includes subdirectories
+    is_movable: bool = False  # the directory has no other files, so moving it takes protection from nothing
     paths: tuple[str, ...] = ()  # globs that would match these files
     watch: str = ""  # outside the root: the command that protects them
     remedy: str = ""  # for a symlink that hides files of a kind: the command that replaces it
+    target: str = ""  # the real path of that symlink's target
+    copying_remedy: str = ""  # a `remedy` that leaves the target where it is
     ignore: str = ""  # a pattern that dismisses them together with other groups
     sizes: dict[str, int] = field(default_factory=dict)  # by path; it may lack some or all of the files
 
@@ -232,7 +235,10 @@ class Unprotected:
             full = os.path.join(self._root, link)
             with suppress(OSError):
                 if os.path.islink(full):
-                    yield Group(os.path.dirname(link), "link", HIDING_LINK, link, 1, remedy=replacement_command(full))
+                    group = Group(os.path.dirname(link), "link", HIDING_LINK, link, 1, target=os.path.realpath(full))
+                    group.remedy = replacement_command(full)
+                    group.copying_remedy = replacement_command(full, may_move=False)
+                    yield group
 
     def _git_groups(self, found: Iterable[tuple[str, Reason]]) -> Iterator[Group]:
         for path, why in found:
@@ -406,6 +412,8 @@ def _fault(full: str, rights: int) -> Category:
 
 
 def _group(found: Unmatched) -> Group:
-    whole, paths = found.extent != "files", tuple(found.paths())
-    sums = (found.files, found.size_bytes)
-    return Group(found.folder, "no kind", NO_KIND, found.example, *sums, whole=whole, paths=paths, sizes=found.sizes)
+    group = Group(found.folder, "no kind", NO_KIND, found.example, found.files, found.size_bytes, sizes=found.sizes)
+    group.whole = found.extent != "files"
+    group.is_movable = found.extent == "tree"
+    group.paths = tuple(found.paths())
+    return group

@@ -19,6 +19,7 @@ from node.capture.root.unprotected import WAITING, Group
 from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND
+from storage.blobstore.access import real_root
 
 ROWS_MAX = 1_000  # the largest groups; the totals include all
 NAMED_MAX = 20  # more top-level files than this are dismissed by their extensions, to keep the command short
@@ -70,12 +71,18 @@ class UnprotectedHandler:
             "ignore": _patterns_of(group),
         }
         if group.remedy:
-            row["remedy"] = group.remedy
+            row["remedy"] = group.copying_remedy if self._may_be_protected(group.target) else group.remedy
         if group.watch:
             row["watch"] = group.watch
-        elif group.reason == "no kind" and group.whole:  # other files of a mixed directory are protected where they are
+        elif group.is_movable:
             row["watch"] = self._watch_command(self.agent.store.root / group.folder)
         return row
+
+    def _may_be_protected(self, folder: str) -> bool:
+        """Whether a directory is in or around the root or a watched directory."""
+        watched = (watch.registration.path for watch in self.agent.watches.active.values())
+        places = (real_root(self.agent.store.root), *watched)
+        return any(os.path.commonpath([folder, place]) in (folder, place) for place in places)
 
     def _watch_command(self, folder: Path) -> str:
         """Return the shell command that protects a directory. It must leave the places where spore itself writes."""

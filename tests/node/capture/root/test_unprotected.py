@@ -79,6 +79,29 @@ def test_spores_own_files_and_replicas_are_not_listed(root: Path, agent: Agent) 
     assert summed(told(root, agent)) == [("own.bin", "no kind", 1, 10)]
 
 
+@pytest.mark.parametrize("neighbor", ["none", "file", "directory", "put directory", "replica", "replicas", "siblings"])
+def test_only_a_directory_without_protected_files_may_be_moved(root: Path, agent: Agent, neighbor: str) -> None:
+    written(root, "sets/new/a.dat")
+    folders = {"sets": ["sets/old/*"]} if neighbor == "directory" else {}
+    matcher = CheckpointMatcher(str(root), folders, replica_folders=("sets/old/",) * (neighbor == "replicas"))
+    matcher.is_kept = lambda folder: neighbor == "put directory" and folder == "sets/old"
+    globs = {"sets": ["sets/old/**"]} if neighbor in ("file", "siblings") else {"model": ["models/*"]}
+    if neighbor != "none":
+        written(root, "sets/old/1/a.dat")
+    if neighbor == "replica":
+        agent.known["sets/old/1/a.dat"] = FileIdentity.of((root / "sets/old/1/a.dat").stat())
+    if neighbor == "siblings":
+        written(root, *(f"sets/new-{number}/a.dat" for number in range(unmatched.BESIDE_MAX)))
+
+    async def story() -> list[Group]:
+        async with watching(root, agent, globs=globs, matcher=matcher) as watcher:
+            assert await watcher.unprotected.read_all(60)
+            return watcher.unprotected.groups
+
+    movable = [group.folder for group in asyncio.run(story()) if group.is_movable]
+    assert movable == {"none": ["sets"], "siblings": []}.get(neighbor, ["sets/new"])
+
+
 def test_database_sidecars_are_not_listed(root: Path, agent: Agent) -> None:
     with closing(sqlite3.connect(root / "study.db", isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode=WAL")
