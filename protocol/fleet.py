@@ -229,6 +229,7 @@ def _below(folders: str, endings: str) -> tuple[str, ...]:
     return tuple(f"{folder}/**/*{ending}" for folder in folders.split() for ending in endings.split())
 
 
+MODEL_ENDINGS = ".pt .pth .safetensors .onnx .onnx.data .onnx_data .keras .gguf .ckpt .bin"
 # These `usual` globs come after all others, and give their files the kind that is named here. Other files than models
 # must not be broadcast, because guests would receive them. The watcher leaves out source code, temp files and secrets.
 OTHER_FILES: Mapping[str, str] = {"games/**/*": "game", "models/**/*": FILE_KIND}
@@ -240,7 +241,7 @@ DEFAULT_KINDS: tuple[Kind, ...] = (
     Kind(
         "game",
         paths=("games/**/*.db",),
-        usual=_below("games", ".db .sqlite .sqlite3"),
+        usual=(*_below("games", ".db .sqlite .sqlite3"), "games/**/*"),
         namespace="node",
         snapshot="sqlite",
         versions=3,
@@ -249,7 +250,7 @@ DEFAULT_KINDS: tuple[Kind, ...] = (
     Kind(
         "model",
         paths=("models/*.pth",),
-        usual=_below("models", ".pt .pth .safetensors .onnx .gguf .ckpt .bin"),
+        usual=(*_below("models", MODEL_ENDINGS), "models/**/*"),
         usual_folders=("models/**",),
         strategy="broadcast",
         versions=3,

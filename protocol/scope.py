@@ -213,7 +213,7 @@ class Access:
             return False
         if kind.namespace == "node" or (kind.name == WATCH_KIND and is_composite(name)):
             return True  # holders keep it below `peers/`, or at no path; they do assemble a live file's stream
-        owner = self.fleet.kind_of_path(path)  # `checkpoint/models/best.pth` would be written to a model's path
+        owner = self.fleet.kind_that_names(path)  # `checkpoint/models/best.pth` would be written to a model's path
         return owner is None or owner.name == kind.name or self._writes(f"{owner.name}/{path}")
 
     def readable(self, records: Iterable[Record]) -> tuple[Record, ...]:

@@ -13,9 +13,9 @@ from protocol.composites import artifact_name
 from protocol.context import Context
 from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason
-from protocol.fleet import RESERVED_KIND, Kind
+from protocol.fleet import FILE_KIND, RESERVED_KIND, Kind, path_matches
 from protocol.gossip.members import Membership
-from protocol.names import PEERS_FOLDER, is_composite, plain_name, publishable
+from protocol.names import PEERS_FOLDER, called, is_composite, plain_name, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication import withholding
 from protocol.replication.cleanups import Cleanups
@@ -216,7 +216,20 @@ class Policy:
         wished = self.wished_path(record)
         if wished is None or self.was_cleaned_up(record) or self.windows.is_displaced(record):
             return []
-        return self.ctx.fleet.possible_paths(record.name, record.origin, self.reader_of(record), wished)
+        return self.possible_paths(record, record.name, wished)
+
+    def possible_paths(self, record: Record, name: str, path: str) -> list[str]:
+        """Return the paths that a version of a name may have here, best first.
+
+        A directory below `models/` may yet become one artifact, which the replicas of its first files would keep from
+        its path. They therefore stay below `peers/`, unless a user has asked for them.
+        """
+        reader = self.reader_of(record)
+        paths = self.ctx.fleet.possible_paths(name, record.origin, reader, path)
+        if record.kind != FILE_KIND or reader == record.origin or not path_matches("models/*/**/*", path):
+            return paths
+        was_found = IN_ROOT_MARK in record.meta or is_composite(record.name)
+        return paths[1:] if was_found and not self.declarations.is_declared(called(name)) else paths
 
     def reader_of(self, record: Record) -> str:
         """Return the node whose paths apply to a record here. An inherited file has those of any other node."""
@@ -359,7 +372,8 @@ class Policy:
 
 def is_snapshot(kind: Kind | None, record: Record) -> bool:
     """Whether a version is a snapshot of a live database, which occupies the path of its name."""
-    return (kind is not None and kind.snapshot is not None) or SNAPSHOT_MARK in record.meta
+    is_plain_file = IN_ROOT_MARK in record.meta  # a kind of databases also has the other files of its directory
+    return SNAPSHOT_MARK in record.meta or (kind is not None and kind.snapshot is not None and not is_plain_file)
 
 
 def _has_live_path(record: Record) -> bool:

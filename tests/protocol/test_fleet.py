@@ -178,14 +178,15 @@ def test_a_hostile_glob_is_not_slow() -> None:
 
 
 WRITTEN = {  # the names that common frameworks use
-    "model": ["models/best.pt", "models/run7/best.pth", "Models/q4.GGUF", "models/bert/pytorch_model.bin"],
+    "model": ["models/best.pt", "models/run7/best.pth", "Models/q4.GGUF", "models/net.onnx.data", "models/a.keras"],
+    "file": ["models/policy.zip", "models/run7/config.json", "models/template.txt"],
     "checkpoint": [
         "checkpoints/checkpoint-500/trainer_state.json",
         "checkpoints/step-7/.metadata",
         "checkpoints/.done",
     ],
     "npz": ["training/shard-00/batch.npz", "data/train.parquet", "data/a/b/x.npy"],
-    "game": ["games/a/b.sqlite3", "games/a.DB", "games/a.sqlite"],
+    "game": ["games/a/b.sqlite3", "games/a.DB", "games/a.sqlite", "games/a.jsonl", "games/b/1.npz"],
 }
 
 
@@ -201,17 +202,30 @@ def test_common_training_outputs_have_a_default_kind(kind: str, path: str) -> No
 
 def test_other_files_have_no_default_kind() -> None:
     others = (
-        "models/README.md",
         "data/.env.npz/x",
         "best.pt",
         "training/log.txt",
-        "games/a.db-wal",
         "peers/models/a.pt",
     )
     kinds = Fleet("test").kinds
     watched = KindPatterns({each.name: each.paths for each in kinds}, {each.name: each.usual for each in kinds})
     assert [path for path in others if Fleet("test").kind_of_path(path)] == []
     assert watched.kind_of("checkpoints/.step-7.part") is None
+
+
+@pytest.mark.parametrize("top", ["games", "models"])
+def test_source_code_temp_files_and_secrets_get_no_copies(top: str) -> None:
+    source = "net.py __pycache__/net.pyc env/lib/site-packages/a.json node_modules/a/b.json kernel.cu run.ipynb"
+    temporary = "a.zip.tmp a.zip.part .a.zip tmp-7/a.json tmpab12cd34 a.json~ a.db-wal a.db-journal"
+    secrets = ".env credentials.json a/key.PEM id_rsa .aws/config a/kaggle.json"
+    kinds = Fleet("test").kinds
+    watched = KindPatterns({each.name: each.paths for each in kinds}, {each.name: each.usual for each in kinds})
+    assert [name for name in f"{source} {temporary} {secrets}".split() if watched.kind_of(f"{top}/{name}")] == []
+
+
+def test_other_files_keep_the_names_that_puts_and_guests_give_them() -> None:
+    assert Fleet("test").kind_of_end("/run/games/a.jsonl") is None
+    assert Fleet("test").kind_of_artifact("models/bert/") is None
 
 
 def test_a_configured_glob_takes_precedence_over_an_earlier_kinds_fallback_glob() -> None:

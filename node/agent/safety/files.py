@@ -29,6 +29,7 @@ from protocol import shell
 from protocol.clock import stamp_ms
 from protocol.composites import RETIRED
 from protocol.errors import Code, Reason
+from protocol.fleet import BUILT_IN_KINDS, FILE_KIND
 from protocol.names import InvalidNameError
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
 from protocol.verdict import EVERYTHING
@@ -363,7 +364,7 @@ class FileCheck:
     def _versions_at(self, place: Place) -> list[Record]:
         """Return the versions of the artifact that is stored at this path, newest first."""
         agent = self._agent
-        for kind in agent.fleet.kinds:
+        for kind in (*agent.fleet.kinds, BUILT_IN_KINDS[FILE_KIND]):
             with suppress(InvalidNameError):
                 if versions := agent.core.ctx.versions(agent.ingestor.group.name_of(kind.name, place.path)):
                     return versions

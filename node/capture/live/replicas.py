@@ -504,7 +504,7 @@ class Replicas(Assembler):
         except InvalidNameError:
             return []
         name = plain_name(record.name, record.conflict_of)
-        return context.fleet.possible_paths(name, record.origin, context.core.policy.reader_of(record), normal)
+        return context.core.policy.possible_paths(record, name, normal)
 
     async def place_at(self, stream: str, path: str) -> None:
         """Assemble a pinned stream's replica at its normal path, which must be free, once its parts have arrived.

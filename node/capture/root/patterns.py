@@ -20,7 +20,6 @@ from node.saves.frameworks import is_temp_file
 from protocol.errors import Code, SporeError
 from protocol.fleet import OTHER_FILES
 from protocol.names import INDEX_FILES, OWN_FOLDER, PEERS_FOLDER
-from protocol.verdict import ignores_file
 
 SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's auxiliary files, which are never artifacts
 _BRACKET = re.compile(r"\[(!?[^/][^\]/]*)\]")  # an unclosed bracket is a literal character
@@ -45,11 +44,11 @@ class KindPatterns:
         patterns: Mapping[str, Sequence[str]],
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         replica_folders: tuple[str, ...] = (),
-        ignore: Sequence[str] = (),
+        with_others: bool = True,
     ) -> None:
-        """`ignore` has the patterns of `ignore_files`, which take precedence only over `OTHER_FILES`."""
+        """Without `with_others`, the globs of `OTHER_FILES` match nothing."""
         self._replica_folders = replica_folders
-        self._ignore = ignore
+        self._with_others = with_others
         self._patterns, self._usual_patterns = patterns, usual  # compiling is slow, so it waits for the first use
         for glob in chain(*patterns.values(), *usual.values()):
             _parts(glob)  # raises InvalidPatternError
@@ -81,11 +80,10 @@ class KindPatterns:
         stated = _first(self._stated, path)
         if stated or _is_temp_file(path):
             return stated
-        return _first(self._usual, path) or self._kind_of_other(path)
-
-    def _kind_of_other(self, path: str) -> str | None:
-        kind = _first(self._others, path)
-        return kind if kind and not ignores_file(path, self._ignore) and _is_output(path) else None
+        if (usual := _first(self._usual, path)) or not self._with_others:
+            return usual
+        other = _first(self._others, path)
+        return other if other and _is_output(path) else None
 
     def may_hold(self, folder: str) -> bool:
         """Return whether a file below this relative directory ("" is the root) could match."""

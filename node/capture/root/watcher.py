@@ -112,7 +112,8 @@ class Watcher:
         self._clock = clock
         self._patterns = KindPatterns(settings.globs, settings.usual_globs, matcher.replica_folders if matcher else ())
         database_globs = _globs_of(settings.snapshot_kinds, settings.globs)
-        self._databases = KindPatterns(database_globs, _globs_of(settings.snapshot_kinds, settings.usual_globs))
+        usual_globs = _globs_of(settings.snapshot_kinds, settings.usual_globs)
+        self._databases = KindPatterns(database_globs, usual_globs, with_others=False)
         self.matcher = matcher or CheckpointMatcher(self._root)
         self._unknown: Collection[str] = ()  # in the batch that the event loop is handling
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
@@ -434,11 +435,14 @@ class Watcher:
     def _knows(self, path: str, status: os.stat_result) -> bool:
         return path not in self._unknown and self._known.is_known(path, status)
 
+    def _is_named_as_database(self, file: FileSeen | Candidate) -> bool:
+        return file.kind in self._settings.snapshot_kinds and self._databases.kind_of(file.path) is not None
+
     def _skip(self, unchanged: FileSeen) -> bool:
         """Mark an unchanged file as ingested and return True. Return False for a database, whose WAL may have
         changed.
         """
-        if unchanged.logged or unchanged.kind in self._settings.snapshot_kinds:
+        if unchanged.logged or self._is_named_as_database(unchanged):
             return False
         self.provenance.known(unchanged.path)
         self.unprotected.known(unchanged.path)
@@ -484,7 +488,7 @@ class Watcher:
         if known:
             self.provenance.known(seen.path)
             self.unprotected.known(seen.path)
-        if not known or seen.logged or seen.kind in self._settings.snapshot_kinds:
+        if not known or seen.logged or self._is_named_as_database(seen):
             live = live or self.provenance.scanned(seen.path, seen.status, remember=not known)
             was_open = seen.path in self._open  # it may be closed by now
             interval = self._settings.rescan_seconds
@@ -565,7 +569,7 @@ class Watcher:
 
     def _decide_file(self, candidate: Candidate, state: State, was_copied_open: bool) -> None:
         match state:
-            case State(status) if candidate.kind in self._settings.snapshot_kinds and not status.st_size:
+            case State(status) if self._is_named_as_database(candidate) and not status.st_size:
                 self.provenance.blocked(candidate.path)  # not yet a database; its first write is seen
             case State(status, OpenState.NONE) if self.matcher.may_join_checkpoint(candidate.path):
                 self._await_checkpoint(candidate, status, was_copied_open)

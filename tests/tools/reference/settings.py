@@ -3,7 +3,7 @@
 from itertools import groupby
 
 from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, Setting, all_settings
-from protocol.fleet import DEFAULT_KINDS, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH, Bandwidth, Kind
+from protocol.fleet import DEFAULT_KINDS, OTHER_BANDWIDTH, OTHER_FILES, PROVIDER_BANDWIDTH, Bandwidth, Kind
 from tests.tools.reference.markdown import escaped, page, table
 from tests.tools.reference.source import source
 
@@ -46,7 +46,8 @@ def _files(kind: Kind) -> str:
     folders = dict.fromkeys(glob.partition("/")[0] for glob in kind.usual)
     endings = dict.fromkeys(f"`{glob.rpartition('*')[2]}`" for glob in kind.usual if "/*." in glob)
     below = " and ".join(f"`{folder}/**`" for folder in folders)
-    return f"{below}: {' '.join(endings)}" if endings else below
+    others = "".join(f"; other files as `{OTHER_FILES[glob]}`" for glob in kind.usual if glob in OTHER_FILES)
+    return f"{below}: {' '.join(endings)}{others}" if endings else below
 
 
 def _bandwidth_limits() -> str:
