@@ -3,6 +3,9 @@
 Retention drops old versions because newer ones contain their rows, which is false after a reset. Each record therefore
 carries a row sample (`row_sample`), because the old content may be elsewhere. An earlier version whose sampled rows
 the new one lacks is kept as `NAME~<its time>`. The record also lists the versions already compared.
+
+The sample does not suffice after a crash, or if another file has exactly the same one, as every copy of a template
+with a large static table has. The caller then opens the earlier state for a `Comparison`.
 """
 
 from __future__ import annotations
@@ -16,13 +19,14 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from node.sqlite.row_sample import Sample, continues, has_half, sample
+from node.sqlite.row_sample import Sample, continues, has_half, has_lost_changed_table, sample, tables_by_size
+from node.sqlite.table_comparison import lost_tables
 from protocol.clock import scanned, utc_label, version_ms
 from protocol.composites import Meta
 from protocol.names import BEFORE_CRASH, name_apart
 from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
 from protocol.replication.protected_copies import HALVED_MARK
-from protocol.values import Digest, Record, State
+from protocol.values import Digest, Record, State, text_in
 
 COMPARED_MAX = 16  # compared versions listed in a record; older ones are compared again
 RESETS_MAX = 3  # this many consecutive resets within an hour mean that the application rewrites its rows
@@ -43,6 +47,29 @@ CRASHED = Loss("may have lost rows in a crash")
 CHANGED_IN_CRASH = Loss("has changed or lost rows of a smaller table around a crash", BEFORE_CRASH)
 
 
+class Comparison(NamedTuple):
+    """A test of a database against the content of its earlier state."""
+
+    find_loss: Callable[[sqlite3.Connection, sqlite3.Connection], Loss | None]  # takes the later state first
+    in_doubt: Loss  # the result if the states cannot be compared
+
+
+def _loss_in_crash(later: sqlite3.Connection, earlier: sqlite3.Connection) -> Loss | None:
+    lost = lost_tables(later, earlier)
+    if not lost:
+        return None
+    is_largest_lost = any(table.name in lost for table in tables_by_size(earlier)[:1])
+    return CRASHED if is_largest_lost else CHANGED_IN_CRASH
+
+
+def _loss_in_replacement(later: sqlite3.Connection, earlier: sqlite3.Connection) -> Loss | None:
+    return RECREATED if has_lost_changed_table(later, earlier) else None
+
+
+AFTER_CRASH = Comparison(_loss_in_crash, CRASHED)
+AFTER_REPLACEMENT = Comparison(_loss_in_replacement, RECREATED)
+
+
 @dataclass(frozen=True, slots=True)
 class ResetCheck:
     """The result of checking whether a database was recreated."""
@@ -51,11 +78,8 @@ class ResetCheck:
     apart: tuple[tuple[Record, str], ...] = ()  # the earlier versions to keep, each with the suffix of its new name
     message: str = ""  # for the log, if there are such versions
     is_last: bool = False  # further resets will get no copies
-
-    @property
-    def has_sample(self) -> bool:
-        """Whether the note has a row sample before its slash. A database without rows has none."""
-        return any(key == NOTE and not str(text).startswith("/") for key, text in self.note)
+    has_sample: bool = False  # a database without rows has none
+    is_undecided: bool = False  # another file has the same sample, so the caller must compare and `conclude`
 
     def keeping(self, versions: Sequence[Record], loss: Loss) -> ResetCheck:
         """Add versions, newest first, to those that are kept."""
@@ -98,7 +122,7 @@ class ResetDetector:
     private_path: Callable[[Digest], Path]  # returns the path that a version's private copy would have
     clock: Callable[[], float] = time.monotonic
     _resets: ResetStreak = field(default_factory=ResetStreak)
-    # The new files that only `has_half` rejects. They are counted apart, so that they use up no copies of other resets.
+    # The new files that pass `continues`. They are counted apart, so that they use up no copies of other resets.
     _replacements: ResetStreak = field(default_factory=ResetStreak)
     _discontinued_at: float = -math.inf
     _crash_check: _CrashCheck | Record = _CrashCheck.DUE  # a record is the version whose rows the file has lacked
@@ -139,38 +163,53 @@ class ResetDetector:
         live = [version for version in versions if version.state is State.LIVE]
         rows = _try_sample(copy, stop)  # first, because a live file may be reset between the two queries
         discontinued = self._discontinued(copy, live, stop, is_live)
+        newest = live[0] if live else None
+        earlier_rows = noted_sample(newest) if newest else None
         streak = self._resets
-        is_in_doubt = (is_replaced or not is_live) and live and live[0] not in discontinued
-        lacks_half = is_in_doubt and self._lacks_half(live[0], copy, stop, is_live)
-        if lacks_half and is_replaced:
-            if not discontinued:
-                self._resets.end()
-                streak = self._replacements
-            discontinued.insert(0, live[0])
+        marks: Meta = ()
+        is_in_doubt = (is_replaced or not is_live) and newest not in discontinued
+        if is_in_doubt and earlier_rows and self._lacks_half(copy, earlier_rows, stop, is_live):
+            if is_replaced:
+                if not discontinued:
+                    self._resets.end()
+                    streak = self._replacements
+                discontinued.insert(0, live[0])
+            else:
+                marks = (HALVED_MARK,)
         if discontinued:
             self._discontinued_at = self.clock()
-        elif live:
-            rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
-            is_unchanged = is_live and rows == noted_sample(live[0])
-            if not is_unchanged or self.clock() - self._discontinued_at > UNCHANGED_SECONDS:
-                self._resets.end()
-                self._replacements.end()
-        note = _note_for(rows, live)
-        if lacks_half and not is_replaced:
-            note += (HALVED_MARK,)
-        check = ResetCheck(note)
-        if not discontinued or not streak.admit(self.clock()):
+            return self._admit(_check_with(rows, live, marks), discontinued, streak)
+        rows = rows or earlier_rows  # a failed query must not make the database look empty
+        check = _check_with(rows, live, marks)
+        is_unchanged = rows == earlier_rows
+        if is_unchanged and is_replaced:
+            return replace(check, is_undecided=check.has_sample)
+        if live and (not (is_live and is_unchanged) or self.clock() - self._discontinued_at > UNCHANGED_SECONDS):
+            self._resets.end()
+            self._replacements.end()
+        return check
+
+    def conclude(self, check: ResetCheck, replaced: Record, loss: Loss | None) -> ResetCheck:
+        """Decide an undecided check by the result of AFTER_REPLACEMENT for the last state of the replaced file."""
+        if loss:
+            return self._admit(check, [replaced], self._replacements)
+        self._resets.end()
+        self._replacements.end()
+        return check
+
+    def _admit(self, check: ResetCheck, versions: Sequence[Record], streak: ResetStreak) -> ResetCheck:
+        """Count a reset, and keep its versions unless resets have become routine."""
+        if not streak.admit(self.clock()):
             return check
-        check = check.keeping(discontinued, RECREATED)
+        check = check.keeping(versions, RECREATED)
         if not streak.is_routine:
             return check
         why = f"after {RESETS_MAX} resets in an hour, its rows are being rewritten, so no more such copies are kept"
         return replace(check, message=f"{check.message}; {why}", is_last=True)
 
-    def _lacks_half(self, version: Record, copy: Path, stop: Callable[[], bool], is_live: bool) -> bool:
-        rows = noted_sample(version)
+    def _lacks_half(self, copy: Path, rows: Sample, stop: Callable[[], bool], is_live: bool) -> bool:
         try:
-            return rows is not None and not has_half(copy, rows, scan=not self._replacements.is_routine, stop=stop)
+            return not has_half(copy, rows, scan=not self._replacements.is_routine, stop=stop)
         except sqlite3.Error:
             if is_live:
                 raise
@@ -209,7 +248,7 @@ class ResetDetector:
         if rows is not None:
             return not continues(copy, rows, scan=not self._resets.is_routine, stop=stop)
         # A version from an older release that is stored elsewhere cannot be compared, and may be the only data.
-        return is_newest and not _has_note(version) and not private_copy.exists()
+        return is_newest and not text_in(version.meta, NOTE) and not private_copy.exists()
 
 
 def _try_sample(copy: Path, stop: Callable[[], bool]) -> Sample | None:
@@ -220,25 +259,17 @@ def _try_sample(copy: Path, stop: Callable[[], bool]) -> Sample | None:
         return None
 
 
-def _note_for(rows: Sample | None, compared: Sequence[Record]) -> Meta:
-    """Return the metadata with which a later check finds a version's rows, and skips the versions already compared."""
+def _check_with(rows: Sample | None, compared: Sequence[Record], marks: Meta) -> ResetCheck:
+    """Return a check whose note lets a later one find a version's rows, and skip the versions already compared."""
     rows_text = rows.text() if rows else ""
     digests = ",".join(map(_short_digest, compared[:COMPARED_MAX]))
-    return ((NOTE, f"{rows_text}/{digests}"),)
+    return ResetCheck(((NOTE, f"{rows_text}/{digests}"), *marks), has_sample=rows is not None)
 
 
 def noted_sample(version: Record) -> Sample | None:
     """Return the row sample in a version's record. None if it had no rows, or an older release recorded it."""
-    for key, note in version.meta:
-        if key == NOTE and isinstance(note, str):
-            rows_text, _, _ = note.partition("/")
-            return Sample.read(rows_text)
-    return None
-
-
-def _has_note(version: Record) -> bool:
-    """Whether a version was recorded by a release that checks for resets, even if it had no rows to sample."""
-    return any(key == NOTE for key, _ in version.meta)
+    rows_text, _, _ = text_in(version.meta, NOTE).partition("/")
+    return Sample.read(rows_text)
 
 
 def _short_digest(version: Record) -> str:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from hashlib import blake2b
-from operator import itemgetter
 from pathlib import Path
 
 from node.sqlite.checks import load_schema
@@ -24,12 +23,13 @@ SAMPLED = 16
 MIDDLE_ROWS = 6  # rows from the middle; the rest come from both ends, where rows are deleted and appended
 MIDDLE_MISSING_MAX = 4  # in a replacement; with fewer, scattered updates would often count as a reset
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
-COLUMNS_MAX = 999  # hashed in a row; `_Table.read` selects two results for each and the rowid, and SQLite allows 2,000
+COLUMNS_MAX = 999  # hashed in a row; `Table.read` selects two results for each and the rowid, and SQLite allows 2,000
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
 TAIL_PERCENT = 5  # deleting a few recent rows is routine, and a recreated table starts much shorter
 DISTINCTIVE_CHARACTERS = 10  # a value of this length, such as a timestamp or an id, rarely recurs by chance
-_NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
+_NOTED_ROW = re.compile(r"(-?[0-9a-f]{1,16}|):([0-9a-f]{16}),")
+_NOTE = re.compile(rf"([0-9a-f]{{16}})\.([1-9]\d{{0,4}})\.(?:{_NOTED_ROW.pattern}){{1,16}}")
 _ROWID_ALIASES = ("rowid", "_rowid_", "oid")
 _TABLES = (
     "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name NOT LIKE 'sqlite@_%' ESCAPE '@' "
@@ -66,18 +66,18 @@ class Sample:
         match = _NOTE.fullmatch(text)
         if match is None:
             return None
-        table, columns, rows_text = match.groups()
-        rows = []
-        for row_text in rows_text.removesuffix(",").split(","):
-            rowid_hex, row_hash = row_text.split(":")
-            if rowid_hex == "-":  # `_NOTE` allows a sign for negative rowids, but a sign alone is not a number
-                return None
-            rows.append((int(rowid_hex, 16) if rowid_hex else None, row_hash))
-        return cls(table, int(columns), tuple(rows))
+        rows = tuple((int(rowid, 16) if rowid else None, row_hash) for rowid, row_hash in _NOTED_ROW.findall(text))
+        return cls(match[1], int(match[2]), rows)
+
+    def rowids(self) -> list[int]:
+        return [rowid for rowid, _ in self.rows if rowid is not None]
+
+    def hashes(self) -> list[str]:
+        return [row_hash for _, row_hash in self.rows]
 
 
 @dataclass(frozen=True, slots=True)
-class _Table:
+class Table:
     """A table of an open database. All names are quoted, so they can be put into statements."""
 
     connection: sqlite3.Connection
@@ -144,13 +144,14 @@ class _Table:
 
     def has_rowid(self, comparison: str, rowid: int) -> bool:
         """Whether some row's rowid is `=` or `>=` this one, as `comparison` says."""
-        return bool(list(self.read(0, f"WHERE {self.rowid} {comparison} ? LIMIT 1", rowid)))
+        return any(self.read(0, f"WHERE {self.rowid} {comparison} ? LIMIT 1", rowid))
 
     def rowid_range(self) -> tuple[int, int]:
-        """Return the lowest and the highest rowid. They are separate queries, so that SQLite scans no rows."""
-        (lowest,) = self.connection.execute(f"SELECT min({self.rowid}) FROM {self.name}").fetchone()  # noqa: S608
-        (highest,) = self.connection.execute(f"SELECT max({self.rowid}) FROM {self.name}").fetchone()  # noqa: S608
-        return int(lowest), int(highest)
+        """Return the lowest and the highest rowid. They are separate subqueries, so that SQLite scans no rows."""
+        lowest = f"SELECT min({self.rowid}) FROM {self.name}"  # noqa: S608 - names are quoted
+        highest = f"SELECT max({self.rowid}) FROM {self.name}"  # noqa: S608
+        rowids: tuple[int, int] = self.connection.execute(f"SELECT ({lowest}), ({highest})").fetchone()
+        return rowids
 
     def estimated_size(self) -> tuple[int, int]:
         """Return a key that orders tables by size without counting all their rows.
@@ -158,7 +159,7 @@ class _Table:
         It has the row count up to COUNTED_MAX, and for a table that reaches this limit, the span of its rowids.
         """
         capped_count = f"SELECT count(*) FROM (SELECT 1 FROM {self.name} LIMIT {COUNTED_MAX})"  # noqa: S608
-        count = int(self.connection.execute(capped_count).fetchone()[0])
+        (count,) = self.connection.execute(capped_count).fetchone()
         if count < COUNTED_MAX or not self.rowid:
             return count, 0
         lowest, highest = self.rowid_range()
@@ -185,19 +186,20 @@ class _Table:
                 rowid = lowest + (highest - lowest) * number // (middle_rows + 1)
                 yield from self.read(columns, f"WHERE {self.rowid} >= ? ORDER BY {self.rowid} LIMIT 1", rowid)
 
+    def sample(self) -> Sample:
+        hashed_rows = [(rowid, _row_hash(values)) for rowid, values in self.sampled_rows()]
+        distinct_rows = tuple(dict.fromkeys(hashed_rows))
+        return Sample(_name_hash(self.name), len(self.columns), distinct_rows)
+
 
 def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample | None:
     """Hash some rows of a copy's largest table, for `continues`. None if it has no rows. Raises sqlite3.Error.
 
     A version's record keeps the sample, so that any node can later tell whether the database was recreated.
     """
-    with closing(_connect(database, stop)) as connection:
-        table = _largest_table(connection)
-        if table is None:
-            return None
-        hashed_rows = [(rowid, _row_hash(values)) for rowid, values in table.sampled_rows()]
-        distinct_rows = tuple(dict.fromkeys(hashed_rows))
-        return Sample(_name_hash(table.name), len(table.columns), distinct_rows)
+    with closing(connect_at_rest(database, stop)) as connection:
+        tables = tables_by_size(readable(connection))
+        return tables[0].sample() if tables else None
 
 
 def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
@@ -206,17 +208,13 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
     The rows are looked up at their old rowids and, with `scan`, in the whole table. Raises sqlite3.Error. After False,
     the earlier version is kept under a new name, because retention would drop the only copy of its rows.
     """
-    with closing(_connect(database, stop)) as connection:
-        table = _sampled_table(connection, earlier)
+    with closing(connect_at_rest(database, stop)) as connection:
+        table = _sampled_table(readable(connection), earlier)
         if table is None or len(table.columns) < earlier.columns:
             return False
-        old_rowids = []
-        if table.rowid:
-            old_rowids = [rowid for rowid, _ in earlier.rows if rowid is not None]
-        reused_rowids = _rowids_reused_after_shrinking(table, old_rowids)
-        candidates = _candidate_rows(table, earlier.columns, old_rowids, scan)
-        has_several_rows = bool(list(table.read(0, "LIMIT 1 OFFSET 1")))
-        return _has_rows_of(earlier, candidates, reused_rowids, has_several_rows)
+        reused_rowids = _rowids_reused_after_shrinking(table, earlier.rowids())
+        has_several_rows = any(table.read(0, "LIMIT 1 OFFSET 1"))
+        return _has_rows_of(earlier, _candidate_rows(table, earlier, scan), reused_rowids, has_several_rows)
 
 
 def has_half(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
@@ -225,48 +223,66 @@ def has_half(database: Path, earlier: Sample, *, scan: bool = True, stop: Callab
     The rows at the ends outnumber those from the middle, but stand for little of the table, so they do not suffice.
     The rows are looked up as by `continues`. Raises sqlite3.Error.
     """
-    wanted = {row_hash for _, row_hash in earlier.rows}
-    middle_rows = {row_hash for rowid, row_hash in earlier.rows[2 * END_ROWS :] if rowid is not None}
-    missing = set(wanted)
-    with closing(_connect(database, stop)) as connection:
-        table = _sampled_table(connection, earlier)
-        if table is None:
-            return False
-        old_rowids = [rowid for rowid, _ in earlier.rows if table.rowid and rowid is not None]
-        for values in _candidate_rows(table, earlier.columns, old_rowids, scan):
-            missing.discard(_row_hash(values))
-            if 2 * len(missing) <= len(wanted) and len(missing & middle_rows) <= MIDDLE_MISSING_MAX:
-                return True
+    with closing(connect_at_rest(database, stop)) as connection:
+        return _has_half(readable(connection), earlier, scan)
+
+
+def has_lost_changed_table(later: sqlite3.Connection, earlier: sqlite3.Connection) -> bool:
+    """Whether the largest table that differs between two states fails the test of `has_half`. Raises sqlite3.Error.
+
+    An equal table proves nothing, because it may come from a template. A tiny one often has counters, and is skipped.
+    """
+    later_samples = [table.sample() for table in tables_by_size(later)]
+    for table in tables_by_size(earlier):
+        rows = table.sample()
+        if rows not in later_samples and len(rows.rows) > END_ROWS:
+            return not _has_half(later, rows, scan=True)
     return False
 
 
-def _sampled_table(connection: sqlite3.Connection, earlier: Sample) -> _Table | None:
+def _has_half(connection: sqlite3.Connection, earlier: Sample, scan: bool) -> bool:
+    table = _sampled_table(connection, earlier)
+    if table is None:
+        return False
+    hashes = earlier.hashes()
+    missing = {*hashes}
+    missing_max = len(missing) // 2
+    middle_rows = {*hashes[2 * END_ROWS :]}  # without rowids, these are near the end
+    for values in _candidate_rows(table, earlier, scan):
+        missing.discard(_row_hash(values))
+        if len(missing) <= missing_max and len(missing & middle_rows) <= MIDDLE_MISSING_MAX:
+            return True
+    return False
+
+
+def _sampled_table(connection: sqlite3.Connection, earlier: Sample) -> Table | None:
     """Return the table that a sample was taken from, or the largest one in case it has been renamed."""
     for table in _tables(connection):
         if _name_hash(table.name) == earlier.table:
             return table
-    return _largest_table(connection)
+    tables = tables_by_size(connection)
+    return tables[0] if tables else None
 
 
-def _candidate_rows(table: _Table, columns: int, old_rowids: Sequence[int], scan: bool) -> Iterator[Values]:
+def _candidate_rows(table: Table, earlier: Sample, scan: bool) -> Iterator[Values]:
     """Yield the rows at the sampled rowids. With `scan`, then yield all rows if VACUUM may have renumbered them.
 
     The cheap lookups come first, because the caller stops as soon as it has recognized the database.
     """
-    for rowid in old_rowids:
-        for _, values in table.read(columns, f"WHERE {table.rowid} = ?", rowid):
+    for rowid in earlier.rowids() if table.rowid else ():
+        for _, values in table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid):
             yield values
     if scan and not table.has_stable_rowids:
-        for _, values in table.read(columns):
+        for _, values in table.read(earlier.columns):
             yield values
 
 
-def _rowids_reused_after_shrinking(table: _Table, old_rowids: Collection[int]) -> set[int]:
+def _rowids_reused_after_shrinking(table: Table, old_rowids: Collection[int]) -> set[int]:
     """Return the sampled rowids that still exist, but only if the table ends well before its old end.
 
     In such a table, other content at a sampled rowid suggests a reset. In any other, it is an update in place.
     """
-    if not old_rowids:
+    if not (table.rowid and old_rowids):
         return set()
     highest = max(old_rowids)
     start_of_tail = highest - (highest - min(old_rowids)) * TAIL_PERCENT // 100
@@ -289,8 +305,9 @@ def _has_rows_of(
     Any one row may recur, such as a game that is played twice. It suffices only if it is all that the table has left,
     or if the table was tiny, like one of counters that are updated beside a constant.
     """
-    wanted = {row_hash for _, row_hash in earlier.rows}
-    ends = _ends_of(earlier)
+    hashes = earlier.hashes()
+    wanted = {*hashes}
+    ends = _ends_of(hashes)
     first_rows = ends[0] if ends else set()
     at_reused_rowids = {row_hash for rowid, row_hash in earlier.rows if rowid in reused_rowids}
     found_min = 2 if has_several_rows and len(wanted) > END_ROWS else 1
@@ -312,13 +329,12 @@ def _has_rows_of(
     return False
 
 
-def _ends_of(earlier: Sample) -> list[set[str]]:
+def _ends_of(hashes: Sequence[str]) -> list[set[str]]:
     """Return the hashes of a sample's first rows, and of its last rows unless chance could match all of those.
 
     The sample of a small table has no separate ends. `_has_rows_of` takes a database as continued if it still has all
     rows of one end.
     """
-    hashes = [row_hash for _, row_hash in earlier.rows]
     if len(hashes) != SAMPLED:
         return []
     first_rows = set(hashes[:END_ROWS])
@@ -334,26 +350,21 @@ def _is_distinctive(value: object) -> bool:
     return length >= DISTINCTIVE_CHARACTERS
 
 
-def _connect(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:
-    """Open a database as immutable, so that its rows can be read whatever its collations and text encoding are."""
-    connection = connect_at_rest(database, stop)
+def readable(connection: sqlite3.Connection) -> sqlite3.Connection:
+    """Prepare a connection, so that its rows can be read whatever their collations and text encoding are."""
     connection.text_factory = bytes  # text values may be invalid UTF-8
-    try:
-        load_schema(connection)
-    except sqlite3.Error:
-        connection.close()
-        raise
+    load_schema(connection)
     return connection
 
 
-def _tables(connection: sqlite3.Connection) -> Iterator[_Table]:
+def _tables(connection: sqlite3.Connection) -> Iterator[Table]:
     """Yield the ordinary user tables, except those with a name that is not UTF-8, to which no statement can refer."""
     for (name,) in connection.execute(_TABLES).fetchall():
         with suppress(UnicodeDecodeError):
             yield _describe_table(connection, name.decode())
 
 
-def _describe_table(connection: sqlite3.Connection, name: str) -> _Table:
+def _describe_table(connection: sqlite3.Connection, name: str) -> Table:
     """Look up a table's stored columns, and the key by which its rows can be ordered and found again.
 
     A sample takes rows from both ends of that order, and a later check looks them up by their rowids.
@@ -370,7 +381,7 @@ def _describe_table(connection: sqlite3.Connection, name: str) -> _Table:
     key = (rowid,) if rowid else tuple(column for _, column, _ in primary_key)
     key_types = [declared_type for _, _, declared_type in primary_key]
     has_stable_rowids = bool(rowid) and key_types == [b"INTEGER"]
-    return _Table(connection, quoted(name), tuple(columns[:COLUMNS_MAX]), key, rowid, has_stable_rowids)
+    return Table(connection, quoted(name), tuple(columns[:COLUMNS_MAX]), key, rowid, has_stable_rowids)
 
 
 def _rowid_alias(connection: sqlite3.Connection, table: str, columns: Sequence[str]) -> str:
@@ -387,20 +398,14 @@ def _rowid_alias(connection: sqlite3.Connection, table: str, columns: Sequence[s
     return alias
 
 
-def _largest_table(connection: sqlite3.Connection) -> _Table | None:
-    """Return the table with approximately the most rows, or None if all are empty. The name breaks a tie.
-
-    This is the table whose rows are sampled to recognize the database later.
-    """
+def tables_by_size(connection: sqlite3.Connection) -> list[Table]:
+    """Return the tables that have rows, beginning with the one that has approximately the most. Names break a tie."""
     filled = []
     for table in _tables(connection):
         count, rowid_span = table.estimated_size()
         if count:
-            filled.append(((count, rowid_span, table.name), table))
-    if not filled:
-        return None
-    _, largest = max(filled, key=itemgetter(0))
-    return largest
+            filled.append((count, rowid_span, table.name, table))
+    return [table for *_, table in sorted(filled, reverse=True)]
 
 
 def _row_hash(values: Values) -> str:

@@ -64,7 +64,6 @@ class DatabaseSource:
         self.intact = False
 
         self.file_id = ""  # of the file that was opened last
-        self.replaced = False  # another file has taken the path; the caller resets this
         self.has_caught_log = False  # a deleted log was read; the caller resets this
         self._writes = WriteMonitor()
         self.wal = WalFollower(path, self.changed, opener, self._writes.may_have_new_index)
@@ -196,8 +195,7 @@ class DatabaseSource:
     def _open_database(self) -> bool:
         """Open the file at the path, unless it is open. Return False, with a gap, if it is another file than before.
 
-        Nothing that was read applies to another file, so the gap forces a full scan. `replaced` makes the follower keep
-        the last snapshot until it has checked for a reset.
+        Nothing that was read applies to another file, so the gap forces a full scan.
         """
         if self._fd >= 0 and os.stat(self.path).st_ino == self._inode:
             return True
@@ -208,8 +206,6 @@ class DatabaseSource:
         self._writes.watch(self.path)
         if identity == self.file_id:
             return True
-        if self._inode:
-            self.replaced = True
         self._inode = inode
         self.file_id = identity
         self.gap = True

@@ -59,12 +59,13 @@ def losses(head: Record, change: Change, now_ms: int) -> dict[str, Rewrite]:
     elif change.cells < fullest.amount:
         found[FULLEST] = fullest
     excess_bytes = change.lost_bytes - SHARE_MIN * data_bytes(head)
-    has_only_inserts = change.has_kept_cells and change.cells > cells_before and not change.is_new_file
-    if excess_bytes >= 0 and not has_only_inserts:
+    has_only_inserts = change.has_kept_cells and change.cells > cells_before
+    rewrite = Rewrite(max(0, min(change.lost_bytes, data_bytes(head))), now_ms, head.hlc)
+    if change.is_new_file:  # however similar it is, because its few other pages may have had all the work
+        found[REPLACED] = rewrite
+    elif excess_bytes >= 0 and not has_only_inserts:
         explained_bytes = (change.cells - cells_before) * PAGES_PER_INSERT * change.page_bytes
-        in_place = GROWN if explained_bytes > excess_bytes else REWRITTEN
-        rewrite = Rewrite(min(change.lost_bytes, data_bytes(head)), now_ms, head.hlc)
-        found[REPLACED if change.is_new_file else in_place] = rewrite
+        found[GROWN if explained_bytes > excess_bytes else REWRITTEN] = rewrite
     return found
 
 

@@ -33,7 +33,7 @@ POWER_CUT_MUTANTS: tuple[Mutant, ...] = (
         ("publishes a file that a crash has emptied", "root/cut_replicas", "accepted.size < newest.size", "False"),
         ("lists a file that a crash has emptied", "watch/crash_damage", "status.st_size >= listed.size", "True"),
         ("drops the rows that a crash has undone", "live/resets", "head.digest == self._saved or", "True or"),
-        ("ignores the smaller tables", "live/row_comparison", "in earlier_sizes.keys() - {largest}:", "in ():"),
+        ("ignores few lost rows", "live/resets", "AFTER_CRASH, head)", "AFTER_REPLACEMENT, head)"),
     ),
     *caught_by(
         HEADING,

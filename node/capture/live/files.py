@@ -16,14 +16,14 @@ from node.capture.live import marks
 from node.capture.live.noted_files import NoUpdate
 from node.capture.live.queries import open_snapshot
 from node.capture.live.replicas import Replicas
-from node.capture.live.row_comparison import crash_loss
+from node.capture.live.row_comparison import loss_since
 from node.capture.root.found import Found
 from node.capture.root.live import LiveStreams
 from node.capture.streams.registry import Streams
 from node.saves.names import is_log
 from node.sqlite import locks
 from node.sqlite.copies import Opener
-from node.sqlite.reset_detection import Loss
+from node.sqlite.reset_detection import Comparison, Loss
 from protocol.errors import Code, Reason
 from protocol.fleet import Kind
 from protocol.names import InvalidNameError, called, is_composite, is_folder
@@ -279,8 +279,8 @@ class LiveFiles(LiveStreams):
             return [state]
         return self._context.core.streams.whole(state) or []
 
-    def crash_loss(self, version: Record, copy: Path) -> Loss | None:
-        return crash_loss(self._context, [version], copy)
+    def loss_since(self, comparison: Comparison, version: Record, copy: Path) -> Loss | None:
+        return loss_since(self._context, comparison, [version], copy)
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         follower = self._followers[path]

@@ -111,7 +111,7 @@ class Follower:
         self.lag = Lag(now)
         self.log = LogState()
         self.needs_successor: RecordKey | None = None  # the whole version that only another whole version may succeed
-        self._resets = ResetGuard(self._context, name, path)
+        self._resets = ResetGuard(self._context, name, path, shared.quick, shared.slow)
         self._pruner = Pruner(self._context, name, self._resets)
 
         self.head: Record | None = None  # the index of the newest snapshot
@@ -288,7 +288,7 @@ class Follower:
                 async with self._snapshot_lock:
                     await self._snapshot(tracker, began, is_requested)
         else:
-            await self._resets.repeat_failed_check(tracker, self._shared.quick, self.head)
+            await self._resets.repeat_failed_check(tracker, self.head)
             self._note_saved(tracker, began, None)
 
         if isinstance(source, DatabaseSource):
@@ -515,10 +515,10 @@ class Follower:
         if self.is_log:
             return ()
         self._resets.note_changes(tracker, self.head)
-        await self._resets.note_rewrite(tracker, self._shared.quick, self.head)
-        sample = await self._resets.check_if_due(tracker, self._shared.quick, began)
+        await self._resets.note_rewrite(tracker, self.head)
+        sample = await self._resets.check_if_due(tracker, began)
         if self.head is not None:
-            await self._resets.compare_after_crash(tracker, self._shared.slow, self.head)
+            await self._resets.compare_after_crash(tracker, self.head)
         return (sample or self._resets.steadiness()) + self._resets.rewrite_marks(tracker, self.head, snapshot.meta)
 
     async def _commit(self, snapshot: Snapshot, meta: Meta) -> Record:
@@ -583,6 +583,8 @@ class Follower:
             return RowComparison.CONTINUED
         if not text_in(version.meta, NOTE) or has_halved(used_bytes(version), data_bytes(head)):
             return RowComparison.DISCONTINUED
-        if await self._resets.may_have_lost(tracker, self._shared.slow, version):
-            return RowComparison.DISCONTINUED
-        return await self._in_thread(self._shared.quick, tracker.compare_rows, version)
+        comparison = await self._in_thread(self._shared.quick, tracker.compare_rows, version)
+        if comparison is not RowComparison.CONTINUED:
+            return comparison
+        may_have_lost = await self._resets.may_have_lost(tracker, version)
+        return RowComparison.DISCONTINUED if may_have_lost else comparison

@@ -7,7 +7,7 @@ reset is therefore a *candidate* for the last one with the old rows. A sign may 
 the sampled snapshot is kept as well. The copies share their segments.
 
 A sample cannot show that every row has survived a crash of the machine. All tables are then compared in full before
-the next snapshot is committed.
+the next snapshot is committed. Another file with exactly the same sample is compared with the last snapshot's content.
 
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
@@ -22,12 +22,20 @@ from typing import NamedTuple
 
 from node.capture.context.context import AgentContext
 from node.capture.live import marks
-from node.capture.live.row_comparison import crash_loss
+from node.capture.live.row_comparison import loss_since
 from node.capture.live.tracker import RowComparison, Tracker
 from node.capture.root.power_cut import has_crashed_since
 from node.capture.streams.writer import StreamError, StreamWriter, ask_all
 from node.sqlite.header import used_meta
-from node.sqlite.reset_detection import CRASHED, RECREATED, RESETS_MAX, Loss, ResetCheck, label_of
+from node.sqlite.reset_detection import (
+    AFTER_CRASH,
+    AFTER_REPLACEMENT,
+    RECREATED,
+    RESETS_MAX,
+    Comparison,
+    Loss,
+    label_of,
+)
 from node.sqlite.succession import is_other_file
 from protocol import shell
 from protocol.clock import modified_ns
@@ -70,8 +78,10 @@ class _Candidates:
 class ResetGuard:
     """Checks one database for resets, and names the snapshots that pruning must spare. Runs on the event loop."""
 
-    def __init__(self, context: AgentContext, name: str, path: str) -> None:
+    def __init__(self, context: AgentContext, name: str, path: str, quick: Executor, slow: Executor) -> None:
         self._context = context
+        self._quick = quick
+        self._slow = slow  # for comparisons with an earlier state, which may download it
         self._name = name
         self._path = path
         self._sampled: Record | None = None  # the newest snapshot with a sample of the database's rows
@@ -81,7 +91,6 @@ class ResetGuard:
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
         self._logged: dict[tuple[str, str], list[rewrites.Rewrite]] = {}  # by field and level, the last ones in the log
-        self._is_new_file = False  # another file has taken the path since the last snapshot
         self._saved: Digest = b""  # the last snapshot that this agent has found equal to the file
 
     def resume(self, parent: Record | None, snapshots: list[Record]) -> None:
@@ -97,9 +106,6 @@ class ResetGuard:
     def note_changes(self, tracker: Tracker, head: Record | None) -> None:
         """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
         candidates = self._candidates
-        if tracker.was_replaced():
-            self._is_new_file = True
-            candidates.before_replacement = candidates.before_replacement or head
         if any(is_other_file(state, tracker.file_mark) for state in (head, self._sampled) if state):
             candidates.is_replaced = True
             candidates.before_replacement = candidates.before_replacement or head
@@ -109,7 +115,7 @@ class ResetGuard:
             candidates.before_rewrite = candidates.before_rewrite or head
         self._awaits_checkpoint |= has_new_schema
 
-    async def note_rewrite(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
+    async def note_rewrite(self, tracker: Tracker, head: Record | None) -> None:
         """Make `head` a candidate if a rewrite has removed the sampled rows, which need not have caused a scan.
 
         Any other rewrite of a large database makes no check due: a new sample of half-replaced rows would hide a reset
@@ -119,7 +125,7 @@ class ResetGuard:
             return
         is_due = tracker.is_small and tracker.has_changed_much(self._sampled)
         if not is_due and tracker.was_rewritten():
-            comparison = await self._context.loop.run_in_executor(threads, tracker.compare_rows, self._sampled)
+            comparison = await self._context.loop.run_in_executor(self._quick, tracker.compare_rows, self._sampled)
             is_due = comparison is not RowComparison.CONTINUED
         if is_due:
             self._candidates.before_rewrite = self._candidates.before_rewrite or head
@@ -138,11 +144,12 @@ class ResetGuard:
         if not tracker.capture.knows_old_pages:  # a possible rewrite ranks below the measured ones
             lost_bytes = min(lost_bytes, math.ceil(rewrites.SHARE_MIN * before_bytes))
         now_ms = self._context.now_ms()
-        change = rewrites.Change(
-            lost_bytes, cells, tracker.source.page_bytes, self._is_new_file, tracker.has_kept_cells
-        )
+        is_new_file = is_other_file(head, tracker.file_mark)
+        change = rewrites.Change(lost_bytes, cells, tracker.source.page_bytes, is_new_file, tracker.has_kept_cells)
         found = rewrites.losses(head, change, now_ms)
-        self._log_losses(found, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
+        is_large = lost_bytes >= rewrites.SHARE_MIN * before_bytes
+        notable = {field: loss for field, loss in found.items() if field == rewrites.THINNED or is_large}
+        self._log_losses(notable, is_measured=tracker.capture.knows_old_pages or rewrites.THINNED in found)
         return meta + rewrites.meta_after(head, found, now_ms)
 
     def _log_losses(self, found: dict[str, rewrites.Rewrite], is_measured: bool) -> None:
@@ -186,7 +193,6 @@ class ResetGuard:
 
     def note_commit(self, index: Record) -> None:
         """Make a new snapshot the one that the next check compares with, if it has a row sample."""
-        self._is_new_file = False
         if text_in(index.meta, NOTE):
             self._sampled = index
 
@@ -209,48 +215,53 @@ class ResetGuard:
         originals = [each.original for each in self._preserved]
         return originals + self._unchecked()
 
-    async def repeat_failed_check(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
+    async def repeat_failed_check(self, tracker: Tracker, head: Record | None) -> None:
         """Repeat a check that had no result, because an unchanged database gets no snapshot that would do so."""
         if not self._has_failed or head is None:
             return
-        if note := await self.check_if_due(tracker, threads, self._context.loop.time()):
+        if note := await self.check_if_due(tracker, self._context.loop.time()):
             self._sampled = replace(head, meta=(*note, *head.meta))
             self.check_soon()  # the next snapshot records a sample
 
-    async def check_if_due(self, tracker: Tracker, threads: Executor, now: float) -> Meta:
+    async def check_if_due(self, tracker: Tracker, now: float) -> Meta:
         """Check whether the database was recreated, and if so keep its old content under a new name.
 
         Returns the new row sample for the next snapshot's record. Returns nothing if no check was due or possible, or
         if the old content could not be kept: the next check must then compare with the old sample again.
         """
         loop = self._context.loop
-        if self._awaits_checkpoint and await loop.run_in_executor(threads, tracker.is_schema_visible):
+        if self._awaits_checkpoint and await loop.run_in_executor(self._quick, tracker.is_schema_visible):
             self._awaits_checkpoint = False
             self.check_soon()
         if now < self._check_due_at:
             return ()
         detector = self._context.ingestor.databases.reset_detector(self._path)
-        sampled = self._sampled
+        candidates = self._candidates
         check = await loop.run_in_executor(
-            threads, tracker.check_reset, detector, sampled, self._candidates.is_replaced
+            self._quick, tracker.check_reset, detector, self._sampled, candidates.is_replaced
         )
-        self._check_due_at = now + _seconds_until_next_check(check)
         self._has_failed = check is None
         if check is None:
-            return ()
+            return ()  # the next check is due at once
+        self._check_due_at = now + (CHECK_SECONDS if check.has_sample else EMPTY_CHECK_SECONDS)
+        earlier = self._unchecked()
+        if check.is_undecided and (replaced := candidates.before_replacement):
+            earlier = [replaced]
+            check = detector.conclude(check, replaced, await self._loss_since(tracker, AFTER_REPLACEMENT, replaced))
+            self.check_soon()  # the sample will not change, so only a check of the same file ends a streak of resets
         if check.is_last:
             self._warn(LAST_COPY)
-        if check.apart:  # the database lacks the sampled rows
-            self._has_failed = not await self._preserve_all(self._unchecked())
+        if check.apart:  # the database lacks earlier rows
+            self._has_failed = not await self._preserve_all(earlier)
             if self._has_failed:
                 return ()
         elif self._awaits_checkpoint:  # the check may have found the rows of a dropped table
-            self._candidates = _Candidates(before_rewrite=self._candidates.before_rewrite)
+            self._candidates = _Candidates(before_rewrite=candidates.before_rewrite)
             return check.note
         self._candidates = _Candidates()
         return check.note
 
-    async def compare_after_crash(self, tracker: Tracker, threads: Executor, head: Record) -> None:
+    async def compare_after_crash(self, tracker: Tracker, head: Record) -> None:
         """Keep `head` under a new name if a crash may have undone any of its rows. Raises SporeError.
 
         Call this before its successor is committed, because only the record of `head` calls for the comparison.
@@ -258,15 +269,17 @@ class ResetGuard:
         is_kept = any(each.original.key == head.key for each in self._preserved)
         if is_kept or head.digest == self._saved or not self._precedes_crash(head):
             return
-        if loss := await self._crash_loss(tracker, threads, head):
+        if loss := await self._loss_since(tracker, AFTER_CRASH, head):
             await self._preserve(head, loss)
 
-    async def may_have_lost(self, tracker: Tracker, threads: Executor, version: Record) -> bool:
-        """Whether a crash calls for a copy of a whole version that the stream has followed."""
+    async def may_have_lost(self, tracker: Tracker, version: Record) -> bool:
+        """Whether the stream lacks rows of the whole version that it has followed, although it has the sampled ones."""
+        if is_other_file(version, tracker.file_mark) and await self._loss_since(tracker, AFTER_REPLACEMENT, version):
+            return True
         detector = self._context.ingestor.databases.reset_detector(self._path)
         if not detector.needs_crash_comparison(version) or not self._precedes_crash(version):
             return False
-        if await self._crash_loss(tracker, threads, version):
+        if await self._loss_since(tracker, AFTER_CRASH, version):
             return True
         detector.note_no_crash_loss()
         return False
@@ -274,16 +287,16 @@ class ResetGuard:
     def _precedes_crash(self, state: Record) -> bool:
         return has_crashed_since(self._context.manifest, modified_ns(state))
 
-    async def _crash_loss(self, tracker: Tracker, threads: Executor, state: Record) -> Loss | None:
-        """Return why a state must be kept, or None if the database has all its rows or a user has deleted it."""
+    async def _loss_since(self, tracker: Tracker, comparison: Comparison, state: Record) -> Loss | None:
+        """Return why a state must be kept, or None if the database has its rows or a user has deleted it."""
         context = self._context
         records = context.ingestor.live.records_of(state)
         if not records:
             return None
         if context.ingestor.databases.is_final_flush and not tracker.is_small:
-            return CRASHED  # the last commits must not wait for a comparison
-        compare = partial(crash_loss, context, records)
-        return await context.loop.run_in_executor(threads, tracker.query_any_size, compare, CRASHED)
+            return comparison.in_doubt  # the last commits must not wait for a comparison
+        compare = partial(loss_since, context, comparison, records)
+        return await context.loop.run_in_executor(self._slow, tracker.query_any_size, compare, comparison.in_doubt)
 
     def _warn(self, event: str) -> None:
         self._context.report(Report("warning", "begun_anew", f"{self._name} {event}"))
@@ -327,13 +340,6 @@ def _cells_in_use(tracker: Tracker) -> int:
     """Estimate the rows and index entries of the snapshot that was just read. Free pages may keep their cells."""
     used_bytes = number_in(used_meta(tracker.capture.header, tracker.saved_bytes), USED) or 0
     return tracker.capture.cells * used_bytes // max(1, tracker.saved_bytes)
-
-
-def _seconds_until_next_check(check: ResetCheck | None) -> float:
-    """Return the pause after a check for a reset. It is short while there is no sample, which a later check needs."""
-    if check is None:
-        return 0  # the database could not be queried
-    return CHECK_SECONDS if check.has_sample else EMPTY_CHECK_SECONDS
 
 
 async def copy_under_new_name(context: AgentContext, index: Record, label: str) -> Record:

@@ -330,14 +330,6 @@ class Tracker:
 
     # --- recreated databases ---
 
-    def was_replaced(self) -> bool:
-        """Return whether another file has taken the database's path since the last call."""
-        if not isinstance(self.source, DatabaseSource):
-            return False
-        replaced = self.source.replaced
-        self.source.replaced = False
-        return replaced
-
     @property
     def is_small(self) -> bool:
         """Whether queries read a local copy of the database, and so see the commits in its WAL too."""

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from node.capture.root.found import Found
-from node.sqlite.reset_detection import CRASHED, Loss
+from node.sqlite.reset_detection import Comparison, Loss
 from protocol.errors import Reason
 from protocol.values import Digest, Record
 
@@ -59,9 +59,9 @@ class LiveStreams:
         """Return the records with the content of a version or a snapshot, or nothing if one of them is missing."""
         return [state]
 
-    def crash_loss(self, version: Record, copy: Path) -> Loss | None:
-        """Return why a whole version must be kept after a crash, or None if a copy has all its rows. Blocks."""
-        return CRASHED
+    def loss_since(self, comparison: Comparison, version: Record, copy: Path) -> Loss | None:
+        """Return why a whole version must be kept, or None if a copy has its rows. Blocks."""
+        return comparison.in_doubt
 
     def saved(self, path: str) -> tuple[float, Record | None]:
         """Return when a follower's last successful attempt began, and the snapshot that has what it read."""

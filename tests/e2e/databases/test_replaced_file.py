@@ -94,3 +94,37 @@ def test_the_rows_before_an_unnoticed_replacement_can_be_fetched(tmp_path, form)
             logged(fleet, "gpu", name, f"--version {version}")
         fleet.spore("trainer", "get", name, "--version", version, "-o", str(tmp_path / "earlier.db"))
         assert marks_in(tmp_path / "earlier.db") == earlier
+
+
+@pytest.mark.parametrize("form", ["whole versions", "whole version and stream", "stream"])
+def test_the_games_stay_when_a_template_with_a_larger_static_table_replaces_them(tmp_path, form):
+    template = tmp_path / "template.db"
+    with closing(sqlite3.connect(template)) as database, database:
+        database.executescript("CREATE TABLE openings(moves); CREATE TABLE games(id INTEGER PRIMARY KEY, moves)")
+        database.executemany("INSERT INTO openings VALUES (randomblob(100))", [()] * 5000)
+    with running(HOSTS, {"kinds": {"game": GAME}}) as fleet:
+        path = fleet.nodes["gpu"].root / "games/play.db"
+        path.parent.mkdir(exist_ok=True)
+        delivered = fleet.nodes["trainer"].root / "peers/gpu/games"
+
+        def play(games: int, start_from=None, is_agent_stopped=False) -> set[bytes]:
+            if is_agent_stopped:
+                fleet.terminate("gpu")
+            if start_from:
+                shutil.move(shutil.copy(start_from, tmp_path / "next.db"), path)
+            with closing(sqlite3.connect(path)) as database:
+                database.executescript(f"BEGIN; {PLAY * games} COMMIT")
+            if is_agent_stopped:
+                started(fleet, "gpu")
+            marks = marks_in(path)
+            fleet.until(lambda: marks in map(marks_in, delivered.glob("play.db")), "it arrives", GENEROUS_SECONDS)
+            fleet.spore("gpu", "safe", "--timeout", str(GENEROUS_SECONDS))
+            return marks
+
+        earlier = play(100, template, is_agent_stopped=True)
+        if form == "stream":
+            play(1)
+            earlier = play(1, path)  # an exporter's save
+        play(3, template, is_agent_stopped=form == "whole versions")
+        fleet.until(lambda: earlier in map(marks_in, delivered.glob("play~*.db")), "it is kept", GENEROUS_SECONDS)
+        assert len(list(delivered.glob("*.db"))) == 2

@@ -272,8 +272,7 @@ def test_a_whole_version_that_repeats_only_its_first_keys_is_marked(story: Story
     story.snapshot(made(tmp_path / "a", KEYED, rows=400), kept_here=False)
     first_keys = "SELECT moves FROM games ORDER BY moves LIMIT 8"
     check = story.snapshot(changed(tmp_path / "a", f"UPDATE games SET n = 1 WHERE moves NOT IN ({first_keys})"))
-    with known_fault("Missed reset"):
-        assert check.apart or HALVED_MARK in check.note
+    assert HALVED_MARK in check.note
 
 
 def test_only_the_successor_of_a_kept_version_needs_no_comparison_after_a_crash(story: Story, tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from node.capture.root.found import Found
 from node.capture.root.power_cut import has_crashed_since
 from node.sqlite.header import HEADER_BYTES, used_meta
 from node.sqlite.offline_copy import copy_from_other_host, copy_in_use
-from node.sqlite.reset_detection import ResetCheck, ResetDetector
+from node.sqlite.reset_detection import AFTER_CRASH, AFTER_REPLACEMENT, ResetCheck, ResetDetector
 from node.sqlite.revalidation import revalidate_database
 from node.sqlite.snapshot import (
     BUSY_SECONDS,
@@ -611,10 +611,15 @@ class SnapshotScheduler:
         is_replaced = newest is not None and is_other_file(newest, mark)
         check = detector.check(copy, earlier.versions, self._is_stopping, is_replaced=is_replaced)
         check = replace(check, note=(*check.note, (FILE, file_mark(id_before, header))))
-        if newest is None or newest in dict(check.apart):
+        if newest is None:
+            return check
+        loss_since = self._ingestor.live.loss_since
+        if check.is_undecided:
+            check = detector.conclude(check, newest, loss_since(AFTER_REPLACEMENT, newest, copy))
+        if newest in dict(check.apart):
             return check
         needs_comparison = earlier.has_crashed and detector.needs_crash_comparison(newest)
-        if needs_comparison and (loss := self._ingestor.live.crash_loss(newest, copy)):
+        if needs_comparison and (loss := loss_since(AFTER_CRASH, newest, copy)):
             detector.note_crash_loss(newest)
             return check.keeping([newest], loss)
         detector.note_no_crash_loss()

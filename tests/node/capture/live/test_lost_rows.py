@@ -14,6 +14,7 @@ from node.capture.live.follower import Follower, Shared
 from node.sqlite import source
 from node.sqlite.reset_detection import RESETS_MAX, ResetDetector
 from protocol.composites import Position, index_name
+from protocol.replication.protected_copies import COPIES_MAX
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.values import Record
 from tests.support.components.live_files import MemoryStore, tracker_of
@@ -24,6 +25,11 @@ pytestmark = pytest.mark.costly
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
 COUNTER = "CREATE TABLE progress(last_updated); INSERT INTO progress VALUES (0)"
 COUNT = "UPDATE progress SET last_updated = last_updated + 1"
+OPENINGS = """
+CREATE TABLE openings(moves);
+WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 5000)
+INSERT INTO openings SELECT randomblob(100) FROM n
+"""
 
 
 def play(rows):
@@ -182,6 +188,65 @@ def test_a_template_that_overwrites_its_database_is_a_reset(writer, mode):
     assert writer.copied == [before]
 
 
+def recreate(writer, template, sql, how="rename"):
+    """Put a template at the database's path, and change it before the agent notices."""
+    if how == "rename":
+        writer.path.with_name("other.db").write_bytes(template)
+        writer.path.with_name("other.db").rename(writer.path)
+    else:
+        writer.path.write_bytes(template)
+    writer.execute(sql)
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize(("how", "games"), [("rename", 1), ("rename", 300), ("rename", 900), ("overwrite", 1)])
+@pytest.mark.parametrize("has_table", [True, False])
+def test_a_static_table_does_not_hide_that_a_template_has_replaced_the_games(writer, how, games, has_table):
+    create = CREATE.replace("TABLE", "TABLE IF NOT EXISTS")
+    writer.snapshot(f"{OPENINGS}; {create * has_table}")
+    template = writer.path.read_bytes()
+    writer.snapshot(f"{create}; {play(290)}")
+    before = writer.snapshot(play(10))
+    recreate(writer, template, f"{create}; {play(games)}", how)
+    writer.snapshot()
+    writer.snapshot(play(1))
+    assert writer.copied == [before]
+
+
+def test_a_worker_that_starts_from_a_template_repeatedly_loses_nothing(writer):
+    writer.snapshot(f"{OPENINGS}; {CREATE}")
+    template = writer.path.read_bytes()
+    last_states = []
+    for _ in range(RESETS_MAX + 2):
+        last_states.append(writer.snapshot(play(10)))
+        recreate(writer, template, play(1))
+        writer.snapshot()
+    assert writer.copied == last_states
+
+
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize(
+    "edit",
+    [COUNT, f"{play(10)}; UPDATE ratings SET elo = random()", f"{COUNT}; DELETE FROM games WHERE id < 99; VACUUM"],
+)
+def test_an_exporter_with_a_static_table_leaves_no_copy_and_a_bounded_history(writer, edit):
+    ratings = "CREATE TABLE ratings AS SELECT 1500 AS elo FROM games LIMIT 50"
+    writer.snapshot(f"{OPENINGS}; {CREATE}; {play(300)}; {COUNTER}; {ratings}")
+    for _ in range(8):
+        writer.replace_file(edit)
+        writer.snapshot(pause_ms=30 * HOUR_MS)
+    assert not writer.copied
+    assert len(writer.snapshots) <= 1 + COPIES_MAX
+
+
+def test_an_exporter_that_rewrites_the_table_beside_a_static_one_gets_few_copies(writer):
+    writer.snapshot(f"{OPENINGS}; {CREATE}; {play(300)}")
+    for _ in range(RESETS_MAX + 2):
+        writer.replace_file("UPDATE games SET moves = randomblob(9)")
+        writer.snapshot()
+    assert len(writer.copied) == RESETS_MAX
+
+
 @pytest.mark.usefixtures("any_size")
 @pytest.mark.parametrize("vacuum", ["NONE", "FULL"])
 def test_ordinary_changes_and_a_new_file_with_all_rows_get_no_copy(writer, vacuum):
@@ -236,12 +301,20 @@ def test_without_a_comparison_only_a_crash_or_the_sample_calls_for_a_copy(writer
     assert writer.copied == ([] if event == "edit" else [before])
 
 
+def test_without_a_comparison_a_new_file_with_the_same_sample_calls_for_a_copy(writer, prevent_comparison):
+    before = writer.snapshot(f"{OPENINGS}; {CREATE}; {play(300)}")
+    prevent_comparison()
+    writer.replace_file(play(1))
+    writer.snapshot()
+    assert writer.copied == [before]
+
+
 @pytest.mark.parametrize(("changed", "copies"), [("id < 399", 1), ("id = 1", 0)])
 def test_a_replacement_neither_copies_nor_fetches_a_large_database(writer, monkeypatch, changed, copies):
     monkeypatch.setattr(tracker.Tracker, "is_small", False)
     before = writer.snapshot(f"{CREATE}; {play(400)}")
     monkeypatch.setattr(tracker.Tracker, "_query_copy", lambda *_: pytest.fail("copied"))
-    monkeypatch.setattr(resets, "crash_loss", lambda *_: pytest.fail("compared"))
+    monkeypatch.setattr(resets, "loss_since", lambda *_: pytest.fail("compared"))
     writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}")
     writer.snapshot()
     assert writer.copied == [before] * copies
@@ -259,13 +332,15 @@ def test_a_new_file_that_repeats_little_but_the_sampled_rows_is_a_reset(writer, 
 @pytest.mark.usefixtures("any_size")
 @pytest.mark.parametrize("how", ["rename", "while the agent is stopped"])
 @pytest.mark.parametrize("added", [1, 3000])
-@pytest.mark.parametrize("cause", ["matching sample", "no rowid", "reused inode"])
+@pytest.mark.parametrize("cause", ["matching sample", "few pages", "reused inode"])
 def test_the_snapshot_before_a_missed_reset_stays_for_seven_days(writer, monkeypatch, cause, added, how):
     if cause == "reused inode":
         for module in (source, tracker):
             monkeypatch.setattr(module, "file_id", lambda file: "00000000")
-    before = writer.snapshot(f"{CREATE} {'WITHOUT ROWID' * (cause == 'no rowid')}; {play(400)}")
-    changed = {"matching sample": "id % 57 != 1 AND id BETWEEN 6 AND 395", "no rowid": "id > 8"}.get(cause, "id < 399")
+    before = writer.snapshot(f"{CREATE}; {play(2000 if cause == 'few pages' else 400)}")
+    changed = {"matching sample": "id % 57 != 1 AND id BETWEEN 6 AND 395", "few pages": "id = 77"}.get(
+        cause, "id < 399"
+    )
     writer.replace_file(f"UPDATE games SET moves = randomblob(100) WHERE {changed}; {play(added)}", how)
     writer.snapshot()
     for _ in range(3):

@@ -214,7 +214,7 @@ def test_full_lists_fit_into_a_record_beside_any_number_of_parts(history):
 def test_the_log_says_when_further_resets_get_no_copies():
     context = MagicMock()
     context.loop.run_in_executor = AsyncMock(return_value=ResetCheck(is_last=True))
-    asyncio.run(ResetGuard(context, "game/live.db", "live.db").check_if_due(MagicMock(), None, 0.0))
+    asyncio.run(ResetGuard(context, "game/live.db", "live.db", None, None).check_if_due(MagicMock(), 0.0))
     assert "further resets get no copies" in str(context.report.call_args)
 
 
