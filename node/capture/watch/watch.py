@@ -362,7 +362,7 @@ class Watch:
         routing = self._context.fleet.routing_for(self._context.node)
         is_full = began >= self._schedule.full_scan_at or any(request.needs_full_scan for request in requests)
         settings = self._settings_for(requests, routing)
-        self._next_save.min_free_bytes = routing.min_free_bytes
+        self._next_save.min_free_bytes = routing.own_min_free_bytes
         try:
             update = await self._scan_and_commit(updater, settings, is_full, began)
             await self._track_command(updater.progress, update, requests)
