@@ -9,10 +9,10 @@ sync_routing:
   auto_sync_interval_seconds: 60     # rescan and check pending replication; every 5 s on ephemeral hosts
   gossip_interval_seconds: 30        # the longest interval between digest exchanges
   max_concurrent_syncs: 4
-  bandwidth_limit_mbps: 40           # megabytes per second, for hosts whose provider has no default limit
-  max_disk_usage_percent: 70         # as df prints it; above this, the node accepts no replicas
-  min_free_disk_percent: 30
-  min_free_bytes: 1 GiB              # below this, even the node's own new artifacts are refused
+  # A built-in limit gives way if it would cost the only copy of a file. A limit that you set here always holds.
+  # bandwidth_limit_mbps: 20         # megabytes per second, for hosts whose provider has no default limit
+  # max_disk_usage_percent: 70       # as df prints it; above this, the node accepts no replicas
+  # min_free_bytes: 1 GiB            # below this, even the node's own new artifacts are refused
   min_copies: 2                      # confirmed remote copies before an artifact is durable
   exclude_from_sync: [coordinator]   # never stores replicas; still uploads, gossips and downloads
   nfs_sharing_groups:                # hosts that share one root, which counts as one copy
@@ -50,7 +50,7 @@ hosts:                               # programs run in their host's `root`, whic
     role: training
     root: /data/training
     sync_priority: high
-    bandwidth_limit: 800 Mbit/s
+    # bandwidth_limit: 800 Mbit/s
     max_concurrent_syncs: 8
     ssh: {user: ubuntu}
 
@@ -58,7 +58,7 @@ hosts:                               # programs run in their host's `root`, whic
   # hetzner-sp-1 is the second issuer, in case the coordinator is lost.
   hetzner-sp-1:  {address: 192.0.2.41:7946, provider: hetzner, region: hel1, role: selfplay, root: /srv/selfplay, issuer: true}
   vultr-sp-1:    {address: 192.0.2.51:7946, provider: vultr, region: ewr, role: selfplay, root: /mnt/selfplay}
-  home-sp-1:     {domain: home, role: selfplay, max_disk_usage_percent: 50}
+  home-sp-1:     {domain: home, role: selfplay}   # a host can have its own limit, such as max_disk_usage_percent: 50
 
   # Hourly rentals: the provider maps only one port, and can reclaim them at any time.
   # Further rentals need no entry: they join with `spore token --guest --role selfplay`.

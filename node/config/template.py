@@ -50,6 +50,7 @@ def starter_text(cluster: str, node: str, address: str, others: Mapping[str, str
         [
             "# The cluster configuration, shared by the agents, the Ansible inventory and the simulator.",
             "# Commented settings show their default, or an example if they have none.",
+            "# A built-in limit gives way if it would cost the only copy of a file. One that you set always holds.",
             "# Validate this file with `spore check`. See docs/reference/settings.md for all settings.",
             "",
             f"cluster: {quoted(cluster)}",

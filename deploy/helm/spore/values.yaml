@@ -16,7 +16,7 @@ holders:
   storage: 500Gi
   storageClass: ""
   env:
-    SPORE_SYNC_BANDWIDTH_MBPS: "200" # the upload limit, in megabytes per second
+    SPORE_SYNC_BANDWIDTH_MBPS: none # or an upload limit in megabytes per second, such as "200"
   resources:
     requests: {cpu: 500m, memory: 512Mi}
     limits: {cpu: "4", memory: 4Gi}
@@ -47,7 +47,7 @@ sidecar:
   terminationGracePeriodSeconds: 120
   env:
     SPORE_FLUSH_SECONDS: "20"
-    SPORE_SYNC_BANDWIDTH_MBPS: "200"
+    SPORE_SYNC_BANDWIDTH_MBPS: none
   resources:
     requests: {cpu: 250m, memory: 256Mi}
     limits: {cpu: "2", memory: 2Gi}

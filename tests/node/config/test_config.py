@@ -45,9 +45,10 @@ def test_the_example_of_the_repository_loads_without_a_warning() -> None:
     assert fleet.nfs_members("gh200-b") == ("gh200-a", "gh200-b")
     assert fleet.domain("gh200-a") == "lambda/us-east-3"
     assert fleet.routing_for("nebius-h100-1").max_concurrent_syncs == 8
-    assert fleet.egress_bytes_per_second("nebius-h100-1") == 100 * MB
+    assert {fleet.egress_bytes_per_second(name, is_urgent=True) for name in fleet.hosts} == {None}
     assert fleet.host("nebius-h100-1").ssh == Ssh(user="ubuntu")
-    assert fleet.routing_for("home-sp-1").disk_cap_percent == 50
+    limits = {"max_disk_usage_percent", "min_free_bytes", "copy_max_bytes"}
+    assert [name for name in fleet.hosts if limits & fleet.routing_for(name).stated] == []
     assert fleet.routing.allowed_external_storage == (
         ExternalStorage("backup.example.com", "/backups/fleet", "0 */6 * * *", versions=2),
     )
