@@ -4,7 +4,7 @@
 Sizes are bytes, rates are payload bytes per second, and times are seconds. A megabyte in a rate is 1,000,000 bytes.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -216,12 +216,15 @@ class Kind:
 
     def matches(self, path: str) -> bool:
         """Whether a file at this path, relative to the root and separated by `/`, is of this kind."""
-        return not is_reserved(path) and any(path_matches(pattern, path) for pattern in self.paths)
+        return _is_matched(self.paths, path)
 
     def matches_usual(self, path: str) -> bool:
         """Whether a path matches this kind's fallback globs, which apply to files that match no kind's `paths`."""
-        globs = (glob for glob in self.usual if glob not in OTHER_FILES)
-        return not is_reserved(path) and any(path_matches(glob, path.lower()) for glob in globs)
+        return _is_matched({*self.usual} - {*OTHER_FILES}, path.lower())
+
+
+def _is_matched(globs: Iterable[str], path: str) -> bool:
+    return not is_reserved(path) and any(path_matches(glob, path) for glob in globs)
 
 
 def _below(folders: str, endings: str) -> tuple[str, ...]:
@@ -336,8 +339,8 @@ class Host:
     @property
     def own_domain(self) -> str:
         """The host's failure domain, ignoring NFS groups: as configured, else provider/region."""
-        parts = (self.provider or "unspecified", self.region)
-        return self.domain or "/".join(part for part in parts if part)
+        region = f"/{self.region}" if self.region else ""
+        return self.domain or f"{self.provider or 'unspecified'}{region}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -427,10 +430,9 @@ class Fleet:
 
     def domain(self, node: str) -> str:
         """Return a node's failure domain. A domain set for one member of an NFS group applies to all members."""
-        host = self.host(node)
-        members = [self.host(name) for name in self.nfs_members(node)]
-        stated = [member.domain for member in members if member.domain]
-        return stated[0] if stated else (members[0] if members else host).own_domain
+        members = [self.host(name) for name in self.nfs_members(node) or (node,)]
+        stated = [member for member in members if member.domain]
+        return (*stated, *members)[0].own_domain
 
     def nfs_members(self, node: str) -> tuple[str, ...]:
         """Return the sorted nodes of a node's NFS group, including itself; empty if its root is not shared."""
@@ -471,19 +473,21 @@ class Fleet:
         """Return the first kind, in file order, that matches a path without `OTHER_FILES`. Earlier paths win."""
         for matches in (Kind.matches, Kind.matches_usual):
             for path in paths:
-                found = next((kind for kind in self.kinds if matches(kind, path)), None)
-                if found is not None:
-                    return None if self.in_replicas_folder(paths[0]) else found
+                for kind in self.kinds:
+                    if matches(kind, path):
+                        return None if self.in_replicas_folder(paths[0]) else kind
         return None
 
     def kind_of_artifact(self, path: str) -> Kind | None:
         """Like `kind_of_path`, but also for a directory artifact, whose path ends in a slash."""
         plain = path.removesuffix("/")
-        for kind in self.kinds if plain != path else ():
+        named = self.kind_that_names(plain, f"{plain}/file")
+        if plain == path:
+            return named or self._kind_of_other_file(path)
+        for kind in self.kinds:
             if any(path_matches(pattern.rstrip("/"), plain) for pattern in kind.folders):
                 return kind
-        named = self.kind_that_names(plain, f"{plain}/file")
-        return named if plain != path else named or self._kind_of_other_file(path)
+        return named
 
     def in_replicas_folder(self, path: str) -> bool:
         """Whether a path is below a kind's `replicas` directory, where spore sets a changed file aside."""

@@ -3,7 +3,8 @@
 Sections are read independently, so that one error hides no other. The cross-checks then run on what could be read.
 """
 
-from collections.abc import Iterable
+import fnmatch
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -64,18 +65,17 @@ def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
         min_copies_stated=routing.min_copies is not None,
     )
     fleet = with_outputs(fleet)
-    _check(fleet, routing, top.hosts, findings, hosts_are_whole)
+    _check(fleet, routing, findings, hosts_are_whole)
     return fleet
 
 
 def _name_missing(tree: dict[str, object], findings: Findings) -> None:
     """Warn that `cluster` is missing. If an unknown top-level key may be a misspelling of it, record an error."""
-    if set(tree) <= set(FileSettings.model_fields):
-        findings.warning(
-            (), f"cluster is missing, so it is called {CLUSTER_DEFAULT}", "Add a line such as cluster: my-fleet."
-        )
+    hint = "Add a line such as cluster: my-fleet."
+    if tree.keys() <= FileSettings.model_fields.keys():
+        findings.warning((), f"cluster is missing, so it is called {CLUSTER_DEFAULT}", hint)
     else:
-        findings.error((), "cluster is missing", "Add a line such as cluster: my-fleet.")
+        findings.error((), "cluster is missing", hint)
 
 
 def routing_stated(settings: SharedSettings, path: Path, findings: Findings) -> dict[str, Any]:
@@ -147,19 +147,24 @@ def _host(
     name: str, settings: HostSettings, routing: SyncRoutingSettings, group: str | None, findings: Findings
 ) -> Host:
     """Build a host from its entry, with defaults from the patterns in `sync_routing`."""
-    own = stated(settings, Host)
-    if isinstance(own.get("ssh"), Section):
-        own["ssh"] = Ssh(**stated(own["ssh"], Ssh))
+    own = _stated_with_ssh(settings, Host)
     overrides = routing_stated(settings, ("hosts", name), findings)
     overrides.pop("bandwidth_limit", None)  # a field of the host, because only that overrides the provider's limit
-    pattern = next((p for p in routing.ephemeral_hosts or () if matches_any((p,), name)), "")
+    pattern = next((p for p in routing.ephemeral_hosts or () if fnmatch.fnmatchcase(name, p)), "")
     by_pattern = f"ephemeral_hosts: {pattern}" if pattern else ""
     own["ephemeral_by"] = "its entry in the hosts file" if "ephemeral" in own else by_pattern
     resolved: dict[str, Any] = {
-        "ephemeral": matches_any(tuple(routing.ephemeral_hosts or ()), name),
+        "ephemeral": pattern != "",
         "excluded": matches_any(tuple(routing.exclude_from_sync or ()), name),
     }
     return Host(name, **(resolved | own), nfs_group=group, overrides=overrides)
+
+
+def _stated_with_ssh(settings: Section, target: type) -> dict[str, Any]:
+    given = stated(settings, target)
+    if "ssh" in given:
+        given["ssh"] = Ssh(**stated(given["ssh"], Ssh))
+    return given
 
 
 def _read_kinds(content: object, findings: Findings) -> tuple[Kind, ...]:
@@ -167,8 +172,9 @@ def _read_kinds(content: object, findings: Findings) -> tuple[Kind, ...]:
     entries = _entries(content, "kinds", findings)
     if len(entries) > KINDS_MAX:
         findings.error(("kinds",), f"there are more than {KINDS_MAX} kinds", "Use folders below one kind instead.")
-    own = tuple(_kind(name, entry, findings) for name, entry in entries.items())
-    return own + tuple(kind for kind in DEFAULT_KINDS if kind.name not in entries)
+    own = [_kind(name, entry, findings) for name, entry in entries.items()]
+    defaults = [kind for kind in DEFAULT_KINDS if kind.name not in entries]
+    return (*own, *defaults)
 
 
 def _kind(name: str, content: object, findings: Findings) -> Kind:
@@ -195,11 +201,9 @@ def _read_targets(content: object, findings: Findings) -> dict[str, Target]:
     for name, entry in _entries(content, "targets", findings).items():
         _read_name(read_node, name, "targets", findings)
         before = len(findings.errors)
-        given = stated(read_section(TargetSettings, entry, ("targets", name), findings), Target)
-        if "ssh" in given:
-            given["ssh"] = Ssh(**stated(given["ssh"], Ssh))
+        given = _stated_with_ssh(read_section(TargetSettings, entry, ("targets", name), findings), Target)
         target = targets[name] = Target(**given)
-        reached = bool(target.ssh.host and not target.node) if target.ssh else bool(target.node)
+        reached = target.ssh.host and not target.node if target.ssh else target.node
         if not reached and len(findings.errors) == before:
             hint = "Write either node: NAME or ssh: {host: NAME}."
             findings.error(("targets", name), "a target must be either on a node or behind SSH", hint)
@@ -221,15 +225,12 @@ def _check_targets(fleet: Fleet, findings: Findings) -> None:
                 findings.error(here, f"agents cannot log in at {name}", "Add key and host_key to its ssh.", name)
 
 
-def _check(
-    fleet: Fleet, routing: SyncRoutingSettings, raw_hosts: object, findings: Findings, hosts_are_whole: bool
-) -> None:
+def _check(fleet: Fleet, routing: SyncRoutingSettings, findings: Findings, hosts_are_whole: bool) -> None:
     """Check the settings against each other. Hosts are compared only if all are valid, to avoid misleading errors."""
-    names = tuple(raw_hosts) if isinstance(raw_hosts, dict) else ()
-    _check_patterns(names, routing, findings)
-    _check_groups(fleet, names, routing, findings)
+    _check_patterns(fleet.hosts, routing, findings)
+    _check_groups(fleet, routing, findings)
     check_storages(fleet, findings)
-    _check_snapshot_hosts(fleet, names, findings)
+    _check_snapshot_hosts(fleet, findings)
     _check_targets(fleet, findings)
     _check_globs(fleet, findings)
     for kind in fleet.kinds:
@@ -237,7 +238,7 @@ def _check(
         _check_newest(kind, findings)
     _check_receive(fleet, findings)
     for host in fleet.hosts.values():
-        _check_host(host, routing, findings)
+        _check_host(fleet, host, findings)
     if hosts_are_whole:
         _check_addresses(fleet, findings)
         _check_roles(fleet, findings)
@@ -248,16 +249,16 @@ def _check(
             findings.warning(("hosts",), *few)
 
 
-def _check_patterns(names: tuple[str, ...], routing: SyncRoutingSettings, findings: Findings) -> None:
+def _check_patterns(names: Collection[str], routing: SyncRoutingSettings, findings: Findings) -> None:
     """Warn about patterns that match no host. Hosts that join later may still match."""
     for key in ("exclude_from_sync", "ephemeral_hosts"):
         for index, pattern in enumerate(getattr(routing, key) or ()):
-            if not any(matches_any((pattern,), name) for name in names):
+            if not fnmatch.filter(names, pattern):
                 hint = did_you_mean(pattern, names, "It will apply to hosts that join under such a name.")
                 findings.warning(("sync_routing", key, index), f"{pattern} matches no listed host", hint, pattern)
 
 
-def _check_groups(fleet: Fleet, names: tuple[str, ...], routing: SyncRoutingSettings, findings: Findings) -> None:
+def _check_groups(fleet: Fleet, routing: SyncRoutingSettings, findings: Findings) -> None:
     seen: dict[str, int] = {}
     for index, group in enumerate(routing.nfs_sharing_groups or ()):
         here: Path = ("sync_routing", "nfs_sharing_groups", index)
@@ -266,9 +267,7 @@ def _check_groups(fleet: Fleet, names: tuple[str, ...], routing: SyncRoutingSett
                 here, "a sharing group needs at least two hosts", "Name all hosts that mount the root, or remove it."
             )
         for position, name in enumerate(group):
-            if name not in names:
-                hint = did_you_mean(name, names, "List it below hosts:.")
-                findings.error((*here, position), f"{name} is not a listed host", hint, name)
+            _require_listed(name, fleet, (*here, position), findings)
             if name in seen:
                 hint = "List each host in at most one group, once."
                 findings.error((*here, position), f"{name} is in two groups or twice in one", hint, name)
@@ -290,15 +289,17 @@ def _check_group_members(members: list[Host], here: Path, findings: Findings) ->
         findings.warning(here, "the group mixes excluded hosts and others", hint)
 
 
-def _check_snapshot_hosts(fleet: Fleet, names: tuple[str, ...], findings: Findings) -> None:
+def _check_snapshot_hosts(fleet: Fleet, findings: Findings) -> None:
     """Check that `snapshot_host` names a listed host, or no node would copy a shared root's databases."""
-    stated: list[tuple[Path, str | None]] = [(("sync_routing", "snapshot_host"), fleet.routing.snapshot_host)]
-    stated += [(("hosts", h.name, "snapshot_host"), h.overrides.get("snapshot_host")) for h in fleet.hosts.values()]
-    for here, name in stated:
-        if name is not None and name not in names:
-            findings.error(
-                here, f"{name} is not a listed host", did_you_mean(name, names, "List it below hosts:."), name
-            )
+    _require_listed(fleet.routing.snapshot_host, fleet, ("sync_routing", "snapshot_host"), findings)
+    for name, host in fleet.hosts.items():
+        _require_listed(host.overrides.get("snapshot_host"), fleet, ("hosts", name, "snapshot_host"), findings)
+
+
+def _require_listed(name: str | None, fleet: Fleet, here: Path, findings: Findings) -> None:
+    if name is not None and name not in fleet.hosts:
+        hint = did_you_mean(name, fleet.hosts, "List it below hosts:.")
+        findings.error(here, f"{name} is not a listed host", hint, name)
 
 
 def _check_globs(fleet: Fleet, findings: Findings) -> None:
@@ -350,7 +351,7 @@ def _check_replicas(fleet: Fleet, kind: Kind, findings: Findings) -> None:
 
 def _check_receive(fleet: Fleet, findings: Findings) -> None:
     """Reject unknown kinds in `receive`, and kinds that no host receives."""
-    kinds = tuple(kind.name for kind in fleet.kinds)
+    kinds = [kind.name for kind in fleet.kinds]
     for host in fleet.hosts.values():
         for name in host.receive:
             if name not in kinds:
@@ -363,18 +364,18 @@ def _check_receive(fleet: Fleet, findings: Findings) -> None:
             findings.error(("kinds", kind.name), message, "Let some host receive it, or exclude fewer hosts.")
 
 
-def _check_host(host: Host, routing: SyncRoutingSettings, findings: Findings) -> None:
+def _check_host(fleet: Fleet, host: Host, findings: Findings) -> None:
     """Check one host's entry for contradictions."""
     path: Path = ("hosts", host.name)
     if host.issuer and host.ephemeral:
         hint = "Keep the CA key on a persistent host."
         findings.error((*path, "issuer"), "an ephemeral host cannot be an issuer", hint)
-    for key, names, value in (
-        ("excluded", routing.exclude_from_sync, host.excluded),
-        ("ephemeral", routing.ephemeral_hosts, host.ephemeral),
+    for key, value, setting, names in (
+        ("excluded", host.excluded, "exclude_from_sync", fleet.exclude_from_sync),
+        ("ephemeral", host.ephemeral, "ephemeral_hosts", fleet.ephemeral_hosts),
     ):
-        if host.name in (names or ()) and not value:
-            hint = f"Remove it from {'exclude_from_sync' if key == 'excluded' else 'ephemeral_hosts'} or here."
+        if host.name in names and not value:
+            hint = f"Remove it from {setting} or here."
             findings.error((*path, key), f"{key}: false contradicts sync_routing, which names this host", hint)
 
 
@@ -443,9 +444,8 @@ def _check_roles(fleet: Fleet, findings: Findings) -> None:
 def _check_stores(fleet: Fleet, findings: Findings) -> None:
     """Warn if `min_copies` exceeds the available stores. A one-node cluster is complete, so it is exempt."""
     stores = possible_copies(fleet, fleet.hosts, origin="")
-    if stores == 2 and not fleet.min_copies_stated:
-        return  # one remote copy is the default for two stores
-    if len(fleet.hosts) > 1 and stores - 1 < fleet.routing.min_copies:
+    is_default_pair = stores == 2 and not fleet.min_copies_stated  # it needs only one remote copy
+    if len(fleet.hosts) > 1 and not is_default_pair and stores - 1 < fleet.routing.min_copies:
         message = f"{fleet.routing.min_copies} copies besides the origin's need more than {stores} stores"
         hint = "Artifacts stay at risk until more hosts join; or lower min_copies."
         findings.warning(("sync_routing", "min_copies"), message, hint)

@@ -57,22 +57,27 @@ FilePath = Annotated[str | None, _reads(values.read_path)]
 Folder = Annotated[str, _reads(values.read_path)]
 FileName = Annotated[str, _reads(values.read_file_name)]
 Percent = Annotated[float | None, _reads(values.read_percent)]
+Size = Annotated[int | None, _bytes(0)]
+LargeSize = Annotated[int | None, _bytes(MIB)]
+Interval = Annotated[float | None, _seconds(0.1, DAY_SECONDS)]
+StopSeconds = Annotated[float | None, _seconds(0, 600)]
+Count = Annotated[int | None, _count(1, 1000)]
+Copies = Annotated[int | None, _count(1, 16)]
+Port = Annotated[int | None, _count(1, 65535)]
+Order = Annotated[Priority | None, _choice("low", "normal", "high", "critical")]
+HostName = Annotated[str | None, _reads(values.read_host_name)]
 
 
 class ExternalSettings(Section):
     """The settings of one backup destination, an SSH host or a bucket (`allowed_external_storage`)."""
 
-    host: Annotated[str | None, _reads(values.read_host_name)] = _setting(
-        "host name", "the backup host, outside the cluster"
-    )
+    host: HostName = _setting("host name", "the backup host, outside the cluster")
     path: FilePath = _setting("path", "the backup directory on that host")
     schedule: Annotated[str, _reads(values.read_schedule)] = _setting(
         "cron", "when to back up, in UTC; `live` uploads every version to a bucket immediately", default="0 */6 * * *"
     )
     ssh: "SshSettings | None" = _setting("section", "SSH settings; `key` and `host_key` are required")
-    versions: Annotated[int | None, _count(1, 1000)] = _setting(
-        "count", "how many versions of each name an SSH backup keeps; all by default"
-    )
+    versions: Count = _setting("count", "how many versions of each name an SSH backup keeps; all by default")
     url: Annotated[str | None, _reads(values.read_bucket_url)] = _setting(
         "s3://, gs://, az://", "a bucket and a prefix, instead of `host` and `path`"
     )
@@ -114,10 +119,10 @@ class AllowedSettings(Section):
 class SharedSettings(Section):
     """The settings of `sync_routing` that a host's entry can override."""
 
-    auto_sync_interval_seconds: Annotated[float | None, _seconds(0.1, DAY_SECONDS)] = _setting(
+    auto_sync_interval_seconds: Interval = _setting(
         "seconds", "the interval for rescans, checks of pending replication, and snapshots of changed databases"
     )
-    gossip_interval_seconds: Annotated[float | None, _seconds(0.1, DAY_SECONDS)] = _setting(
+    gossip_interval_seconds: Interval = _setting(
         "seconds", "the longest interval between digest exchanges in an idle cluster"
     )
     max_concurrent_syncs: Annotated[int | None, _count(1, 64)] = _setting(
@@ -144,21 +149,15 @@ class SharedSettings(Section):
     min_free_disk_percent: Percent = _setting(
         "percent", "the same limit as free space; if both are set, the stricter one applies"
     )
-    min_free_bytes: Annotated[int | None, _bytes(0)] = _setting(
-        "size", "the free space below which the node also refuses its own new artifacts"
-    )
-    max_bytes: Annotated[int | None, _bytes(0)] = _setting(
-        "size", "the most space used for other nodes' replicas, whatever the disk's size"
-    )
+    min_free_bytes: Size = _setting("size", "the free space below which the node also refuses its own new artifacts")
+    max_bytes: Size = _setting("size", "the most space used for other nodes' replicas, whatever the disk's size")
     emergency_disk_percent: Percent = _setting(
         "percent", "above this usage and the disk limit, evict copies that enough other nodes confirm"
     )
     trash_percent: Annotated[float | None, _reads(partial(values.read_percent, least=0))] = _setting(
         "percent", "the most disk space for retired snapshots and versions"
     )
-    min_copies: Annotated[int | None, _count(1, 16)] = _setting(
-        "count", "remote copies that must be confirmed before an artifact is durable"
-    )
+    min_copies: Copies = _setting("count", "remote copies that must be confirmed before an artifact is durable")
     dial_seconds_max: Annotated[float | None, _seconds(0.1, 300)] = _setting("seconds", "the connection timeout")
     settle_seconds: Annotated[float | None, _seconds(0, 300)] = _setting(
         "seconds", "how long a file must stay unchanged if the kernel cannot report its writers"
@@ -169,30 +168,28 @@ class SharedSettings(Section):
     snapshot_host: Annotated[str | None, _reads(values.read_node)] = _setting(
         "host", "the host that snapshots a shared root's databases if no agent sees their writes"
     )
-    linger_seconds: Annotated[float | None, _seconds(0, 600)] = _setting(
+    linger_seconds: StopSeconds = _setting(
         "seconds",
         "how long a stopping agent waits for a last file; a preempted one waits for all of flush_seconds",
     )
-    flush_seconds: Annotated[float | None, _seconds(0, 600)] = _setting(
+    flush_seconds: StopSeconds = _setting(
         "seconds",
         "how long a stopping agent uploads at-risk data; the default depends on the provider",
     )
-    copy_max: Annotated[int | None, _bytes(0)] = _setting(
+    copy_max: Size = _setting(
         "size",
         "files up to this size are copied at ingestion; if it is unset, larger ones get a copy that fits",
     )
-    wal_bytes_max: Annotated[int | None, _bytes(MIB)] = _setting(
+    wal_bytes_max: LargeSize = _setting(
         "size", "the size limit of the write-ahead log; new artifacts wait while it is full"
     )
     scrub_days: Annotated[float | None, _seconds(0, 3650)] = _setting(
         "days", "the period in which all stored data is reverified; 0 leaves it to `spore verify`"
     )
-    staging_bytes_max: Annotated[int | None, _bytes(MIB)] = _setting(
+    staging_bytes_max: LargeSize = _setting(
         "size", "the total of unfinished incoming transfers, besides the largest, above which idle ones are deleted"
     )
-    metrics_port: Annotated[int | None, _count(1, 65535)] = _setting(
-        "port", "a loopback port that serves metrics without TLS; off by default"
-    )
+    metrics_port: Port = _setting("port", "a loopback port that serves metrics without TLS; off by default")
     allowed_external_storage: list[ExternalSettings] | None = _setting(
         "list", "backup destinations outside the cluster", max_length=64
     )
@@ -257,15 +254,15 @@ class KindSettings(Section):
     replicas: Annotated[str | None, _reads(values.read_replicas_folder)] = _setting(
         "directory", "with `namespace: node`, spore's directory for the files of other nodes, instead of `peers`"
     )
-    versions: Annotated[int | None, _count(1, 1000)] = _setting("count", "how many durable versions to keep")
+    versions: Count = _setting("count", "how many durable versions to keep")
     snapshot: Annotated[str | None, _choice("sqlite")] = _setting(
         "sqlite", "snapshot closed databases too; open ones always get snapshots, whatever their kind"
     )
     scope: Annotated[str | None, _choice("cluster", "peers")] = _setting(
         "cluster", "the replication scope; `peers` is reserved"
     )
-    min_copies: Annotated[int | None, _count(1, 16)] = _setting("count", "as in `sync_routing`, for this kind")
-    copy_max: Annotated[int | None, _bytes(0)] = _setting("size", "as in `sync_routing`, for this kind")
+    min_copies: Copies = _setting("count", "as in `sync_routing`, for this kind")
+    copy_max: Size = _setting("size", "as in `sync_routing`, for this kind")
     expire_after: Annotated[float | None, _seconds(60, 100 * 365 * DAY_SECONDS)] = _setting(
         "seconds", "older versions are deleted everywhere, except those at risk and the newest checkpoint of a series"
     )
@@ -275,16 +272,14 @@ class KindSettings(Section):
     delete: Annotated[str | None, _choice("ignore", "propagate")] = _setting(
         "ignore, propagate", "whether deleting a watched file is ignored or acts like `spore rm`"
     )
-    priority: Annotated[Priority | None, _choice("low", "normal", "high", "critical")] = _setting(
+    priority: Order = _setting(
         "low, normal, high, critical", "the upload order when time is short, such as before a preemption"
     )
     handover: Flag = _setting(
         "true, false", "for a run that moves between hosts: a new version also replaces those from other hosts"
     )
-    keep: Annotated[int | None, _count(1, 1000)] = _setting(
-        "count", "how many of the newest in a series, such as `step-500`, keep all their copies"
-    )
-    newest: Annotated[int | None, _count(1, 1000)] = _setting(
+    keep: Count = _setting("count", "how many of the newest in a series, such as `step-500`, keep all their copies")
+    newest: Count = _setting(
         "count", "the hosts that want this kind get only its newest artifacts, this many for each file extension"
     )
     send_to: list[Node] | None = _setting(
@@ -299,11 +294,9 @@ class KindSettings(Section):
 class SshSettings(Section):
     """SSH access to a host, for deployment and for agents that cannot reach its port."""
 
-    host: Annotated[str | None, _reads(values.read_host_name)] = _setting(
-        "host name", "the SSH host, if it differs from the host in `address`"
-    )
+    host: HostName = _setting("host name", "the SSH host, if it differs from the host in `address`")
     user: Annotated[str | None, _reads(values.read_user)] = _setting("name", "the SSH user")
-    port: Annotated[int | None, _count(1, 65535)] = _setting("port", "the SSH port")
+    port: Port = _setting("port", "the SSH port")
     key: FilePath = _setting("path", "a private key file on the machine that connects")
     host_key: Text = _setting("public key", "the pinned host key; agents do not use SSH without it")
     command: Text = _setting("command", "how `spore` is run there, for agents that fetch over rsync")
@@ -342,9 +335,7 @@ class HostSettings(SharedSettings):
         "host:port", "the address to bind; by default all interfaces, on the port of `address`"
     )
     advertise: Address = _setting("host:port", "the address that peers dial, if it differs from `address`")
-    sync_priority: Annotated[Priority | None, _choice("low", "normal", "high", "critical")] = _setting(
-        "low, normal, high, critical", "the order in which hosts are served"
-    )
+    sync_priority: Order = _setting("low, normal, high, critical", "the order in which hosts are served")
     ephemeral: Flag = _setting("true, false", "overrides the patterns of `ephemeral_hosts`")
     excluded: Flag = _setting("true, false", "overrides the patterns of `exclude_from_sync`")
     receive: dict[Role, Annotated[bool, _reads(values.read_flag)]] | None = _setting(
@@ -409,7 +400,7 @@ HOST_ENVIRONMENT: Mapping[str, str] = {
 
 def default_text(value: object, unit: str) -> str:
     """Format a default as a user would write it, or as a dash if there is none."""
-    if value is None or value in ((), "", {}):
+    if value in (None, (), "", {}):
         return "—"
     if isinstance(value, bool):
         return str(value).lower()
@@ -419,30 +410,25 @@ def default_text(value: object, unit: str) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _settings(section: str, model: type[Section], defaults: object, skip: frozenset[str]) -> list[Setting]:
-    """Return the settings of one section, with their defaults from `protocol/fleet.py`."""
-    listed = []
-    for name, info in model.model_fields.items():
-        stated = getattr(defaults, FIELD_NAMES.get(name, name), None)
-        value = stated if stated is not None else info.default
-        if name not in skip:
-            listed.append(Setting(section, name, info.unit, default_text(value, info.unit), info.meaning))
-    return listed
-
-
 def all_settings() -> tuple[Setting, ...]:
-    """Return all settings in the order of the models."""
-    shared = frozenset(SharedSettings.model_fields)
-    return (
-        *_settings("", FileSettings, None, frozenset()),
-        *_settings("sync_routing", SyncRoutingSettings, Routing(), frozenset()),
-        *_settings("allowed_external_storage", ExternalSettings, None, frozenset()),
-        *_settings("allowed_paths", AllowedSettings, None, frozenset()),
-        *_settings("targets", TargetSettings, Target(), frozenset()),
-        *_settings("kinds", KindSettings, Kind("x"), frozenset()),
-        *_settings("hosts", HostSettings, Host("x"), shared),
-        *_settings("ssh", SshSettings, Ssh(), frozenset()),
+    """Return all settings in the order of the models, with their defaults from `protocol/fleet.py`."""
+    sections: tuple[tuple[str, type[Section], object], ...] = (
+        ("", FileSettings, None),
+        ("sync_routing", SyncRoutingSettings, Routing()),
+        ("allowed_external_storage", ExternalSettings, None),
+        ("allowed_paths", AllowedSettings, None),
+        ("targets", TargetSettings, Target()),
+        ("kinds", KindSettings, Kind("x")),
+        ("hosts", HostSettings, Host("x")),
+        ("ssh", SshSettings, Ssh()),
     )
+    listed = []
+    for section, model, defaults in sections:
+        for name, info in model.model_fields.items():
+            default = default_text(getattr(defaults, FIELD_NAMES.get(name, name), info.default), info.unit)
+            if model is not HostSettings or name not in SharedSettings.model_fields:
+                listed.append(Setting(section, name, info.unit, default, info.meaning))
+    return tuple(listed)
 
 
 SECTION_MODELS: Mapping[str, type[Section]] = {
@@ -476,13 +462,13 @@ def read_section(model: type[M], content: object, path: Path, findings: Findings
 
 def _instead(model: type[Section], loc: Path) -> str:
     """Suggest a fix for an unknown key: a similar key, or the section that it belongs in."""
-    inner: Mapping[str, type[Section]] = {
+    inner: Mapping[object, type[Section]] = {
         "ssh": SshSettings,
         "allowed_external_storage": ExternalSettings,
         "allowed_paths": AllowedSettings,
     }
     key = str(loc[-1])
-    here = inner.get(str(loc[0]), model) if len(loc) > 1 else model
+    here = inner.get(loc[0], model) if len(loc) > 1 else model
     if here is ExternalSettings and loc[-2:-1] == ("ssh",):
         here = SshSettings
     if here is HostSettings and key in FORM_IN_A_HOST:

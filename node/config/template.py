@@ -88,8 +88,8 @@ def quoted(name: str) -> str:
 
 def provider_line() -> str:
     """Format the providers' default bandwidth limits on one line."""
-    parts = [f"{name} {_megabytes(limit)}" for name, limit in PROVIDER_BANDWIDTH.items()]
-    return ", ".join([*parts, f"others {_megabytes(OTHER_BANDWIDTH)}"])
+    limits = {**PROVIDER_BANDWIDTH, "others": OTHER_BANDWIDTH}
+    return ", ".join(f"{name} {_megabytes(limit)}" for name, limit in limits.items())
 
 
 def _megabytes(limit: Bandwidth) -> str:
@@ -110,7 +110,6 @@ def _commented(settings: list[Setting], indent: str) -> list[str]:
     """Return two comment lines per setting: its description and its syntax."""
     lines = []
     for entry in settings:
-        value = EXAMPLES.get(entry.name, entry.default) if entry.default == "—" else entry.default
-        value = {"ephemeral": "false", "excluded": "false"}.get(entry.name, value)
+        value = EXAMPLES.get(entry.name, entry.default)
         lines += [f"{indent}# {entry.meaning} ({entry.unit})", f"{indent}# {entry.name}: {value}"]
     return lines

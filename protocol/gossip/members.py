@@ -269,7 +269,7 @@ class Membership:
 
     def is_around(self, node: NodeId) -> bool:
         """Whether a node is alive or has been down for less than the repair grace period."""
-        return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
+        return self.gone_ms(node) < REPAIR_GRACE_MS
 
     def holders(self) -> Iterator[NodeId]:
         """Yield the members that can store copies, whether or not they are up. A member may appear twice.
@@ -509,9 +509,7 @@ class Membership:
         if newer(self._rows.get(member.node), member):
             self._store_row(member)
         self.update_liveness(member.node)
-        if before is None or member.seq < before.seq:
-            return False
-        return placement_fields(before) != placement_fields(member)
+        return before is not None and member.seq >= before.seq and placement_fields(before) != placement_fields(member)
 
     def has_lost_store(self, member: Member) -> bool:
         """Whether this new row reports that a node's store has failed or was replaced."""

@@ -111,9 +111,9 @@ class Exemptions:
         for top, checkout in self._checkouts.copy().items():
             if not _is_checkout(top):
                 del self._checkouts[top]
-                self.changed_ns = time.time_ns()
-            elif checkout.refresh():
-                self.changed_ns = time.time_ns()
+            elif not checkout.refresh():
+                continue
+            self.changed_ns = time.time_ns()
         for outer in Path(self._root).parents:
             self.discover(str(outer))
 

@@ -55,9 +55,7 @@ class KindPatterns:
 
     @cached_property
     def _folders(self) -> tuple[re.Pattern[str], re.Pattern[str]]:
-        stated = chain(*map(_folder_globs, chain(*self._patterns.values())))
-        usual = chain(*map(_folder_globs, chain(*self._usual_patterns.values())))
-        return _expression(stated, wcmatch.glob.CASE), _expression(usual, wcmatch.glob.IGNORECASE)
+        return _above(self._patterns, wcmatch.glob.CASE), _above(self._usual_patterns, wcmatch.glob.IGNORECASE)
 
     @cached_property
     def _stated(self) -> list[tuple[str, re.Pattern[str]]]:
@@ -99,6 +97,10 @@ def _compiled(patterns: Mapping[str, Sequence[str]], flags: int) -> list[tuple[s
     return [(kind, _expression(chain(globs, *map(_index_globs, globs)), flags)) for kind, globs in patterns.items()]
 
 
+def _above(patterns: Mapping[str, Sequence[str]], flags: int) -> re.Pattern[str]:
+    return _expression(chain(*map(_folder_globs, chain(*patterns.values()))), flags)
+
+
 def _is_temp_file(path: str) -> bool:
     """Return whether a file is hidden and has an extension, like `.step-7.part` before its rename."""
     file = path.rpartition("/")[2]
@@ -132,8 +134,7 @@ def sidecar_base(path: str) -> str | None:
     """Return the path of the database that a sidecar belongs to, or None for any other file."""
     if not path.endswith(SIDECAR_SUFFIXES):
         return None
-    suffix = next(suffix for suffix in SIDECAR_SUFFIXES if path.endswith(suffix))
-    return path.removesuffix(suffix) or None
+    return path.rpartition("-")[0] or None
 
 
 def _parts(glob: str) -> list[str]:

@@ -242,14 +242,15 @@ def _classified(
     root: str, folder: str, entry: os.DirEntry[str], patterns: KindPatterns, matcher: CheckpointMatcher
 ) -> Iterator[Entry]:
     path = f"{folder}/{entry.name}" if folder else entry.name
+    is_link = entry.is_symlink()
     if entry.is_dir(follow_symlinks=False):
         if patterns.may_hold(path) or matcher.may_hold(path) or matcher.at(path):
             yield _named(path, folder_seen(root, path, matcher))
         elif patterns.kind_of(path) is not None:
             yield _unsupported(path, "is a folder but its pattern matches files; end the pattern in /**")
-    elif entry.is_symlink() and (_links_to_watched_folder(root, entry.path) or _links_to_replica(root, path, matcher)):
+    elif is_link and (_links_to_watched_folder(root, entry.path) or _links_to_replica(root, path, matcher)):
         return
-    elif entry.is_symlink() and os.path.isdir(entry.path) and patterns.may_hold(path):
+    elif is_link and os.path.isdir(entry.path) and patterns.may_hold(path):
         yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
     elif (base := sidecar_base(path)) is not None and os.path.isfile(os.path.join(root, base)):
         yield from _logged(root, path, base, patterns)
@@ -260,9 +261,10 @@ def _classified(
 def _logged(root: str, path: str, base: str, patterns: KindPatterns) -> Iterator[Entry]:
     """Yield the database that a non-empty WAL belongs to. Other sidecars are ignored."""
     kind = patterns.kind_of(base) if path.endswith("-wal") else None
-    if kind is not None and log_identity(os.path.join(root, base)) is not None:
+    database = os.path.join(root, base)
+    if kind is not None and log_identity(database) is not None:
         with suppress(OSError):
-            yield _named(base, FileSeen(base, kind, os.stat(os.path.join(root, base)), logged=True))
+            yield _named(base, FileSeen(base, kind, os.stat(database), logged=True))
 
 
 def _links_to_watched_folder(root: str, full: str) -> bool:
@@ -313,7 +315,7 @@ def _regular_target(root: str, path: str) -> tuple[str, os.stat_result] | Refuse
 def _is_watched(root: str, target: str) -> bool:
     """Return whether a resolved absolute path is among the user's files below the root."""
     inside = os.path.relpath(target, root)
-    return not (inside == ".." or inside.startswith("../") or reserved(inside))
+    return not (f"{inside}/".startswith("../") or reserved(inside))
 
 
 def _unsupported(path: str, why: str) -> Refused:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from node.capture.root.exemptions import Exemptions
-from node.capture.root.patterns import SIDECAR_SUFFIXES, reserved, sidecar_base
+from node.capture.root.patterns import reserved, sidecar_base
 from protocol.verdict import ignores_directory
 from storage.mounts import may_be_remote
 
@@ -166,7 +166,7 @@ class Count:
             folder.recheck(entry.name)  # its target may appear or disappear
             if not self._exemptions.covers_link(path):
                 self.pass_link(path)
-        elif path.endswith(SIDECAR_SUFFIXES) and self._is_sidecar(path):
+        elif self._is_sidecar(path):
             folder.recheck(entry.name)  # a WAL can change without changing the directory
         elif self._exemptions.covers_file(path):
             folder.taken = True

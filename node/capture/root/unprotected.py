@@ -370,20 +370,21 @@ class Unprotected:
         full = os.path.join(self._root, path)
         try:
             status = os.lstat(full)
-            target = os.stat(full) if stat.S_ISLNK(status.st_mode) else status
+            is_link = stat.S_ISLNK(status.st_mode)
+            target = os.stat(full) if is_link else status
             if (path, target.st_ino, target.st_size, target.st_mtime_ns) in recorded or self._is_known(path, target):
                 return None
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError:
             return "unreadable", 0
-        if stat.S_ISLNK(status.st_mode):
+        if is_link:
             return "link", 0
         is_denied = blocked.why.code is Code.PERMISSION_DENIED  # for a checkpoint, that may concern a file in it
-        if stat.S_ISDIR(status.st_mode) and blocked.size_bytes is not None:
-            return "unreadable" if is_denied else "incomplete", blocked.size_bytes
-        if stat.S_ISDIR(status.st_mode):  # still blocked only if a recent scan reported it
-            found = blocked.scans >= self._scans - 1
+        if stat.S_ISDIR(status.st_mode):
+            if blocked.size_bytes is not None:
+                return "unreadable" if is_denied else "incomplete", blocked.size_bytes
+            found = blocked.scans >= self._scans - 1  # still blocked only if a recent scan reported it
             fault = "unreadable" if is_denied else _fault(full, os.R_OK | os.X_OK)
             return (fault, 0) if found else None
         if blocked.why == WAITING and not status.st_size:
