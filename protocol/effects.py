@@ -234,11 +234,13 @@ class Reserve:
 
     A transfer is identified by the peer and the sender's number; our own fetches use our own node as `peer`. The answer
     accounts for chunks that earlier attempts left in staging, so that only the missing ones are requested.
+    `only_copies` have no other copy, and so may exceed the built-in disk limits.
     """
 
     peer: NodeId
     transfer: int
     parcels: tuple[OfferItem, ...]
+    only_copies: frozenset[Digest] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ LIVE = "live"  # the schedule of a bucket that receives every version at once
 RESUME_POINTS = 2.0  # hysteresis of the disk cap in percentage points, so that one deletion does not toggle acceptance
 CAP_PERCENT = 70.0
 ONLY_COPY_PERCENT = 90.0  # the built-in cap gives way up to here, which leaves room for the programs of the machine
+OWN_FREE_BYTES = 64 * MIB  # the built-in `min_free_bytes` gives way down to here: minutes of games or logs
 BANDWIDTH_VARIABLE = "SPORE_SYNC_BANDWIDTH_MBPS"
 
 Namespace = Literal["cluster", "node"]
@@ -163,13 +164,14 @@ class Routing:
     def only_copy_cap_percent(self) -> float:
         """The disk usage in percent up to which a node accepts data that has no other copy."""
         is_stated = "max_disk_usage_percent" in self.stated or self.disk_cap_percent != CAP_PERCENT
-        return self.disk_cap_percent if is_stated else ONLY_COPY_PERCENT
+        below_emergency = min(ONLY_COPY_PERCENT, max(CAP_PERCENT, self.emergency_disk_percent))
+        return self.disk_cap_percent if is_stated else below_emergency
 
     @property
     def own_min_free_bytes(self) -> int:
-        """The free space that a node's own new artifacts must leave."""
+        """The free space that a node's own new artifacts, and data that has no other copy, must leave."""
         is_stated = "min_free_bytes" in self.stated or self.min_free_bytes != GIB
-        return self.min_free_bytes if is_stated else 0
+        return self.min_free_bytes if is_stated else OWN_FREE_BYTES
 
     @property
     def disk_resume_percent(self) -> float:

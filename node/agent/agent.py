@@ -98,6 +98,7 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.shared_root import seems_shared
+from storage.blobstore.spare_space import SpareSpace
 from storage.blobstore.store import Health as StoreHealth
 from storage.blobstore.store import open_store
 from storage.manifest.file import REBUILT
@@ -288,6 +289,7 @@ class Agent(Examined):
         # The count can take seconds, so without a quota it is left to `periodic.count_held`.
         counted = routing.max_bytes is not None
         self.held_bytes = await self.manifest.queries.held_for_others(self.node) if counted else 0
+        self.spare_space = SpareSpace(self.directory)
         self.space = DiskSpace(
             DiskLimits.of(routing),
             lambda: disk_usage(files, root),

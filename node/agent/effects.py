@@ -208,7 +208,7 @@ class EffectExecutor:
         context = self.context
         held_bytes = context.held_bytes
         doubtful_bytes = context.overcounted_bytes
-        answer = await context.in_thread(context.blobstore.reserve, number, effect.parcels)
+        answer = await context.in_thread(context.blobstore.reserve, number, effect.parcels, effect.only_copies)
         if context.core.ctx.routing.max_bytes is None:  # no other limit uses that count
             return answer.missing, answer.refused
         doubtful_bytes += abs(context.held_bytes - held_bytes)

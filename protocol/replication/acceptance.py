@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from protocol.clock import AGAIN, COUNTER_BITS, HLC_MAX, SCANNED_MAX, is_written_by, modified_ns, scanned, stamp_ms
 from protocol.context import Context
-from protocol.effects import Answer, Entry, Inline, Referenced, Release
+from protocol.effects import Answer, Entry, Inline, Referenced
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.events import Await, Declare, Inherit, Put, PutsAhead, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
@@ -694,8 +694,7 @@ class Acceptance:
                         self.ctx.report("info", "lost", f"{said}; its newer state is replicated instead")
                     else:
                         self.ctx.report("error", "lost", said)
-                self.backlog.drop(pending.record.key)
-                self.ctx.emit(Release(self.backlog.released_with(pending.record)))
+                self.backlog.release(pending.record)
 
 
 def _depends_on_users_file(pending: PendingReplication) -> bool:

@@ -9,7 +9,7 @@ trash keeps the content. The gate unlinks a file for seven reasons:
 - Replicated: other stores have just confirmed their copies, and this node has not promised to keep its own.
 - Spare: it is a copy that spore made, and no pending replication depends on it.
 - Backed up: the node has no peers, the user removed the file, and a bucket has the version.
-- Disk full: free space is below `min_free_bytes`, and only spore's hard link keeps a file that its user removed.
+- Disk full: free space is below `own_min_free_bytes`, and only spore's hard link keeps a file that its user removed.
 - Headroom: the trainer has removed the original of an unreplicated save, and its next save needs the space.
 
 A user's own file is deleted only by an explicit delete of its name. The manifest changes first and the file is unlinked
@@ -19,7 +19,7 @@ on the last two reasons is the file unlinked first, because the commit may need 
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import filterfalse
@@ -28,7 +28,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.clock import SCANNED_MAX, scanned, stamp_ms
 from protocol.composites import position_of, retirement_name
 from protocol.context import Context, Continuation, Failure
-from protocol.effects import Release, Unlink
+from protocol.effects import Unlink
 from protocol.events import DiskChanged
 from protocol.fleet import WATCH_KIND
 from protocol.gossip.members import Membership
@@ -410,8 +410,7 @@ class Deletions:
 
         def release() -> None:
             for record in records:
-                self.backlog.drop(record.key)
-                self.ctx.emit(Release(self.backlog.released_with(record)))
+                self.backlog.release(record)
 
         self._withdraw(digest, release)
 
@@ -421,9 +420,9 @@ class Deletions:
         """When the disk is nearly full, unlink spore's hard links to unreplicated files that their user has deleted.
 
         Files that another store has are unlinked first, then the oldest. The newest checkpoint of a series is unlinked
-        only if free space is still below `min_free_bytes` afterwards and no other such file is left.
+        only if free space is still below `own_min_free_bytes` afterwards and no other such file is left.
         """
-        missing_bytes = self.ctx.routing.min_free_bytes - (disk.capacity_bytes - disk.used_bytes)
+        missing_bytes = self.ctx.routing.own_min_free_bytes - (disk.capacity_bytes - disk.used_bytes)
         if disk.trouble or not disk.sole_links or missing_bytes <= 0 or self.ctx.now_ms < self._freeing_due_ms:
             return
         removed = self._removed_files(frozenset(disk.sole_links))
@@ -452,17 +451,14 @@ class Deletions:
 
     def give_up(self, places: Sequence[Place]) -> None:
         """Unlink spore's files of an unreplicated save, which `maintenance.held_saves` has chosen and reported."""
-        file_counts: dict[Digest, int] = {}
-        for place in places:
-            file_counts[place.digest] = file_counts.get(place.digest, 0) + 1
+        file_counts = Counter(place.digest for place in places)
         for digest, file_count in file_counts.items():
             if len(self.ctx.places(digest)) > file_count:
                 continue  # another file has the content
             for pending in self.backlog.of(digest):
                 pending.kept = False  # the withdrawal then reports an artifact as lost
                 if is_composite(pending.record.name) and pending.own and not pending.receipts:
-                    self.backlog.drop(pending.record.key)
-                    self.ctx.emit(Release(self.backlog.released_with(pending.record)))
+                    self.backlog.release(pending.record)
         self.ctx.emit(Unlink(tuple(place for place in places if place.private), why=HEADROOM))
 
     def on_withdrawn(self, place: Place) -> None:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from protocol.composites import INHERITED_MARK, Position, index_name, is_index, needs_of, part_name, position_of
 from protocol.context import Context
 from protocol.copies import counted_copies
-from protocol.effects import INLINE_BYTES_MAX, Answer
+from protocol.effects import INLINE_BYTES_MAX, Answer, Release
 from protocol.errors import NO_REASON, Code, Limit, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
@@ -28,6 +28,7 @@ from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, 
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
 from protocol.replication.freeing import Freeing
+from protocol.replication.only_copies import with_last_resort
 from protocol.replication.part_holders import Holders, PartHolders
 from protocol.replication.save_parts import BusyPeriod, is_save_part
 from protocol.shares.records import is_shared
@@ -323,6 +324,7 @@ class ReplicationBacklog:
     def candidates_of(self, record: Record) -> PlacementCandidates:
         """Return the stores whose receipts count for a record: all eligible ones except the origin's."""
         eligible = self.members.candidates(self.origin_store(record), record.kind)
+        eligible = with_last_resort(self, record, eligible)
         if not is_shared(record):
             return eligible
         job_nodes, copies = text_in(record.meta, JOB_NODES), self.ctx.min_copies(record)
@@ -356,6 +358,11 @@ class ReplicationBacklog:
         """Return a version's WAL entries, under its own or its original name, that are no longer pending."""
         dropped = [] if record.key in self.open else self._kept_for.pop(record.key, [])
         return tuple(entry for entry in (*logged_as(record), *dropped) if entry.key not in self.open)
+
+    def release(self, record: Record) -> None:
+        """Stop replicating a version, and release its WAL entries."""
+        self.drop(record.key)
+        self.ctx.emit(Release(self.released_with(record)))
 
     def keep_entry_for(self, conflict_copy: Record, dropped: Record) -> None:
         """Release a dropped version's WAL entry with a conflict copy of its content, which may be another version's."""
@@ -602,15 +609,19 @@ class ReplicationBacklog:
 
     def without_space(self) -> Iterator[Record]:
         """Yield this node's pending records that a full node or a quota may keep from their copies."""
-        is_any_closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
-        return (each.record for each in self.open.values() if each.own and (is_any_closed or each.no_space))
+        closed = self.closed_nodes()
+        return (each.record for each in self.open.values() if each.own and (closed or each.no_space))
+
+    def closed_nodes(self) -> list[NodeId]:
+        """Return the live nodes that accept no replicas at the moment, because they are full or draining."""
+        return sorted(node for node, row in self.members.alive.items() if not (row.accepting or row.excluded))
 
     def why(self, pending: PendingReplication, around: Pool) -> Reason:
         """Return why an artifact is not durable yet. `around` lists the stores that are eligible to hold it."""
         if pending.withheld:
             return NOT_RECORDED
         if not around.enough:
-            closed = sorted(node for node, row in self.members.alive.items() if not (row.accepting or row.excluded))
+            closed = self.closed_nodes()
             if not closed:
                 why = f"only {len(around.candidates)} eligible stores of the {around.copies} needed are reachable"
                 return self.ctx.only_copy or Reason(Code.NOT_ENOUGH_NODES, why)

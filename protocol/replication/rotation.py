@@ -27,6 +27,7 @@ from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import are_kept
 from protocol.replication.freeing import FREED_MS, REPORTED_MS, STUCK_MS
 from protocol.replication.lineage import LINEAGE
+from protocol.replication.only_copies import is_at_cap, may_take
 from protocol.replication.path_rule import is_ours
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.series import Series, series_in, series_of
@@ -102,10 +103,10 @@ class Rotation:
 
     def _waiting(self) -> dict[str, list[PendingReplication]]:
         """Return this node's pending checkpoints that some store refuses, by series."""
-        is_any_store_closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
+        closed = self.backlog.closed_nodes()
         waiting: dict[str, list[PendingReplication]] = {}
         for pending in self.backlog.open.values():
-            is_refused = is_any_store_closed or pending.refused
+            is_refused = closed or pending.refused
             if not (pending.own and is_refused):
                 continue
             kind = self.ctx.kind(pending.record.name)
@@ -132,14 +133,12 @@ class Rotation:
         """Whether a node lacks space. A node that is draining or has failed also accepts nothing, but is not full."""
         row = self.members.alive[node]
         routing = self.ctx.fleet.routing_for(node)
-        if row.accepting:
+        if may_take(self.backlog, row, pending.record) and (row.accepting or node not in pending.refused):
             _, refusal = pending.refused.get(node, (0, NO_REASON))
             return refusal.limit is Limit.DISK
         if not row.capacity_bytes:
             return False
-        if 100 * row.used_bytes >= routing.disk_resume_percent * row.capacity_bytes:
-            return True
-        if row.capacity_bytes - row.used_bytes - pending.record.size < routing.min_free_bytes:
+        if is_at_cap(row, routing, pending.record.size):
             return True
         held = (record.size for record in checkpoints if self._holds(node, record.digest))
         return routing.max_bytes is not None and sum(held) + pending.record.size > routing.max_bytes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from protocol.errors import NO_REASON
+from protocol.replication import only_copies
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import NodeId, Record
 
@@ -49,16 +49,17 @@ def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Reco
     """Return a node's room after a deletion. Its last refusal for space is more exact than its member row."""
     row = backlog.members.alive[node]
     routing = backlog.ctx.fleet.routing_for(node)
-    cap_bytes = int(row.capacity_bytes * routing.disk_cap_percent / 100)
-    room_bytes = min(cap_bytes, row.capacity_bytes - routing.min_free_bytes) - row.used_bytes
-    if not row.accepting:
-        reopens = 100 * (row.used_bytes - freed_bytes) < routing.disk_resume_percent * row.capacity_bytes
-        if routing.max_bytes is not None:  # it may have reached that limit
-            room_bytes = min(0, room_bytes)
-        return room_bytes + freed_bytes if reopens else 0
-    waiting = (backlog.open[record.key] for record in wanted if record.key in backlog.open)
-    never = (0, NO_REASON)
+    room_bytes = only_copies.room_bytes(row, routing)
+    offered = (record for record in wanted if only_copies.may_take(backlog, row, record))
+    waiting = (backlog.open[record.key] for record in offered if record.key in backlog.open)
+    never = only_copies.NEVER_REFUSED
     refusals = ((each.no_space or each.refused).get(node, never)[:2] for each in waiting)
     _, refusal = max(((at_ms, why) for at_ms, why in refusals if why.limit), default=never)
-    stated_bytes = refusal.room_bytes
-    return freed_bytes + (max(0, room_bytes) if stated_bytes is None else stated_bytes)
+    if refusal.room_bytes is not None:
+        return freed_bytes + refusal.room_bytes
+    if row.accepting:
+        return freed_bytes + max(0, room_bytes)
+    reopens = 100 * (row.used_bytes - freed_bytes) < routing.disk_resume_percent * row.capacity_bytes
+    if routing.max_bytes is not None:  # it may have reached that limit
+        room_bytes = min(0, room_bytes)
+    return room_bytes + freed_bytes if reopens else 0

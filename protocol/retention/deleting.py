@@ -18,6 +18,7 @@ from protocol.composites import (
 from protocol.events import Declare, Inherit
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
+from protocol.replication.only_copies import is_at_cap
 from protocol.replication.rotation import Rotation
 from protocol.retention import erasure
 from protocol.shares.records import is_shared
@@ -219,6 +220,7 @@ def in_the_way(view: StreamView, rotation: Rotation) -> list[DeletedRun]:
     waiting = refused[:PENDING_CHECKED_MAX]
     if not ((is_full or waiting) and view.is_up_to_date()):
         return []
+    refusing = {node for pending in waiting for node in pending.short_of_space(view.ctx.now_ms)}
     runs = []
     for run in deleted_runs(view, view.ctx.now_ms - 2 * KEPT_MS):  # `expired` has returned the older ones
         records = records_of(view, run)
@@ -228,7 +230,7 @@ def in_the_way(view: StreamView, rotation: Rotation) -> list[DeletedRun]:
         disks = [view.members.alive[node] for node in sorted(full & holders)]
         if is_full and any(backlog.has_bytes(record.digest) for record in records):
             disks.append(view.members.own)
-        if any(may_help(view, row) for row in disks):
+        if any(row.node in refusing or may_help(view, row) for row in disks):
             runs.append(run)
     return runs
 
@@ -250,8 +252,5 @@ def may_help(view: StreamView, row: Member) -> bool:
 
 def _is_full_here(view: StreamView) -> bool:
     """Whether this node's disk has reached its cap. A node that is draining or has failed is not full."""
-    row, routing = view.members.own, view.ctx.routing
-    if row.accepting or not 0 < row.used_bytes <= row.capacity_bytes:
-        return False
-    is_capped = 100 * row.used_bytes >= routing.disk_resume_percent * row.capacity_bytes
-    return is_capped or row.capacity_bytes - row.used_bytes < routing.min_free_bytes
+    row = view.members.own
+    return not row.accepting and 0 < row.used_bytes <= row.capacity_bytes and is_at_cap(row, view.ctx.routing)

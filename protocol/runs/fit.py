@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from protocol.fleet import WATCH_KIND
+from protocol.replication.only_copies import is_last_resort, room_bytes
 from protocol.streams.summary import stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Digest, NodeId, StoreId
@@ -59,17 +60,17 @@ def space_for(view: StreamView, run: str, writer: NodeId) -> int | None:
     members, fleet = view.members, view.ctx.fleet
     own = members.row(writer) if writer != view.ctx.node else members.own
     stored = _stored_bytes(view, run)
+    copies = view.ctx.policy_copies(fleet.kind(WATCH_KIND), writer)
     spaces: dict[StoreId, int] = {}
     for row in (*members.alive.values(), members.own):
         is_guest = row.node == view.ctx.node and view.ctx.scope is not None
         if row.excluded or is_guest or not row.capacity_bytes or (own is not None and row.store == own.store):
             continue
         routing = fleet.routing_for(row.node)
-        cap_bytes = int(row.capacity_bytes * routing.disk_cap_percent / 100)
-        free_bytes = min(cap_bytes, row.capacity_bytes - routing.min_free_bytes) - row.used_bytes
-        space = stored.get(row.store, 0) + (max(0, free_bytes) if row.accepting else 0)
+        is_open = row.accepting or (copies == 1 and is_last_resort(members, row))
+        free_bytes = room_bytes(row, routing, is_only_copy=copies == 1)
+        space = stored.get(row.store, 0) + (max(0, free_bytes) if is_open else 0)
         spaces[row.store] = space if routing.max_bytes is None else min(space, routing.max_bytes)
-    copies = view.ctx.policy_copies(fleet.kind(WATCH_KIND), writer)
     return with_copies(list(spaces.values()), copies) if 0 < copies <= len(spaces) else None
 
 

@@ -23,6 +23,7 @@ from protocol.fleet import RESERVED_KIND, ExternalStorage, matches_any
 from protocol.messages import BUSY, HAVE, Confirmed
 from protocol.placement.backup import path_in
 from protocol.placement.ranking import PlacementCandidate, candidate_of, weight
+from protocol.replication.only_copies import last_resorts
 from protocol.replication.pending import NOT_RECORDED
 from protocol.replication.policy import Policy
 from protocol.replication.retention import Retention
@@ -375,14 +376,17 @@ class AuditRun:
             return []
         persistent = minimum and self._needs_persistent(record)
         found = []
-        for candidate in filter(None, (self._counts(each.node) for each in self.members.candidates(b"", record.kind))):
+        above_cap = last_resorts(self.members, record.kind) if minimum else []
+        eligible = [*self.members.candidates(b"", record.kind), *above_cap]
+        for candidate in filter(None, (self._counts(each.node) for each in eligible)):
             failure = failures.get(candidate.node)
             if candidate in expected or candidate.node in item.asked or self.questions.is_silent(candidate.node):
                 continue
             if (persistent and candidate.ephemeral) or (candidate.node == record.origin and not minimum):
                 continue
             if failure is None or not failure.refused or (minimum and self._may_retry(item, candidate.node)):
-                rank = (bool(failure and failure.refused), candidate.node == record.origin, candidate.ephemeral)
+                has_refused = bool(failure and failure.refused)
+                rank = (has_refused, candidate in above_cap, candidate.node == record.origin, candidate.ephemeral)
                 found.append((*rank, weight(record.ranked_by, candidate.store), candidate))
         return [each[-1] for each in sorted(found)]
 

@@ -26,6 +26,7 @@ from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
 from protocol.names import called, is_composite
 from protocol.placement.lanes import JOB_DOMAIN
 from protocol.placement.ranking import PlacementCandidate
+from protocol.replication.only_copies import last_resorts
 from protocol.replication.pending import NOT_RECORDED, PendingReplication, ReplicationBacklog
 from protocol.replication.save_parts import MINOR_RATIO
 from protocol.shares.records import is_shared
@@ -237,8 +238,9 @@ class Evacuation:
         """
         late = {transfer: why for transfer, flight in self.flights.of.items() if (why := self._is_late(flight))}
         slow = {self.flights.of[transfer].peer for transfer in late}
-        able = [candidate for candidate in self._peers() if candidate.node not in slow]
-        others = bool(late) and any(not self._saved or self._answers(candidate.node) for candidate in able)
+        alive = self.members.alive
+        able = [peer.node for peer in self._peers() if peer.node not in slow and alive[peer.node].accepting]
+        others = any(not self._saved or self._answers(node) for node in able)
         for transfer, flight in list(self.flights.of.items()):
             if others and transfer in late:
                 self._avoid(flight.peer)
@@ -444,6 +446,7 @@ class Evacuation:
         """Return the receivers: persistent stores, and ephemeral ones only if those are fewer than `min_copies`.
 
         Peers that recently timed out are included only if no other peer answers, so that the uplink does not idle.
+        The last resorts get only the data that would otherwise have no copy.
         """
         candidates = [c for c in self.members.candidates(self.ctx.store) if c.node != self.ctx.node]
         if self._share is not None:  # the other hosts of its job may be about to end as well
@@ -455,7 +458,8 @@ class Evacuation:
         now = self.ctx.now_ms
         fit = [candidate for candidate in ranked if self._avoided_until_ms.get(candidate.node, 0) <= now]
         fit = fit if any(self._answers(candidate.node) for candidate in fit) else ranked
-        return [candidate for candidate in fit[:PEERS_MAX] if self.members.connect(candidate.node)]
+        receivers = fit[:PEERS_MAX] + last_resorts(self.members)[:PEERS_MAX]
+        return [candidate for candidate in receivers if self.members.connect(candidate.node)]
 
     def _suits(
         self, candidate: PlacementCandidate, pending: PendingReplication, peers: list[PlacementCandidate]
@@ -484,7 +488,9 @@ class Evacuation:
     def _may_have(self, candidate: PlacementCandidate, pending: PendingReplication) -> bool:
         refused_until = pending.refused.get(candidate.node, (0, ""))[0]
         lacks = candidate.store not in pending.receipts and candidate.node not in pending.asked
-        return lacks and refused_until <= self.ctx.now_ms
+        row = self.members.alive[candidate.node]
+        is_open = row.accepting or candidate in self.backlog.candidates_of(pending.record)
+        return lacks and is_open and refused_until <= self.ctx.now_ms
 
     # --- time and bytes ---
 

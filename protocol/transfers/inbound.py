@@ -21,6 +21,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Arrived, Reserved
 from protocol.gossip.members import Membership
 from protocol.names import is_composite
+from protocol.replication.only_copies import is_only_copy, may_take
 from protocol.replication.policy import Policy
 from protocol.replication.save_parts import is_save_part
 from protocol.replication.save_times import is_newest_first
@@ -136,7 +137,7 @@ class Inbound:
             self._asked.pop(digest, None)
             if digest in self.wanted:
                 incoming.wanted[digest] = self.wanted.pop(digest)
-        self.ctx.emit(Reserve(peer, offer.transfer, wanted))
+        self._reserve(incoming, wanted)
         if offer.answers:
             self.pump()  # request the next batch while this one is in flight
 
@@ -218,11 +219,17 @@ class Inbound:
         is_copying = self.recording and self.publications.copy_if_borrowed(record)
         if is_copying:
             return m.BUSY  # the sender offers it again, and then gets HAVE
-        if not self.members.own.accepting and record.digest not in self.requested_uploads.open:
+        is_requested = record.digest in self.requested_uploads.open
+        if not (is_requested or may_take(self.policy.backlog, self.members.own, record)):
             return f"the disk of {self.ctx.node} is at its cap"
         if not self.recording:
             return self._disk_failure()
         return ""
+
+    def _reserve(self, incoming: Incoming, parcels: tuple[OfferItem, ...]) -> None:
+        backlog = self.policy.backlog
+        only_copies = frozenset(item.record.digest for item in parcels if is_only_copy(backlog, item.record))
+        self.ctx.emit(Reserve(incoming.peer, incoming.transfer, parcels, only_copies))
 
     def _disk_failure(self) -> str:
         return f"the disk of {self.ctx.node} does not take writes"  # peers recognize these words
@@ -304,7 +311,8 @@ class Inbound:
 
     def fetch_for_peer(self, record: Record) -> None:
         """Queue one attempt to download a version that lacks copies, for a peer that cannot offer it to us."""
-        can_take = self.members.own.accepting and not self.stopping and len(self.wanted) < WANTED_MAX
+        may_fit = may_take(self.policy.backlog, self.members.own, record)
+        can_take = may_fit and not self.stopping and len(self.wanted) < WANTED_MAX
         is_needless = self.ctx.holds(record.digest) or self.policy.enough(record)
         if can_take and not is_needless and not self.policy.refusal(record):
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms, optional=True, is_for_peer=True))
@@ -361,11 +369,12 @@ class Inbound:
             self._transfer += 1
             self.ctx.send(node, m.UploadRequest(self._transfer, tuple(asks[node])))
         for incoming in batches.values():
-            self.ctx.emit(Reserve(self.ctx.node, incoming.transfer, tuple(map(OfferItem, incoming.offered))))
+            self._reserve(incoming, tuple(map(OfferItem, incoming.offered)))
 
     def _by_batch(self, wanted: Wanted, source: NodeId) -> bool:
         """Whether to download a small artifact in a batch, because no holder can upload one to this node."""
-        if self.members.own.address or not self.members.own.accepting or not self.members.is_hub(source):
+        own = self.members.own
+        if own.address or not may_take(self.policy.backlog, own, wanted.record) or not self.members.is_hub(source):
             return False
         return wanted.record.size <= SMALL_BYTES and self.ctx.now_ms >= wanted.unbatched_until_ms
 
@@ -488,7 +497,7 @@ class Inbound:
         incoming.tries = wanted.tries if wanted else 0
         self.incoming[incoming.key] = incoming
         self.arriving.setdefault(record.digest, incoming.key)  # a `get` may run beside a fetch of the same bytes
-        self.ctx.emit(Reserve(self.ctx.node, self._transfer, (OfferItem(record),)))
+        self._reserve(incoming, (OfferItem(record),))
 
     def _start_fetch(self, incoming: Incoming, missing: tuple[ChunkRange, ...]) -> None:
         record, *others = incoming.accepted() or incoming.offered

@@ -72,17 +72,18 @@ class SimBlobStore:
 
     # --- space ---
 
-    def cap_bytes(self) -> int:
-        return int(self.store.capacity_bytes * self.routing.disk_cap_percent / 100)
+    def cap_bytes(self, is_only_copy: bool = False) -> int:
+        percent = self.routing.only_copy_cap_percent if is_only_copy else self.routing.disk_cap_percent
+        return int(self.store.capacity_bytes * percent / 100)
 
     def local_space(self) -> bool:
-        return self.store.free_bytes() > self.routing.min_free_bytes
+        return self.store.free_bytes() > self.routing.own_min_free_bytes
 
     def update_accepting(self) -> bool:
         """Update and return whether replicas are accepted, with hysteresis."""
         self._drop_optional_data(0)
         slack = 0 if self.accepting else int(self.store.capacity_bytes * HYSTERESIS_PERCENT / 100)
-        self.accepting = self.store.used_bytes() + slack < self.cap_bytes() and self.local_space()
+        self.accepting = self.store.used_bytes() + slack < self.cap_bytes() and self._room_bytes() > 0
         return self.accepting
 
     def excess_bytes(self) -> int:
@@ -121,28 +122,30 @@ class SimBlobStore:
 
     # --- staging ---
 
-    def reserve(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> Reserved:
+    def reserve(
+        self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...], only_copies: frozenset[Digest] = frozenset()
+    ) -> Reserved:
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
         for item in parcels:
-            why = self._admit(item.record)
+            why = self._admit(item.record, item.record.digest in only_copies)
             refused.append(why)
             missing.append(() if why else self._missing(item.record))
             if not why:
                 self._reserved.setdefault((peer, transfer), []).append(item.record.digest)
         return tuple(missing), tuple(refused)
 
-    def _admit(self, record: Record) -> str:
+    def _admit(self, record: Record, is_only_copy: bool) -> str:
         staged = self.staged.get(record.digest)
         more = record.size - (staged.space_bytes if staged else 0)
         if self._has_trouble("reserve_refused"):
             return "there is no room: the disk failed"
         self._drop_optional_data(more)
-        if not self.has_space(more):
+        if more > self._room_bytes(is_only_copy):
             self.on_trouble("disk_full")
             self.on_full()
-            why = f"the disk of {self.node} has {self.store.used_bytes()} bytes used and its cap is {self.cap_bytes()}"
-            return with_room(why, self._room_bytes())
+            usage = f"{self.store.used_bytes()} bytes used and its cap is {self.cap_bytes(is_only_copy)}"
+            return with_room(f"the disk of {self.node} has {usage}", self._room_bytes(is_only_copy))
         if len(self.staged) >= STAGED_MAX:
             return f"{self.node} has {STAGED_MAX} partial artifacts already"
         staged = self.staged.setdefault(record.digest, Staged(record))
@@ -156,8 +159,9 @@ class SimBlobStore:
         """Whether a replica of this size fits below the cap and leaves `min_free_bytes`, as the agent requires."""
         return size_bytes <= self._room_bytes()
 
-    def _room_bytes(self) -> int:
-        limit_bytes = min(self.cap_bytes(), self.store.capacity_bytes - self.routing.min_free_bytes)
+    def _room_bytes(self, is_only_copy: bool = False) -> int:
+        min_free_bytes = self.routing.own_min_free_bytes if is_only_copy else self.routing.min_free_bytes
+        limit_bytes = min(self.cap_bytes(is_only_copy), self.store.capacity_bytes - min_free_bytes)
         return limit_bytes - self.store.used_bytes()
 
     def _missing(self, record: Record) -> tuple[ChunkRange, ...]:

@@ -35,7 +35,7 @@ from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.names import OWN_FOLDER, private_facts, rescued_path
 from protocol.scope import GuestScope
 from protocol.swim.view import NOTHING, Base
-from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
+from protocol.values import STORE_BYTES, Batch, Digest, NodeId, Place, RecordKey
 from simulations.checks.rules import answers, deletions, records, traffic, writes
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.manifest import MemoryCatalog, Tables
@@ -419,15 +419,17 @@ class SimNode:
             self.later(index * 3, self.send, f.Send(peer, message))
 
     def _reserve(self, effect: f.Reserve) -> None:
-        writes.reserving(
-            self.env.oracle, self.name, effect.peer, self._reported_space, [p.record.digest for p in effect.parcels]
-        )
-        delay = between(self.random, 0, RESERVE_MS)
-        self.later(delay, self._reserved, effect.peer, effect.transfer, effect.parcels)
+        writes.reserving(self.env.oracle, self.name, effect, self._reported_space)
+        self.later(between(self.random, 0, RESERVE_MS), self._reserved, effect)
 
-    def _reserved(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> None:
-        missing, refused = self.blobstore.reserve(peer, transfer, parcels)
-        writes.reserved(self.env.oracle, self.name, self.store.used_bytes(), self.blobstore.cap_bytes(), refused)
+    def _reserved(self, effect: f.Reserve) -> None:
+        peer, transfer = effect.peer, effect.transfer
+        missing, refused = self.blobstore.reserve(peer, transfer, effect.parcels, effect.only_copies)
+        taken = {item.record.digest for item, why in zip(effect.parcels, refused, strict=True) if not why}
+        cap_bytes = self.blobstore.cap_bytes(is_only_copy=bool(taken & effect.only_copies))
+        writes.reserved(self.env.oracle, self.name, self.store.used_bytes(), cap_bytes, refused)
+        if taken and not self.blobstore.accepting:
+            self.count_hit("only_copy_above_cap")
         if peer != self.name and not all(refused):
             self.expected[peer, transfer] = None
         self.handle(Reserved(peer, transfer, missing, refused))

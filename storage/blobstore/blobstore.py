@@ -395,16 +395,16 @@ class BlobStore:
 
     # Receiving
 
-    def reserve(self, transfer: int, parcels: Sequence[OfferItem]) -> Reservation:
+    def reserve(self, transfer: int, parcels: Sequence[OfferItem], only_copies: Collection[Digest] = ()) -> Reservation:
         """Reserve and allocate disk space for a transfer, and report which chunks are missing."""
         self.trash.evict_first(item.record.digest for item in parcels)
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
         small = [(p.record.digest, p.record.size) for p in parcels if chunk_count(p.record.size) <= 1]
-        answers = iter(self.space.reserve_many(transfer, small))
+        answers = iter(self.space.reserve_many(transfer, small, only_copies))
         for item in parcels:
             is_small = chunk_count(item.record.size) <= 1
-            refusal = next(answers) if is_small else self._reserve_chunked(transfer, item.record)
+            refusal = next(answers) if is_small else self._reserve_chunked(transfer, item.record, only_copies)
             stripes: tuple[ChunkRange, ...] = ()
             try:
                 stripes = stripes if refusal else self._missing(item)
@@ -578,12 +578,12 @@ class BlobStore:
         self._staging.close()
         self.delta_bases.saves.drop_all()
 
-    def _reserve_chunked(self, transfer: int, record: Record) -> str:
+    def _reserve_chunked(self, transfer: int, record: Record, only_copies: Collection[Digest]) -> str:
         try:
             if self._staging.is_allocated(record):
-                refusal = self.space.reserve(transfer, record.digest, 0)
+                refusal = self.space.reserve(transfer, record.digest, 0, only_copies)
             else:
-                refusal = self._reserve_evicting(transfer, record)
+                refusal = self._reserve_evicting(transfer, record, only_copies)
             if refusal:
                 return refusal
             self._staging.allocate(record)
@@ -593,18 +593,18 @@ class BlobStore:
         self.space.allocated(record.digest)
         return ""
 
-    def _reserve_evicting(self, transfer: int, record: Record) -> str:
+    def _reserve_evicting(self, transfer: int, record: Record, only_copies: Collection[Digest]) -> str:
         """Reserve space for a new download, after deleting the idle ones that are in its way."""
         if self._staging.staged_bytes + record.size + self.speculative_uploads.size_bytes > self._staging_bytes_max:
             self.speculative_uploads.drop_all()
         self._staging.trim(self._staging_bytes_max, time.time(), record.size)
-        refusal = self.space.reserve(transfer, record.digest, record.size)
+        refusal = self.space.reserve(transfer, record.digest, record.size, only_copies)
         if not refusal or not self._staging.staged_bytes:
             return refusal
         state = self.space.state()
         missing_bytes = state.used_bytes + record.size - int(state.capacity_bytes * state.cap_percent / 100)
         if 0 < missing_bytes <= self._staging.staged_bytes and self._staging.make_space(missing_bytes, time.time()):
-            return self.space.reserve(transfer, record.digest, record.size)
+            return self.space.reserve(transfer, record.digest, record.size, only_copies)
         return refusal
 
     def _missing(self, item: OfferItem) -> tuple[ChunkRange, ...]:

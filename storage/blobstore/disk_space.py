@@ -1,8 +1,12 @@
 """Enforces the disk limits and tracks reservations.
 
-Usage is used / (used + available), as in df: blocks reserved for root count as neither. A cap in percent and the
-optional `max_bytes` limit replicas; `min_free_bytes` also limits local ingestion. A reservation counts until its blocks
-are allocated, after which the file system reports them. If usage cannot be measured, nothing is accepted.
+Usage is used / (used + available), as in df: blocks reserved for root count as neither. Each percentage also applies to
+inodes, if the file system reports them. A cap in percent, `min_free_bytes` and the optional `max_bytes` limit replicas.
+A reservation counts until its blocks are allocated, after which the file system reports them. If usage cannot be
+measured, nothing is accepted.
+
+The limits that the user has not set give way to this node's own data, and to replicas that have no other copy
+(`protocol.replication.only_copies`).
 
 Speculative uploads and cached delta bases use space only far from every limit, and are dropped before any decision that
 they could affect. The trash is evicted before them, and only as far as needed.
@@ -12,25 +16,30 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from protocol.collector.margins import RESERVED_SAVES
 from protocol.errors import Code, Limit, Reason
 from protocol.fleet import RESUME_POINTS, Routing
+from protocol.maintenance.headroom import needed_bytes
 from protocol.messages import with_room
 from protocol.values import Digest
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 
-RESUME_SHARE = 8  # local ingestion resumes an eighth of `min_free_bytes` above where it stopped
+RESUME_SHARE = 8  # replicas are accepted again an eighth of `min_free_bytes` above where they stopped
 DEFAULTS = Routing()  # `protocol.fleet` defines the default thresholds
 BLOCK_BYTES = 4096  # files occupy whole blocks, which matters for many small files
 FEASIBLE_SLACK_BYTES = 16 * BLOCK_BYTES  # sizes in the trash are estimates; in doubt, the trash is evicted
 QUOTA_SECONDS = 15.0  # a sender retries a failed upload after 10 s; later, a write tests whether there is room again
 QUOTA_REACHED = Reason(Code.DISK_FULL, "this node holds its limit of data: its disk quota is used up", limit=Limit.DISK)
+UNMEASURED = Reason(Code.STORE_UNAVAILABLE, "the free space of the disk cannot be measured")
+FILE_INODES = 2  # of a replica or a trash entry: its file, and a link or a record
+SMALL_BYTES = 8 << 20  # a pack of small files, or the pages of some commits; it is deleted once it is sent
 ALLOWANCE_BYTES = 1 << 20  # about a hundred small files; other programs may use as much between two checks
 
 
@@ -40,6 +49,8 @@ class DiskUsage:
 
     used_bytes: int
     available_bytes: int
+    used_inodes: int = 0
+    total_inodes: int = 0  # 0 if the file system has no limit on them
 
     @property
     def total_bytes(self) -> int:
@@ -48,6 +59,13 @@ class DiskUsage:
     @property
     def used_percent(self) -> float:
         return 100.0 * self.used_bytes / self.total_bytes if self.total_bytes else 100.0
+
+    def inode_percent(self, more_inodes: int = 0) -> float:
+        return 100.0 * (self.used_inodes + more_inodes) / self.total_inodes if self.total_inodes else 0.0
+
+    def inodes_above(self, percent: float) -> int:
+        """Return how many inodes must be freed to reach a percentage. It is not positive if none must."""
+        return self.used_inodes - int(self.total_inodes * percent / 100.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +76,13 @@ class DiskLimits:
     min_free_bytes: int = DEFAULTS.min_free_bytes
     max_bytes: int | None = DEFAULTS.max_bytes
     emergency_disk_percent: float = DEFAULTS.emergency_disk_percent
+    only_copy_cap_percent: float = 0.0  # replaces a lower cap for replicas that have no other copy
+    own_min_free_bytes: int | None = None  # replaces `min_free_bytes` for those and for local data, unless None
+
+    @property
+    def small_min_free_bytes(self) -> int:
+        """The space that even small local data must leave: none, unless the user has set `min_free_bytes`."""
+        return self.min_free_bytes if self.own_min_free_bytes is None else 0
 
     @property
     def emergency_percent(self) -> float:
@@ -66,7 +91,14 @@ class DiskLimits:
 
     @classmethod
     def of(cls, routing: Routing) -> DiskLimits:
-        return cls(routing.disk_cap_percent, routing.min_free_bytes, routing.max_bytes, routing.emergency_disk_percent)
+        return cls(
+            routing.disk_cap_percent,
+            routing.min_free_bytes,
+            routing.max_bytes,
+            routing.emergency_disk_percent,
+            routing.only_copy_cap_percent,
+            None if routing.own_min_free_bytes == routing.min_free_bytes else routing.own_min_free_bytes,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +107,7 @@ class DiskState:
 
     accepting: bool
     local: bool
-    used_percent: float
+    used_percent: float  # of the bytes or of the inodes, whichever is higher
     cap_percent: float
     capacity_bytes: int
     used_bytes: int
@@ -85,6 +117,8 @@ class DiskState:
     excess_bytes: int = 0  # bytes to free to end an emergency; 0 if there is none
     trouble: str = ""  # why the store rejects replicas regardless of free space
     trash_bytes: int = 0  # a part of `used_bytes`
+    is_by_inodes: bool = False  # `used_percent` is that of the inodes
+    only_copy_cap_percent: float = 0.0
 
 
 class Cache(Protocol):
@@ -100,6 +134,7 @@ class TrashSize(NamedTuple):
 
     total_bytes: int
     replica_bytes: int
+    entry_count: int = 0
 
 
 class Evictable(Protocol):
@@ -126,7 +161,8 @@ def disk_usage(files: FileLayer, path: Path) -> DiskUsage | None:
     except OSError:
         return None
     used_bytes = (status.f_blocks - status.f_bfree) * status.f_frsize
-    usage = DiskUsage(used_bytes, status.f_bavail * status.f_frsize)
+    used_inodes = max(0, status.f_files - status.f_ffree)  # some network file systems state more free ones than exist
+    usage = DiskUsage(used_bytes, status.f_bavail * status.f_frsize, used_inodes, status.f_files)
     return usage if usage.total_bytes > 0 else None
 
 
@@ -156,7 +192,7 @@ class DiskSpace:
         self._pending_bytes = 0  # running totals of the reservations, so that a check takes constant time
         self._reserved_bytes = 0
         self._accepting = True
-        self._local = True
+        self._has_min_free = True
         self._emergency = False
         self._full_until = 0.0  # monotonic
         self._uncounted: dict[Digest, int] = {}  # published replicas that `held_bytes` does not include yet
@@ -190,26 +226,31 @@ class DiskSpace:
     def fits_trash(self, size_bytes: int) -> bool:
         """Return whether a copy of this size could stay in the trash. The cap limits only replicas."""
         with self._lock:
-            usage = self._usage()
-            return usage is not None and not self._shortage(usage, TrashSize(size_bytes, 0), 0, size_bytes)[0]
+            return self._fits_beside(self._usage(), size_bytes, 0)
+
+    def _fits_beside(self, usage: DiskUsage | None, kept_bytes: int, coming_bytes: int) -> bool:
+        """Whether a trash entry could stay, which is either copied there or replaced by a replica of its size."""
+        own_bytes = kept_bytes - coming_bytes
+        size = TrashSize(kept_bytes, 0)
+        return usage is not None and not self._shortage(usage, size, coming_bytes, own_bytes, self._limits)[0]
 
     def make_room_for_file(self, size_bytes: int) -> bool:
         """Evict trash for a plain file, and return whether that fits below the cap. `max_bytes` counts only copies."""
         with self._lock:
-            usage = self._measure([size_bytes])
+            usage = self._measure([size_bytes], 0, self._limits)
             if usage is None or self._trouble:
                 return False
-            used_bytes = usage.used_bytes + self._pending_bytes + size_bytes
-            cap_bytes = usage.total_bytes * self._limits.cap_percent / 100.0
-            return used_bytes <= min(cap_bytes, usage.total_bytes - self._limits.min_free_bytes)
+            limits = replace(self._limits, max_bytes=None)
+            return size_bytes <= self._replica_room(usage, 0, limits) and usage.inode_percent() < limits.cap_percent
 
     def refusal(self, size_bytes: int) -> str:
         """Return why a replica of this size would be rejected even with an empty trash, or "". Changes nothing."""
         with self._lock:
             usage = self._usage()
             if usage is not None:
-                usage = DiskUsage(usage.used_bytes - self.trash_bytes, usage.available_bytes + self.trash_bytes)
-            return self._refusal(usage, -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES)
+                used_bytes = usage.used_bytes - self.trash_bytes
+                usage = replace(usage, used_bytes=used_bytes, available_bytes=usage.total_bytes - used_bytes)
+            return self._refusal(usage, -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES, self._limits, self._accepting)
 
     def set_limits(self, limits: DiskLimits) -> None:
         self._limits = limits  # one reference, so the event loop need not wait for the lock
@@ -224,14 +265,15 @@ class DiskSpace:
 
     def state(self) -> DiskState:
         with self._lock:
-            usage = self._measure()
+            usage = self._measure((), 0, self._limits)
             self._trouble = self._get_trouble()
             self._decide(usage)
             seen = usage or DiskUsage(0, 0)
+            inode_percent = seen.inode_percent()
             return DiskState(
                 self._accepting,
-                self._local,
-                seen.used_percent,
+                usage is not None and (self._has_min_free or not self._limits.small_min_free_bytes),
+                max(seen.used_percent, inode_percent),
                 self._limits.cap_percent,
                 seen.total_bytes,
                 seen.used_bytes,
@@ -241,44 +283,77 @@ class DiskSpace:
                 self._excess_bytes(usage),
                 self._trouble,
                 min(self.trash_bytes, seen.used_bytes),
+                inode_percent > seen.used_percent,
+                self._limits.only_copy_cap_percent,
             )
 
-    def reserve(self, transfer: int, digest: Digest, size_bytes: int) -> str:
+    def reserve(self, transfer: int, digest: Digest, size_bytes: int, only_copies: Collection[Digest] = ()) -> str:
         """Reserve space for an incoming replica. Return "" on success, else the reason for the rejection."""
-        return self.reserve_many(transfer, [(digest, size_bytes)])[0]
+        return self.reserve_many(transfer, [(digest, size_bytes)], only_copies)[0]
 
-    def reserve_many(self, transfer: int, sizes: Iterable[tuple[Digest, int]]) -> list[str]:
-        """Reserve space for several replicas, measuring the disk once. Return "" or a rejection reason for each."""
-        asked = list(sizes)
+    def reserve_many(
+        self, transfer: int, sizes: Sequence[tuple[Digest, int]], only_copies: Collection[Digest] = ()
+    ) -> list[str]:
+        """Reserve space for several replicas. Return "" or a rejection reason for each.
+
+        Those of `only_copies` that do not fit are tried again without the built-in limits.
+        """
+        with self._lock:
+            answers = self._reserve_all(transfer, sizes, self._limits, has_hysteresis=True)
+            refused = [(digest, size) for digest, size in sizes if answers[digest] and digest in only_copies]
+            if refused and (limits := self._only_copy_limits()) != self._limits:
+                answers |= self._reserve_all(transfer, refused, limits, has_hysteresis=False)
+            return [answers[digest] for digest, _ in sizes]
+
+    def _only_copy_limits(self) -> DiskLimits:
+        """Return the limits for data that has no other copy. Above the cap, it leaves room for the next saves."""
+        limits = replace(self._limits, min_free_bytes=self._own_min_free_bytes())
+        if limits.only_copy_cap_percent <= limits.cap_percent:
+            return limits
+        min_free_bytes = max(limits.min_free_bytes, self._next_saves_bytes())
+        return replace(limits, cap_percent=limits.only_copy_cap_percent, min_free_bytes=min_free_bytes)
+
+    def _own_min_free_bytes(self) -> int:
+        """Return the space that local data must leave. The built-in limit stays as far as the next saves need it."""
+        limits = self._limits
+        own_bytes = limits.own_min_free_bytes or limits.min_free_bytes
+        return min(limits.min_free_bytes, max(own_bytes, self._next_saves_bytes()))
+
+    def _next_saves_bytes(self) -> int:
+        return needed_bytes(self.trash.reserve_bytes // RESERVED_SAVES) if self.trash else 0
+
+    def _reserve_all(
+        self, transfer: int, sizes: Sequence[tuple[Digest, int]], limits: DiskLimits, has_hysteresis: bool
+    ) -> dict[Digest, str]:
+        """Reserve space within some limits, measuring the disk once."""
         with self._counts_lock:
             requested = {*self._requested}
-        with self._lock:
-            replicas = [size_bytes + BLOCK_BYTES for digest, size_bytes in asked if digest not in requested]
-            download_bytes = sum(size_bytes + BLOCK_BYTES for digest, size_bytes in asked if digest in requested)
-            usage = self._measure(replicas, download_bytes)
-            return [self._reserve(transfer, digest, size_bytes, usage) for digest, size_bytes in asked]
+        replicas = [size_bytes + BLOCK_BYTES for digest, size_bytes in sizes if digest not in requested]
+        download_bytes = sum(size_bytes + BLOCK_BYTES for digest, size_bytes in sizes if digest in requested)
+        usage = self._measure(replicas, download_bytes, limits)
+        answers = {}
+        for digest, size_bytes in sizes:
+            whole_bytes = -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
+            self._decide(usage)
+            if digest in self._reservations:
+                answers[digest] = ""
+            elif digest in requested:
+                answers[digest] = self._download_refusal(usage, whole_bytes)
+            else:
+                answers[digest] = self._refusal(usage, whole_bytes, limits, self._accepting or not has_hysteresis)
+            if not answers[digest]:
+                self._add_reservation(transfer, digest, whole_bytes)
+        return answers
 
-    def _reserve(self, transfer: int, digest: Digest, size_bytes: int, usage: DiskUsage | None) -> str:
-        known = self._reservations.get(digest)
-        if known:
-            known.transfers.add(transfer)
-            return ""
-        whole_bytes = -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
-        self._decide(usage)
-        with self._counts_lock:
-            is_requested = digest in self._requested
-        refusal = self._download_refusal(usage, whole_bytes) if is_requested else self._refusal(usage, whole_bytes)
-        if not refusal:
-            self._reservations[digest] = _Reservation(whole_bytes, whole_bytes, {transfer})
-            self._pending_bytes += whole_bytes
-            self._reserved_bytes += whole_bytes
-        elif usage and not (is_requested or self._trouble or refusal is QUOTA_REACHED):
-            return with_room(refusal, self._replica_room(usage, self.trash_bytes))
-        return refusal
+    def _add_reservation(self, transfer: int, digest: Digest, size_bytes: int) -> None:
+        if digest not in self._reservations:
+            self._reservations[digest] = _Reservation(size_bytes, size_bytes)
+            self._pending_bytes += size_bytes
+            self._reserved_bytes += size_bytes
+        self._reservations[digest].transfers.add(transfer)
 
-    def _replica_room(self, usage: DiskUsage, trash_bytes: int) -> int:
+    def _replica_room(self, usage: DiskUsage, trash_bytes: int, limits: DiskLimits) -> int:
         """Return the bytes of replicas that would fit with an empty trash. It is negative above a limit."""
-        limits = self._limits
         limit_bytes = min(usage.total_bytes - limits.min_free_bytes, int(usage.total_bytes * limits.cap_percent / 100))
         room_bytes = limit_bytes - usage.used_bytes - self._pending_bytes + trash_bytes
         if limits.max_bytes is None:
@@ -309,13 +384,12 @@ class DiskSpace:
         return True
 
     def _release(self, transfer: int, digest: Digest | None) -> None:
-        for each in [digest] if digest else list(self._reservations):
-            known = self._reservations.get(each)
-            if known:
-                known.transfers.discard(transfer)
-                if not known.transfers:
-                    self._empty_reservation(each)
-                    del self._reservations[each]
+        for each in self._reservations.keys() & {digest} if digest else [*self._reservations]:
+            transfers = self._reservations[each].transfers
+            transfers.discard(transfer)
+            if not transfers:
+                self._empty_reservation(each)
+                del self._reservations[each]
 
     def _empty_reservation(self, digest: Digest) -> None:
         if known := self._reservations.get(digest):
@@ -344,78 +418,94 @@ class DiskSpace:
             self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
             return self._uncounted_bytes
 
-    def require_local(self, size_bytes: int) -> None:
-        """Raise NoSpaceError if this many local bytes would violate `min_free_bytes`."""
+    def require_local(self, size_bytes: int, file_count: int = 0, is_optional: bool = False) -> None:
+        """Raise NoSpaceError unless this many local bytes fit, and the files of a directory if it is one.
+
+        Small data may take the last free bytes, unless it `is_optional`: a copy that a hard link could replace.
+        """
         with self._lock:
-            usage = self._measure(own_bytes=size_bytes)
+            usage = self._measure((), size_bytes, self._limits)
             self._decide(usage)
             if usage is None:
                 raise NoSpaceError("the free space of the disk cannot be measured; check that the root is mounted")
-            left_bytes = usage.available_bytes - self._pending_bytes - size_bytes
-            if not self._local or left_bytes < self._limits.min_free_bytes:
-                missing = max(1, self._limits.min_free_bytes - left_bytes)
+            limits = self._limits
+            is_small = size_bytes <= SMALL_BYTES and not is_optional
+            keep_bytes = limits.small_min_free_bytes if is_small else self._own_min_free_bytes()
+            missing = keep_bytes + self._pending_bytes + size_bytes - usage.available_bytes
+            if missing > 0 or (limits.small_min_free_bytes and not self._has_min_free):
                 raise NoSpaceError(
-                    f"the disk has {usage.available_bytes} bytes free and min_free_bytes is "
-                    f"{self._limits.min_free_bytes}: {missing} bytes are lacking; free space or lower min_free_bytes"
+                    f"the disk has {usage.available_bytes} bytes free, and {keep_bytes} must stay free: "
+                    f"{max(1, missing)} bytes are lacking; free space or lower min_free_bytes"
                 )
+            if file_count and usage.inode_percent(file_count) > limits.emergency_percent:
+                raise NoSpaceError(f"the disk has too few inodes for {file_count} files; delete some files")
 
     def trim_trash(self) -> None:
         """Delete trash entries until the disk is within its limits. Call this after adding to the trash."""
         with self._lock:
-            self._usage_after_eviction((), 0)
+            self._usage_after_eviction((), 0, self._limits)
 
     def make_room_beside_trash(self, size_bytes: int) -> bool:
         """Evict trash so that a file can stay there while it is rebuilt. Return whether the disk has room for both."""
         with self._lock:
-            usage = self._usage_after_eviction([size_bytes], 0)
-            return usage is not None and not self._shortage(usage, TrashSize(size_bytes, 0), size_bytes, 0)[0]
+            usage = self._usage_after_eviction([size_bytes], 0, self._limits)
+            return self._fits_beside(usage, size_bytes, size_bytes)
 
-    def _usage_after_eviction(self, coming: Sequence[int], own_bytes: int) -> DiskUsage | None:
+    def _usage_after_eviction(self, coming: Sequence[int], own_bytes: int, limits: DiskLimits) -> DiskUsage | None:
         """Measure the disk, after evicting as much trash as these replicas and local bytes need."""
         if self.trash is None:
             return self._usage()
         size = self.trash.size()  # waits for a deletion in progress, so that the measurement reflects it
         usage = self._usage()
-        if usage is None or not any(self._shortage(usage, size, sum(coming), own_bytes)):
+        if usage is None or not any(self._shortage(usage, size, sum(coming), own_bytes, limits)):
             return usage
         known, size = size, self.trash.size(exact=True)
         usage = usage if size == known else self._usage()
         while usage is not None and size.total_bytes:
-            disk_bytes, replica_bytes = self._shortage(usage, size, *self._feasible(usage, size, coming, own_bytes))
+            feasible = self._feasible(usage, size, coming, own_bytes, limits)
+            disk_bytes, replica_bytes = self._shortage(usage, size, *feasible, limits)
             if not (self.trash.evict(replica_bytes, replicas_only=True) or self.trash.evict(disk_bytes)):
                 break
             size, usage = self.trash.size(), self._usage()
         return usage
 
-    def _feasible(self, usage: DiskUsage, size: TrashSize, coming: Sequence[int], own_bytes: int) -> tuple[int, int]:
+    def _feasible(
+        self, usage: DiskUsage, size: TrashSize, coming: Sequence[int], own_bytes: int, limits: DiskLimits
+    ) -> tuple[int, int]:
         """Return the replica and local bytes that could fit with an empty trash; others must cause no eviction."""
-        limits = self._limits
         used_bytes = usage.used_bytes + self._pending_bytes - size.total_bytes - FEASIBLE_SLACK_BYTES
-        local_max = usage.total_bytes - used_bytes - limits.min_free_bytes
-        replica_max = self._replica_room(usage, size.total_bytes) + FEASIBLE_SLACK_BYTES
+        local_max = usage.total_bytes - used_bytes - self._own_min_free_bytes()
+        replica_max = self._replica_room(usage, size.total_bytes, limits) + FEASIBLE_SLACK_BYTES
         return sum(each for each in coming if each <= replica_max), own_bytes if own_bytes <= local_max else 0
 
-    def _shortage(self, usage: DiskUsage, size: TrashSize, coming_bytes: int, own_bytes: int) -> tuple[int, int]:
+    def _shortage(
+        self, usage: DiskUsage, size: TrashSize, coming_bytes: int, own_bytes: int, limits: DiskLimits
+    ) -> tuple[int, int]:
         """How much trash to evict for the disk's limits, and how much of the replicas in it for `max_bytes`.
 
-        The cap evicts trash only for a replica that then fits. The trash never causes an emergency, and leaves room for
-        the trainers. It also never exceeds the free space, which a program needs between two measurements.
+        The cap evicts trash only for a replica that then fits, or if the trash has the inodes that exceed it. The trash
+        never causes an emergency, and leaves room for the trainers. It also never exceeds the free space, which a
+        program needs between two measurements.
         """
-        limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
+        used_bytes = usage.used_bytes + self._pending_bytes + coming_bytes
         free_bytes = usage.total_bytes - used_bytes - own_bytes
-        percent = limits.cap_percent if coming_bytes else limits.emergency_percent - RESUME_POINTS
+        safe_percent = limits.emergency_percent - RESUME_POINTS
+        percent = limits.cap_percent if coming_bytes else safe_percent
         over_cap = used_bytes + 1 - int(usage.total_bytes * percent / 100.0)
+        over_inodes = usage.inodes_above(limits.cap_percent - RESUME_POINTS)
+        if over_inodes > FILE_INODES * size.entry_count:
+            over_inodes = usage.inodes_above(safe_percent)
         reserve_bytes = self.trash.reserve_bytes if self.trash else 0
         under_min = limits.min_free_bytes + limits.min_free_bytes // RESUME_SHARE + reserve_bytes - free_bytes
         over_free = (size.total_bytes - free_bytes + 1) // 2
         held_bytes = self._held_and_reserved_bytes() + coming_bytes + size.replica_bytes
         over_max = 0 if limits.max_bytes is None else held_bytes - limits.max_bytes
-        return max(0, over_cap, under_min, over_free), max(0, over_max)
+        return max(0, over_cap, over_inodes * BLOCK_BYTES, under_min, over_free), max(0, over_max)
 
-    def _measure(self, coming: Sequence[int] = (), own_bytes: int = 0) -> DiskUsage | None:
+    def _measure(self, coming: Sequence[int], own_bytes: int, limits: DiskLimits) -> DiskUsage | None:
         """Measure the disk, after dropping the trash and caches that could keep these bytes from fitting."""
         kept = any(self._caches)  # check first: the disk still reports caches that are being dropped
-        usage = self._usage_after_eviction(coming, own_bytes)
+        usage = self._usage_after_eviction(coming, own_bytes, limits)
         self.trash_bytes = self.trash.size().total_bytes if self.trash else 0
         if kept and not self._is_ample(usage, sum(coming), own_bytes):
             for spare in self._caches:
@@ -431,57 +521,63 @@ class DiskSpace:
         held_bytes = self._held_and_reserved_bytes() + self._speculative_bytes() + coming_bytes
         return (
             100.0 * used_bytes / usage.total_bytes < limits.cap_percent - RESUME_POINTS
+            and usage.inode_percent() < limits.cap_percent - RESUME_POINTS
             and usage.total_bytes - used_bytes - own_bytes >= limits.min_free_bytes * (1 + 1 / RESUME_SHARE)
             and (limits.max_bytes is None or held_bytes < limits.max_bytes)
         )
 
     def _download_refusal(self, usage: DiskUsage | None, size_bytes: int) -> str:
         if usage is None or self._trouble:
-            return self._refusal(usage, size_bytes)
+            return self._trouble or UNMEASURED
         free_bytes = usage.available_bytes - self._pending_bytes
         if free_bytes - size_bytes >= self._limits.min_free_bytes:
             return ""
         why = f"it must pass through the data directory, which needs {size_bytes} bytes but has {free_bytes} free"
         return Reason(Code.DISK_FULL, f"{why}, and min_free_bytes is {self._limits.min_free_bytes}; free space there")
 
-    def _refusal(self, usage: DiskUsage | None, size_bytes: int) -> str:
-        if usage is None:
-            return Reason(Code.STORE_UNAVAILABLE, "the free space of the disk cannot be measured")
-        if self._trouble:
-            return self._trouble
+    def _refusal(self, usage: DiskUsage | None, size_bytes: int, limits: DiskLimits, is_open: bool) -> str:
+        """Return why a replica does not fit, or "". Unless `is_open`, the disk has yet to fall well below its cap."""
+        if usage is None or self._trouble:
+            return self._trouble or UNMEASURED
         if time.monotonic() < self._full_until:
             return QUOTA_REACHED
+        if self._inode_percent(usage) >= limits.cap_percent:  # it states no room, so that no history gives way
+            return Reason(Code.DISK_FULL, f"the disk is at its cap of {limits.cap_percent:g}% of the inodes")
         used_bytes = usage.used_bytes + self._pending_bytes + size_bytes
-        cap_bytes = usage.total_bytes * self._limits.cap_percent / 100.0
-        if not self._accepting or used_bytes > cap_bytes:
-            why = f"the disk is {usage.used_percent:.1f}% used and its cap is {self._limits.cap_percent:g}%"
+        cap_bytes = usage.total_bytes * limits.cap_percent / 100.0
+        if not is_open or used_bytes > cap_bytes:
+            why = f"the disk is {usage.used_percent:.1f}% used and its cap is {limits.cap_percent:g}%"
             if usage.used_bytes < cap_bytes < used_bytes:
                 why += f": {size_bytes} bytes more do not fit"
                 if self._pending_bytes:
                     why += f", in addition to {self._pending_bytes} bytes that are reserved for incoming transfers"
-            return Reason(Code.DISK_FULL, why)
-        if usage.total_bytes - used_bytes < self._limits.min_free_bytes:
-            return Reason(Code.DISK_FULL, f"less than min_free_bytes ({self._limits.min_free_bytes}) would stay free")
-        max_bytes = self._limits.max_bytes
-        if max_bytes is not None and self._held_and_reserved_bytes() + size_bytes > max_bytes:
-            why = f"this node holds its limit of {max_bytes} bytes for others, or this artifact would exceed it"
-            return Reason(Code.DISK_FULL, why)
-        return ""
+        elif usage.total_bytes - used_bytes < limits.min_free_bytes:
+            why = f"less than min_free_bytes ({limits.min_free_bytes}) would stay free"
+        elif limits.max_bytes is not None and self._held_and_reserved_bytes() + size_bytes > limits.max_bytes:
+            why = f"this node holds its limit of {limits.max_bytes} bytes for others, or this artifact would exceed it"
+        else:
+            return ""
+        return with_room(why, self._replica_room(usage, self.trash_bytes, limits))
+
+    def _inode_percent(self, usage: DiskUsage) -> float:
+        """Return the use of inodes after the incoming replicas and one more."""
+        return usage.inode_percent(FILE_INODES * (len(self._reservations) + 1))
 
     def _decide(self, usage: DiskUsage | None) -> None:
-        """Update whether replicas and local files are accepted, with hysteresis between stopping and resuming."""
+        """Update whether replicas are accepted, with hysteresis between stopping and resuming."""
         if usage is None:
-            self._accepting = self._local = False
+            self._accepting = self._has_min_free = False
             return
         pending_bytes = self._pending_bytes
-        used_percent = 100.0 * (usage.used_bytes - self.trash_bytes + pending_bytes) / usage.total_bytes
+        byte_percent = 100.0 * (usage.used_bytes - self.trash_bytes + pending_bytes) / usage.total_bytes
+        used_percent = max(byte_percent, self._inode_percent(usage))
         resume_percent = self._limits.cap_percent - RESUME_POINTS
         self._accepting = used_percent < (self._limits.cap_percent if self._accepting else resume_percent)
         stop_bytes = self._limits.min_free_bytes
         resume_bytes = stop_bytes + stop_bytes // RESUME_SHARE
         free_bytes = usage.available_bytes - pending_bytes
-        self._local = free_bytes >= (stop_bytes if self._local else resume_bytes)
-        self._accepting = self._accepting and self._local and not self._trouble and not self._over_max_bytes()
+        self._has_min_free = free_bytes >= (stop_bytes if self._has_min_free else resume_bytes)
+        self._accepting = self._accepting and self._has_min_free and not self._trouble and not self._over_max_bytes()
 
     def _excess_bytes(self, usage: DiskUsage | None) -> int:
         """Return the bytes to free if the disk is critically full, including the hysteresis; else, or if unknown, 0."""
@@ -489,11 +585,12 @@ class DiskSpace:
             self._emergency = False
             return 0
         stop_bytes = self._limits.min_free_bytes
-        begins = usage.used_percent > self._limits.emergency_percent or usage.available_bytes < stop_bytes
+        used_percent = max(usage.used_percent, usage.inode_percent())
+        begins = used_percent > self._limits.emergency_percent or usage.available_bytes < stop_bytes
         share = self._limits.emergency_percent - RESUME_POINTS
         over_bytes = usage.used_bytes - int(usage.total_bytes * share / 100.0)
         short_bytes = stop_bytes + stop_bytes // RESUME_SHARE - usage.available_bytes
-        excess_bytes = max(0, over_bytes, short_bytes)
+        excess_bytes = max(0, over_bytes, short_bytes, usage.inodes_above(share) * BLOCK_BYTES)
         self._emergency = bool(excess_bytes) and (begins or self._emergency)
         return excess_bytes if self._emergency else 0
 

@@ -145,7 +145,7 @@ class SpooledStream:
         staged = self._opened()
         assert self.temp_file is not None
         if offset and not offset % SPACE_CHECK_BYTES:
-            self._space.require_local(CHUNK_BYTES)
+            self._space.require_local(SPACE_CHECK_BYTES)
         parts, end = staged.parts, offset + CHUNK_BYTES
         if (
             not self._is_archive

@@ -297,7 +297,8 @@ class Trash:
         with self._lock:
             if exact and self._store.shared:
                 self.reload()
-            return TrashSize(self._contents.total_bytes(), self._contents.replica_bytes)
+            entry_count = sum(map(len, self._contents.queues.values()))
+            return TrashSize(self._contents.total_bytes(), self._contents.replica_bytes, entry_count)
 
     def evict(self, size_bytes: int, replicas_only: bool = False) -> bool:
         """Delete entries until they add up to `size_bytes`; returns whether any entry was deleted."""

@@ -107,5 +107,6 @@ def begin_tree(trees: Trees, space: DiskSpace, record: Record, source: Source | 
     """Start extracting an archive at a fresh path. Raises StoreError, for example if the disk is full."""
     layout = Layout(read_listing(record.size, source.read))
     renamed_bytes = sum(part.size for part in source.parts) if isinstance(source, StagedBytes) else 0
-    space.require_local(sum(entry.size for entry in layout.listing.entries) - renamed_bytes)
+    entries = layout.listing.entries
+    space.require_local(sum(entry.size for entry in entries) - renamed_bytes, len(entries))
     return TreeMaker(trees.files, layout, path, modified_ns(record))

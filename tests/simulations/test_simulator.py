@@ -36,7 +36,14 @@ FAULTS = {  # by the scenario that triggers them soonest
         "wal_tail_lost",
     ),
     "first-light": ("left", "partition_cut", "session_lost", "stream_stalled", "vanished", "wrong_bytes"),
-    "disk-full": ("cap_reached", "commit_failed", "disk_full", "publish_failed", "reserve_refused"),
+    "disk-full": (
+        "cap_reached",
+        "commit_failed",
+        "disk_full",
+        "only_copy_above_cap",
+        "publish_failed",
+        "reserve_refused",
+    ),
 }
 
 

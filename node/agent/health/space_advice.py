@@ -29,11 +29,15 @@ async def shortage_of(context: AgentContext, waiting_files: int) -> Problem | No
         return None
     host = context.core.ctx.host
     advice = "" if host.ephemeral else await space_advice(context, space)
-    usage = f"the disk is {space.used_percent:.0f}% full, and the cap for replicas is {space.cap_percent:g}%"
+    unit = " by its inodes" if space.is_by_inodes else ""
+    usage = f"the disk is {space.used_percent:.0f}% full{unit}, and the cap for replicas is {space.cap_percent:g}%"
     below_cap_bytes = int(space.capacity_bytes * space.cap_percent / 100) - space.used_bytes
     if space.max_bytes is not None:
         usage += f" or {in_bytes(space.max_bytes)} (max_bytes)"
-    message = f"replicas do not fit: {usage}; {advice or 'free space, or raise max_disk_usage_percent or max_bytes'}"
+    advice = advice or "free space, or raise max_disk_usage_percent or max_bytes"
+    takes_only_copies = space.cap_percent <= space.used_percent < space.only_copy_cap_percent
+    state = "replicas fit only if they have no other copy" if takes_only_copies else "replicas do not fit"
+    message = f"{state}: {usage}; {advice}"
     if space.max_bytes is not None and below_cap_bytes > 2 * space.max_bytes and host.listed:
         max_bytes = space.max_bytes + min(below_cap_bytes // 2, max(space.max_bytes, RAISE_BYTES_MIN))
         remedy = shell.command("spore", "config", "set", f"hosts.{context.node}.max_bytes", f"{max_bytes // 1000}kB")

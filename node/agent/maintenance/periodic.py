@@ -55,6 +55,8 @@ async def watch_disk(context: AgentContext) -> None:
     while True:
         if context.file_layer.take_refusal(context.store.device):
             await context.in_thread(context.space.note_quota_reached)
+        is_flushing = context.core.outbound.held
+        await context.in_thread(context.spare_space.release_if_full if is_flushing else context.spare_space.allocate)
         state = await context.in_thread(context.space.state)
         is_short = state.excess_bytes and not state.trouble
         report_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())

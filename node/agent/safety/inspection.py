@@ -107,6 +107,7 @@ class Inspection:
 
         The disk's state enters the evidence last, so that the node stays unsafe if the ingestion is abandoned.
         """
+        await asyncio.to_thread(self._agent.spare_space.release_if_full)
         probe_seconds = min(PROBE_SECONDS_MAX, max(2 * STEP_SECONDS_MIN, _step_seconds(until)))
         trouble = await self._agent.probe_store(probe_seconds)
         if not trouble:

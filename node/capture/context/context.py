@@ -52,6 +52,7 @@ from protocol.values import Digest, NodeId, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
 from storage.blobstore.quotas import QuotaLayer
+from storage.blobstore.spare_space import SpareSpace
 from storage.blobstore.store import Health, Store
 from storage.errors import StoreError
 from storage.manifest.manifest import Manifest, ManifestFailedError
@@ -92,6 +93,7 @@ class AgentContext:
     wal: Wal
     pending: PendingEntries
     space: DiskSpace
+    spare_space: SpareSpace
     held_bytes: int
     unlinked_bytes = 0  # all replicas that were deleted since the start
     overcounted_bytes = 0  # the last count of `held_bytes` may be this much too high

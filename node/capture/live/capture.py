@@ -19,8 +19,9 @@ from protocol.composites import Meta
 from protocol.streams.compaction import to_rewrite
 from protocol.values import Digest, Record, text_in
 from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.disk_space import SMALL_BYTES
 from storage.blobstore.ingest import Accepted
-from storage.errors import StoreError
+from storage.errors import NoSpaceError, StoreError
 from storage.segments.format import HASH_BYTES, SQLITE, Description, Segment, page_hash, trailer
 
 PART_BYTES = 64 << 20  # a part is sent while the next one is read
@@ -242,9 +243,18 @@ class Capture:
         self._rewriting &= {layer.sequence for layer in needed}
         self._rewriting |= {layer.sequence for layer in needed if layer.digest in self._lost}
         if self.may_compact and not self._rewriting:
-            self._rewriting = {layer.sequence for layer in to_rewrite(needed, self._page_bytes)}
+            self._rewriting = {layer.sequence for layer in self._to_compact(needed)}
         for sequence in self._rewriting:
             source.changed.update(self._table.pages_of(self._table.layers[sequence]))
+
+    def _to_compact(self, needed: list[Layer]) -> list[Layer]:
+        """Choose the segments to merge. On a nearly full disk, the large ones wait, so that new commits still leave."""
+        chosen = to_rewrite(needed, self._page_bytes)
+        chosen_bytes = sum(layer.live for layer in chosen) * self._page_bytes
+        with suppress(NoSpaceError):
+            self._blobstore.space.require_local(chosen_bytes)
+            return chosen
+        return to_rewrite([layer for layer in needed if layer.live * self._page_bytes < SMALL_BYTES], self._page_bytes)
 
     # --- the sink ---
 
@@ -303,6 +313,7 @@ class Capture:
             self._table.save(row)
         if self._is_segment_full():
             self._on_part(self._store_segment())
+            self._blobstore.space.require_local(PART_BYTES)
 
     def _is_segment_full(self) -> bool:
         """Whether the open segment is large enough to be sent as a part while the rest of the file is being read."""

@@ -42,7 +42,7 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
         listing_seconds = time.monotonic() - began
         if places and not context.store_monitor.health().trouble:
             saves = {watch.registration.path: watch.next_save_bytes() for watch in watches.values()}
-            min_free_bytes = context.core.ctx.routing.min_free_bytes
+            min_free_bytes = context.core.ctx.routing.own_min_free_bytes
             measure = partial(context.blobstore.held_space.measure, places, saves, min_free_bytes, may_hide_quota)
             await in_thread(context.space.trim_trash)  # the trash gives way before an unsent save does
             for event in await in_thread(measure):

@@ -19,7 +19,7 @@ from node.config.local_host import root_of
 from protocol import shell
 from protocol.alerts.values import NEAR_CAP_POINTS
 from protocol.errors import SporeError
-from protocol.fleet import Fleet
+from protocol.fleet import RESUME_POINTS, Routing
 from protocol.scope import Access, GuestScope
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.files import FileLayer
@@ -30,23 +30,24 @@ CANDIDATES_MAX = 1_000  # one page of `browse`
 
 
 def disk_warnings(directory: Path, node: str, dir_option: list[str]) -> Iterator[str]:
-    """Yield a warning for each limit on replicas that this node has reached or is close to. The agent need not run."""
+    """Yield a warning if this node is close to refusing data that has no other copy. The agent need not run."""
     with suppress(SporeError, OSError):
         fleet = load_fleet(directory)
-        if fleet.host(node).excluded:
+        host = fleet.host(node)
+        if host.excluded:
             return
         try:
             disk = ask(directory, "status")["disk"]
             action = "run"
         except NoAgentError:
-            disk = _measure(directory, fleet, node)
+            disk = _measure(root_of(host, directory), fleet.routing_for(node))
             action = "start the agent and run"
         setting = ("spore", "config", "set", *dir_option)
         used = disk["used_percent"]
-        cap = disk["cap_percent"]
+        cap = disk.get("only_copy_cap_percent") or disk["cap_percent"]
         if used > cap - NEAR_CAP_POINTS:
-            room = in_bytes(int(disk["capacity_bytes"] * max(0, cap - used) / 100))
-            stores = f"only {room} more" if disk["accepting"] else "nothing"
+            room = in_bytes(int(disk["capacity_bytes"] * (cap - used) / 100))
+            stores = f"only {room} more" if used < cap else "nothing"
             raised = min(math.ceil(max(90, used + 2 * NEAR_CAP_POINTS)), CAP_PERCENT_MAX)
             remedy = shell.command(*setting, f"hosts.{node}.max_disk_usage_percent", raised)
             change = f", or {action} `{remedy}`" if raised > max(cap, used) else ""
@@ -58,15 +59,14 @@ def disk_warnings(directory: Path, node: str, dir_option: list[str]) -> Iterator
             held = f"{in_bytes(disk['held_bytes'])} of at most {in_bytes(disk['max_bytes'])}"
             remedy = shell.command(*setting, f"hosts.{node}.max_bytes", 2 * disk["held_bytes"])
             yield f"warning: {node} stores {held} for other machines; {action} `{remedy}`"
-        elif not disk["accepting"]:
+        elif not disk["accepting"] and used < disk["cap_percent"] - RESUME_POINTS:
             doctor = shell.command("spore", "doctor", *dir_option)
             yield f"warning: {node} stores nothing for other machines; see `{doctor}`"
 
 
-def _measure(directory: Path, fleet: Fleet, node: str) -> dict[str, Any]:
-    root = root_of(fleet.host(node), directory)
+def _measure(root: Path, routing: Routing) -> dict[str, Any]:
     existing = next(filter(os.path.exists, (root, *root.parents)))
-    limits = DiskLimits.of(apply_environment(fleet.routing_for(node), os.environ))
+    limits = DiskLimits.of(apply_environment(routing, os.environ))
     return asdict(DiskSpace(limits, lambda: disk_usage(FileLayer(), existing)).state())
 
 

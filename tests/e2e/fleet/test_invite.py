@@ -113,7 +113,7 @@ def test_only_unmatched_names_get_a_warning(home: LocalFleet, tmp_path: Path) ->
     assert spore("unwatch", "code", *directory).exit_code == 0
 
 
-@pytest.mark.parametrize(("used", "stores"), [(50, []), (68, ["only 2.0 GiB more"]), (75, ["nothing"])])
+@pytest.mark.parametrize(("used", "stores"), [(75, []), (88, ["only 2.0 GiB more"]), (92, ["nothing"])])
 def test_a_full_home_gets_a_warning(
     home: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, used: int, stores: list[str]
 ) -> None:
@@ -125,4 +125,4 @@ def test_a_full_home_gets_a_warning(
     for remedy in re.findall("`spore (config set .*)`", said):
         changed = spore(*shlex.split(remedy), "--dir", home.nodes["a"].folder)
         assert changed.exit_code == 0, changed.output
-        home.until(lambda: home.ask("a", "status")["disk"]["cap_percent"] == 90, "the cap has changed")
+        home.until(lambda: home.ask("a", "status")["disk"]["cap_percent"] > used, "the cap has changed")

@@ -162,7 +162,7 @@ def test_saves_in_an_unknown_format_give_way_when_the_next_one_nearly_fills_the_
 
 def test_a_full_root_does_not_bypass_the_order_of_saves() -> None:
     trainer = Trainer().save(1, 2, 3)
-    free_bytes = trainer.alpha.core.ctx.routing.min_free_bytes - 1
+    free_bytes = trainer.alpha.core.ctx.routing.own_min_free_bytes - 1
     links = tuple(file.path for file in trainer.files)
     full = e.DiskChanged(False, False, 100 * free_bytes, 99 * free_bytes, 1, sole_links=links)
     assert trainer.freed(ENOUGH) == []

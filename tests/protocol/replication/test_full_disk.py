@@ -37,7 +37,7 @@ def removed(*names: str) -> Bench:
 
 def freed(alpha: Bench, missing_bytes: int, sole: tuple[int, ...] = (1, 2, 3), trouble: bool = False) -> list[Place]:
     """Return the files that are unlinked before any commit has reached the disk."""
-    used_bytes = CAPACITY_BYTES - alpha.core.ctx.routing.min_free_bytes + missing_bytes
+    used_bytes = CAPACITY_BYTES - alpha.core.ctx.routing.own_min_free_bytes + missing_bytes
     paths = tuple(link(number).path for number in sole)
     out = alpha.handle(e.DiskChanged(False, False, CAPACITY_BYTES, used_bytes, 1, trouble, paths))
     assert all(unlink.why == DISK_FULL for unlink in only(out, f.Unlink))

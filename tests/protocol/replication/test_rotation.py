@@ -65,8 +65,9 @@ def trainer(
 def save(alpha: Bench, step: int, why: str = FULL, **facts: Any) -> Record:
     """Save a checkpoint, which both peers refuse."""
     made = alpha.accepted(name(step), step, mtime_s=NOW // 1000 + step, **facts)
-    for peer in offered_to(alpha, made):
-        alpha.hears(peer, decode(encode(m.take_of(transfer_to(alpha, peer), [why]))))
+    for peer in PEERS:  # nodes above their caps are asked one after the other
+        if peer in offered_to(alpha, made):
+            alpha.hears(peer, decode(encode(m.take_of(transfer_to(alpha, peer), [why]))))
     return made
 
 

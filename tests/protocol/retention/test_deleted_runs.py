@@ -120,7 +120,11 @@ def test_a_deleted_run_stays_if_other_files_keep_the_disk_above_its_cap(used_per
     for node in ("gamma", "delta"):
         row = member(node, accepting=False, capacity_bytes=100 << 40, used_bytes=used_percent << 40)
         run.alpha.told(node, replace(row, seq=row.seq + 1))
-    run.alpha.accepted("model/new.pth", 900)
+    made = run.alpha.accepted("model/new.pth", 900)
+    for node in ("delta", "gamma"):
+        offer = run.alpha.offer_of(node, made)
+        assert offer is not None
+        run.alpha.hears(node, m.take_of(offer.transfer, [f"the disk of {node} is at its cap"]))
     assert bool(deleting.in_the_way(run.view, run.alpha.core.rotation)) == gives_way
 
 

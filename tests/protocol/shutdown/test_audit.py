@@ -118,6 +118,15 @@ def test_a_last_copy_is_moved_and_then_confirmed():
     assert offers(alpha.effects) == [("gamma", (made,))]  # the origin may have deleted it on purpose
 
 
+def test_a_last_copy_is_moved_to_a_node_above_its_built_in_cap():
+    alpha, made = holding_node(small_fleet("alpha", "beta"), holders=())
+    full = member("beta", accepting=False, capacity_bytes=100 << 30, used_bytes=75 << 30)
+    alpha.told("beta", replace(full, seq=full.seq + 1))
+    assert not alpha.core.members.alive["beta"].accepting
+    assert reasons(Auditing(alpha, taking=["beta"]).run()) == []
+    assert offers(alpha.effects) == [("beta", (made,))]
+
+
 def test_a_last_copy_goes_back_to_its_origin_if_no_other_node_takes_it():
     alpha, _ = holding_node(THREE, holders=())
     assert reasons(Auditing(alpha, taking=["beta"]).run()) == []

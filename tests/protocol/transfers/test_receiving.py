@@ -8,7 +8,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.fleet import Host
+from protocol.fleet import Host, Routing
 from protocol.transfers.inbound import ARRIVING_MAX, INCOMING_MAX
 from protocol.transfers.outbound import RECEIPT_MS_MAX
 from protocol.values import Batch, ChunkRange, Holding, OfferItem, Record, Rows, State
@@ -42,7 +42,7 @@ def ready(*peers: str, **facts: Any) -> Bench:
 
 def test_space_is_reserved_before_any_data_is_requested() -> None:
     alpha, made = ready(), record(NAME, 5)
-    assert alpha.offer("beta", made) == [f.Reserve("beta", 7, (OfferItem(made),))]
+    assert alpha.offer("beta", made) == [f.Reserve("beta", 7, (OfferItem(made),), frozenset({made.digest}))]
 
 
 def test_after_the_reservation_the_take_lists_the_missing_ranges() -> None:
@@ -223,7 +223,7 @@ def test_a_lack_of_disk_space_refuses_the_offer_and_releases_the_reservation() -
 
 
 def test_a_node_at_its_cap_refuses_replicas() -> None:
-    alpha = Bench().boot(accepting=False).connect("beta")
+    alpha = Bench(of=fleet(routing=Routing(max_disk_usage_percent=50))).boot(accepting=False).connect("beta")
     assert "at its cap" in refusal(alpha.offer("beta", record(NAME, 5)))
 
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from protocol.fleet import Routing
-from storage.blobstore.disk_space import BLOCK_BYTES, Allowance, DiskLimits, DiskSpace, DiskUsage, disk_usage
+from protocol.collector.margins import RESERVED_SAVES
+from protocol.fleet import GIB, MIB, Routing
+from storage.blobstore.disk_space import BLOCK_BYTES, Allowance, DiskLimits, DiskSpace, DiskUsage, TrashSize, disk_usage
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 
@@ -312,3 +314,85 @@ def test_a_non_blocking_release_fails_only_while_the_disk_is_measured() -> None:
     assert meanwhile == [False, False]
     assert space.release_at_once(1)
     assert not space.state().reserved_bytes
+
+
+def _with_defaults(
+    used_percent: float, inode_percent: int = 0, size_bytes: int = 100 * GIB, **stated: float
+) -> DiskSpace:
+    used_bytes = int(size_bytes * used_percent / 100)
+    usage = DiskUsage(used_bytes, size_bytes - used_bytes, inode_percent * 100, 10_000)
+    return DiskSpace(DiskLimits.of(Routing().with_stated(stated)), lambda: usage)
+
+
+@pytest.mark.parametrize("used", [65, 75])
+def test_only_data_without_another_copy_exceeds_the_built_in_cap(used: int) -> None:
+    answers = _with_defaults(used).reserve_many(1, [(A, 10 * GIB), (B, 10 * GIB), (C, 20 * GIB)], {B, C})
+    assert "its cap is 70%" in answers[0]
+    assert answers[1] == ""
+    assert "its cap is 90%" in answers[2]
+    assert f"room for replicas: {(80 - used) * GIB} bytes" in answers[2]
+
+
+@pytest.mark.parametrize(
+    "stated",
+    [{"max_disk_usage_percent": 70}, {"min_free_bytes": 30 * GIB}, {"max_bytes": 1}, {"emergency_disk_percent": 74}],
+)
+def test_a_limit_that_the_user_has_set_refuses_even_the_only_copy(stated: dict[str, float]) -> None:
+    assert _with_defaults(75, **stated).reserve(1, A, K, {A}) != ""  # type: ignore[arg-type]
+
+
+def test_the_only_copy_leaves_room_for_the_next_save_of_a_trainer() -> None:
+    space = _with_defaults(75)
+    space.trash = Mock(reserve_bytes=RESERVED_SAVES * 16 * GIB, size=lambda exact=False: TrashSize(0, 0))
+    assert space.reserve(1, A, 8 * GIB, {A}) != ""
+    assert space.reserve(1, A, 6 * GIB, {A}) == ""
+
+
+def test_the_built_in_minimum_of_free_space_refuses_neither_own_data_nor_the_only_copy() -> None:
+    space = _with_defaults(60, size_bytes=2 * GIB)
+    assert (space.state().accepting, space.state().local) == (False, True)
+    space.require_local(700 * MIB)
+    with pytest.raises(NoSpaceError):
+        space.require_local(800 * MIB)  # programs need the rest
+    assert space.reserve(1, A, K) != ""
+    assert space.reserve(1, A, K, {A}) == ""
+    _with_defaults(99.9, size_bytes=2 * GIB).require_local(MIB)
+    with pytest.raises(NoSpaceError):
+        _with_defaults(60, size_bytes=2 * GIB, min_free_bytes=GIB).require_local(0)
+
+
+@pytest.mark.parametrize(("inodes", "replica", "only_copy"), [(60, True, True), (75, False, True), (95, False, False)])
+def test_each_percentage_also_limits_the_inodes(inodes: int, replica: bool, only_copy: bool) -> None:
+    space = _with_defaults(1, inodes)
+    state = space.state()
+    assert (state.used_percent, state.is_by_inodes, state.accepting) == (inodes, True, replica)
+    assert bool(state.excess_bytes) != only_copy
+    assert space.can_spare(0) == space.make_room_for_file(0) == replica
+    assert (space.reserve(1, A, 50 * GIB) == "") == replica
+    assert (space.reserve(1, B, K, {B}) == "") == only_copy
+    space.require_local(K)
+
+
+def test_neither_a_batch_nor_a_directory_takes_the_last_inodes() -> None:
+    space = _with_defaults(1, 60)
+    answers = space.reserve_many(1, [(number.to_bytes(32), 1) for number in range(1_000)])
+    assert answers.count("") == 499
+    with pytest.raises(NoSpaceError, match="inodes"):
+        space.require_local(K, file_count=3_500)
+
+
+@pytest.mark.parametrize(("inodes", "entries", "is_evicted"), [(75, 100, False), (75, 400, True), (89, 1, True)])
+def test_the_trash_gives_up_its_inodes_if_that_helps(inodes: int, entries: int, is_evicted: bool) -> None:
+    space = _with_defaults(1, inodes)
+    trash = space.trash = Mock(reserve_bytes=0, size=lambda exact=False: TrashSize(K, 0, entries))
+    trash.evict.return_value = False
+    space.trim_trash()
+    assert any(call.args[0] for call in trash.evict.call_args_list) == is_evicted
+
+
+@pytest.mark.parametrize(("files", "free"), [(0, 0), (500, 2**64 - 1)], ids=["btrfs", "CephFS"])
+def test_a_file_system_without_a_limit_on_inodes_is_judged_by_its_bytes(files: int, free: int) -> None:
+    status = os.statvfs_result((4096, 1 << 30, 100, 90, 90, files, free, free, 0, 255))
+    usage = disk_usage(Mock(statvfs=lambda path: status), Path())
+    state = DiskSpace(DiskLimits(), lambda: usage).state()
+    assert (state.used_percent, state.accepting, state.excess_bytes) == (10, True, 0)

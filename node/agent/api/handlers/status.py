@@ -182,7 +182,9 @@ class StatusHandler:
         """Report disk usage. Unless `brief`, split it into replicas, this node's own artifacts, and other files."""
         facts: Disk = {
             "used_percent": round(space.used_percent, 1),
+            "by_inodes": space.is_by_inodes,
             "cap_percent": space.cap_percent,
+            "only_copy_cap_percent": space.only_copy_cap_percent,
             "accepting": space.accepting,
             "capacity_bytes": space.capacity_bytes,
             "held_bytes": space.held_bytes,

@@ -36,8 +36,10 @@ class Survival(TypedDict):
 
 
 class Disk(TypedDict):
-    used_percent: float
+    used_percent: float  # of the bytes or of the inodes, whichever is higher
+    by_inodes: NotRequired[bool]  # `used_percent` is that of the inodes
     cap_percent: float
+    only_copy_cap_percent: NotRequired[float]  # for data that has no other copy
     accepting: bool
     capacity_bytes: int
     held_bytes: int  # replicas

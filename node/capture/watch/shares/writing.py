@@ -104,7 +104,7 @@ class ShareUpload:
         unpacked = {member.path for member in largest_first[:UNPACKED_MAX]}
         top = Path(access.root)
         routing = self._context.fleet.routing_for(self._context.node)
-        keep_free_bytes = needed_bytes(tree.size_bytes) + routing.min_free_bytes
+        keep_free_bytes = needed_bytes(tree.size_bytes) + routing.own_min_free_bytes
         if folder:
             volume = volume_of_run(top, keep_free_bytes)
         else:  # `.spore-held` must not be in the checkpoint

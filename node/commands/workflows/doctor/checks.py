@@ -153,7 +153,8 @@ def _disks(found: Examination) -> Iterator[Finding]:
     if not (status := found.status):
         return
     disk, holds = status["disk"], not status["excluded"]
-    usage = f"the disk is {disk['used_percent']:g}% full, and the cap for replicas is {disk['cap_percent']:g}%"
+    unit = " by its inodes" if disk.get("by_inodes") else ""
+    usage = f"the disk is {disk['used_percent']:g}% full{unit}, and the cap for replicas is {disk['cap_percent']:g}%"
     yield Finding("ok", usage if holds else "this node stores no replicas for others")
     if advice := disk.get("advice"):
         cause, _, remedy = advice.partition("; ")

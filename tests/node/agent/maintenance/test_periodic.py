@@ -105,6 +105,8 @@ def test_a_full_read_only_disk_is_reported_and_nothing_is_evicted(
     space = DiskSpace(DiskLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
     context = SimpleNamespace(
         space=space,
+        spare_space=Mock(),
+        core=Mock(),
         file_layer=QuotaLayer(),
         store=SimpleNamespace(device=0),
         blobstore=SimpleNamespace(sole_links=lambda: ("held",), delta_bases=SimpleNamespace(saves=None)),

@@ -1,0 +1,76 @@
+"""A writer whose disk has no block or no inode left still sends its files and commits when it is stopped."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import subprocess
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+
+import psutil
+import pytest
+
+from storage.blobstore.spare_space import FILE_COUNT, FOLDER_NAME
+from tests.support.clusters.agents import GENEROUS_SECONDS, durable, running, started
+from tests.support.disks.memory_disks import MIB, tmpfs
+
+pytestmark = [pytest.mark.processes, pytest.mark.root]
+HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}}
+KINDS = {"game": {"paths": ["games/*.db", "games/*.game"], "namespace": "node"}}
+DEFAULTS = dict.fromkeys(("flush_seconds", "settle_seconds", "auto_sync_interval_seconds"))
+
+
+def use_up_bytes(disk: Path) -> None:
+    with suppress(OSError), (disk / "filler").open("wb", buffering=0) as filler:
+        while True:
+            filler.write(bytes(MIB))
+
+
+def use_up_inodes(disk: Path) -> None:
+    with suppress(OSError):
+        for number in count():
+            (disk / f"filler-{number}").touch()
+
+
+@pytest.mark.parametrize("lacking", ["bytes", "inodes"])
+def test_the_final_flush_of_a_full_writer_sends_its_files_and_commits(
+    lacking: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.cli.demo.local_fleet.ROUTING", {"max_disk_usage_percent": 99})
+    with running(HOSTS, {"kinds": KINDS}, only=("a",), **DEFAULTS) as fleet:
+        writer = fleet.nodes["b"]
+        moved = writer.folder.rename(writer.folder.with_name("moved"))
+        with tmpfs(writer.folder, 100 * MIB) as disk:
+            subprocess.run(["mount", "-o", "remount,nr_inodes=1000", disk], check=True)
+            shutil.copytree(moved, disk, dirs_exist_ok=True)
+            started(fleet, "b")
+            (writer.root / "games").mkdir()
+            with closing(sqlite3.connect(writer.root / "games/play.db", isolation_level=None)) as database:
+                database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (moves BLOB)")
+                database.execute("INSERT INTO games VALUES (randomblob(2000000))")
+                durable(fleet, "a", "game/b/games/play.db")
+                last_spare_file = disk / FOLDER_NAME / f"{FILE_COUNT - 1}"
+                fleet.until(last_spare_file.exists, "b has spare space", GENEROUS_SECONDS)
+
+                assert writer.process is not None
+                paused = psutil.Process(writer.process.pid)
+                paused.suspend()
+                games = {f"{number}.game": os.urandom(20_000 + number * 5_000) for number in range(20)}
+                for name, moves in games.items():
+                    (writer.root / "games" / name).write_bytes(moves)
+                    database.execute("INSERT INTO games VALUES (?)", [moves])
+                (use_up_bytes if lacking == "bytes" else use_up_inodes)(disk)
+                paused.resume()
+                failures = ("disk_failed", "snapshot_failed")
+                fleet.until(lambda: any(each in writer.log.read_text() for each in failures), "b's writes fail")
+                assert fleet.terminate("b") == 0
+
+        for name, moves in games.items():
+            fleet.spore("a", "get", f"game/b/games/{name}", "-o", f"{tmp_path / name}")
+            assert (tmp_path / name).read_bytes() == moves
+        fleet.spore("a", "get", "game/b/games/play.db", "-o", f"{tmp_path / 'play.db'}")
+        with closing(sqlite3.connect(tmp_path / "play.db")) as copy:
+            assert copy.execute("SELECT count(*) FROM games").fetchone() == (1 + len(games),)
