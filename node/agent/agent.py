@@ -439,7 +439,9 @@ class Agent(Examined):
         self.spawn(self.persist(self.vacancies.delete_markers), permanent="periodic: delete_markers")
 
     def _is_durable(self, digest: Digest) -> bool:
-        return all(map(self.core.policy.enough, self.manifest.sharers(digest)))
+        core = self.core
+        sharers = self.manifest.sharers(digest)
+        return all(core.policy.enough(each) or core.backlog.is_backed_up(each) for each in sharers)
 
     async def _open_network(self) -> None:
         self.throttle, post = self.limits.throttle(), self.post_from_thread

@@ -115,7 +115,6 @@ class TemporaryNames:
 
     def on_accepted(self, record: Record) -> None:
         """Remember a name that begins with this record. A file from the first scan has an unknown history."""
-        self.torn_copies.on_record(record)
         if record.origin != self.ctx.node or record.hlc < SCANNED_MAX:
             return
         if is_composite(record.name) and (position_of(record.name).number or parent_of(record)):

@@ -135,6 +135,7 @@ class PreemptionMonitor:
     def _begin_plan(self, seconds_left: float, why: str) -> None:
         self._agent.limits.lift(self)
         self._agent.post(e.Notice(self._agent.now_ms() + int(seconds_left * 1000), why))
+        self._agent.ingestor.torn.hurry()
 
     def _hurry(self, seconds: float, why: str) -> None:
         self._agent.report(Report("warning", "notice", why))

@@ -125,7 +125,8 @@ class FinalFlush:
         agent = self._agent
 
         async def work() -> None:
-            while self._machine_goes and self._outside.at_risk() and self._has_takers():  # noqa: ASYNC110
+            copying = agent.ingestor.torn.running
+            while self._machine_goes and (copying or self._outside.at_risk()) and self._has_takers():  # noqa: ASYNC110
                 await asyncio.sleep(LINGER_SECONDS)
             if inspection is self._inspection:  # the early one only starts to move last copies
                 await inspection.verify(deadline, everywhere=self._machine_goes)
@@ -145,7 +146,8 @@ class FinalFlush:
             written = max(began, agent.watches.written_at(), await last_written(agent.ingestor))
             if time.time() - written >= quiet_seconds:
                 return
-            if agent.loop.time() + self._backlog_seconds() >= until:
+            open_files_seconds = 2 * agent.ingestor.torn.copy_seconds()  # to copy them again, and to send the changes
+            if agent.loop.time() + self._backlog_seconds() + open_files_seconds >= until:
                 return
             await asyncio.sleep(LINGER_SECONDS)
 

@@ -25,6 +25,7 @@ from node.capture.root.found import Found
 from node.saves.names import may_be_save
 from node.sqlite.snapshot import close_between_copies
 from protocol.chunks import CHUNK_BYTES
+from protocol.composites import Meta
 from protocol.errors import Reason, SporeError, code_of
 from protocol.replication.withholding import COMPANION_MARK, TORN_MARK
 from protocol.values import MODIFIED, NO_DIGEST, Digest
@@ -41,6 +42,7 @@ from storage.files import FileLayer, opened
 WORKERS = 2  # files copied at once, so that one large file delays no other
 LAST_HOLE_BYTES_MAX = 64 << 20  # a longer hole at the end is reserved address space, often a terabyte
 RETRY_SECONDS = 0.25  # a file that is written during its copy is read again for this long; most writers pause
+ATTEMPTS_MAX = 3  # to copy a file and its companions between two writes to that file
 SAVE_STEP_BYTES = 1 << 20  # a save that grows by this much between two examinations will be whole soon
 BLOCK_BYTES = 512  # the unit of `st_blocks`, see stat(2)
 
@@ -54,7 +56,8 @@ class UnsettledFile:
     size_bytes_max: int = 0
     is_being_saved: bool = False
     digest: Digest = NO_DIGEST
-    identity: FileIdentity | None = None  # None if a later write could have left the stat as it was
+    identity: FileIdentity | None = None  # when its last copy began
+    is_racy: bool = False  # a later write could have left that stat as it was
     copy_seconds: float = 0.0
     companions: dict[str, UnsettledFile] = field(default_factory=dict)
 
@@ -114,18 +117,19 @@ class TornFiles:
         is_hurried = file.checked_at < self._hurried_at
         if (is_due or is_hurried) and not (file.is_being_saved or path in self.running):
             self.running[path] = asyncio.Event()
-            self._ingestor.spawn(self._copy_with_companions(file))
+            self._ingestor.spawn(self._copy_if_changed(file))
 
-    async def _copy_with_companions(self, main: UnsettledFile) -> None:
+    async def _copy_if_changed(self, main: UnsettledFile) -> None:
         path = main.found.path
-        files = [*main.companions.values(), main]
         try:
             async with self._workers:
                 main.checked_at = time.monotonic()
-                if await self._have_changed(files) and path in self._files:
+                if await self._have_changed([main, *main.companions.values()]) and path in self._files:
                     with self._pacing.copying(path):
-                        await self._copy(files)
+                        await self._copy_together(main)
                     main.copy_seconds = time.monotonic() - main.checked_at
+        except FileNotFoundError:
+            return  # the watcher reports that it is gone
         except (SporeError, OSError) as error:
             why = Reason(code_of(error), f"{path} is open or changing, and could not be copied: {error}")
             self._ingestor.report_once(path, "error", "not_accepted", why)
@@ -145,38 +149,44 @@ class TornFiles:
                 status = os.lstat(ingestor.root / file.found.path)
             except FileNotFoundError:
                 return file.identity is not None
-            is_copied = file.identity == FileIdentity.of(status) and (
-                not status.st_size or catalog.sharers(file.digest)
-            )
+            is_recorded = not status.st_size or catalog.sharers(file.digest)
+            is_copied = is_recorded and not file.is_racy and file.identity == FileIdentity.of(status)
             is_stored = is_copied or ingestor.is_known(file.found.path, status)
             return stat.S_ISREG(status.st_mode) and (hides_writes or not is_stored)
 
         return await asyncio.to_thread(any, map(has_changed, files))
 
-    async def _copy(self, files: list[UnsettledFile]) -> None:
-        """Copy and record the companions and then their main file, into which a program moves their data."""
+    async def _copy_together(self, main: UnsettledFile) -> None:
+        """Copy a file and then its companions. Repeat if the program has moved data into the file meanwhile."""
         ingestor = self._ingestor
         await ingestor.wait_for_space()
-        for file in files:
-            path = file.found.path
-            name = ingestor.group.name_of(file.found.kind, path)
-            is_companion = file is not files[-1]
-            try:
-                accepted, file.identity = await asyncio.to_thread(copy_as_it_is, ingestor.blobstore, path)
-            except FileGoneError:
-                if not is_companion:
-                    return
-                accepted, file.identity = await asyncio.to_thread(ingestor.blobstore.accept_bytes, b""), None
-            if accepted.size or (is_companion and file.digest != NO_DIGEST):
-                file.digest = accepted.digest
-                meta = (TORN_MARK, COMPANION_MARK) if is_companion else (TORN_MARK,)
-                ingestor.put(name, Ingested(accepted, meta=meta), True)
+        for _ in range(ATTEMPTS_MAX):
+            await self._copy(main, (TORN_MARK,))
+            for companion in list(main.companions.values()):
+                await self._copy(companion, (TORN_MARK, COMPANION_MARK))
+            status = await asyncio.to_thread(os.lstat, ingestor.root / main.found.path)
+            if not main.companions or main.identity == FileIdentity.of(status):
+                break
         await ingestor.committed()
-        await asyncio.to_thread(ingestor.sources.sync, ingestor.root, [file.found.path for file in files])
+        await asyncio.to_thread(ingestor.sources.sync, ingestor.root, [main.found.path, *main.companions])
+
+    async def _copy(self, file: UnsettledFile, meta: Meta) -> None:
+        ingestor = self._ingestor
+        name = ingestor.group.name_of(file.found.kind, file.found.path)
+        began_ns = time.time_ns()
+        try:
+            accepted, file.identity = await asyncio.to_thread(copy_as_it_is, ingestor.blobstore, file.found.path)
+            file.is_racy = began_ns - file.identity.mtime_ns < COARSE_TICK_NS
+        except FileGoneError:
+            accepted = await asyncio.to_thread(ingestor.blobstore.accept_bytes, b"")
+            file.identity = None
+        if accepted.size or (COMPANION_MARK in meta and file.digest != NO_DIGEST):
+            file.digest = accepted.digest
+            ingestor.put(name, Ingested(accepted, meta=meta), True)
 
 
-def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdentity | None]:
-    """Store a file's current content, without its holes. Also return its stat, if any later write changes that. Blocks.
+def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdentity]:
+    """Store a file's current content, without its holes. Also return its stat before the copy. Blocks.
 
     The program's locks are not affected, because POSIX locks belong to a process, and flock(2) locks to a descriptor.
     """
@@ -185,7 +195,6 @@ def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdenti
     try:
         detach(fd)
         protect_pages(fd)
-        is_racy = time.time_ns() - status.st_mtime_ns < COARSE_TICK_NS
         temp_file = blobstore.temp_file(min(status.st_size, status.st_blocks * BLOCK_BYTES))
         try:
             with opened(files, temp_file, TEMP_FILE_FLAGS) as target_fd:
@@ -196,7 +205,7 @@ def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdenti
     finally:
         close_between_copies(fd, status)
     meta = ((MODIFIED, status.st_mtime_ns), *umask_meta(root, root / path))
-    return replace(accepted, meta=meta), None if is_racy else FileIdentity.of(status)
+    return replace(accepted, meta=meta), FileIdentity.of(status)
 
 
 def _copy_between_writes(files: FileLayer, fd: int, target_fd: int) -> None:

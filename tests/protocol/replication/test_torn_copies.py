@@ -147,7 +147,6 @@ def test_a_holder_retires_the_copy_once_its_origin_is_gone() -> None:
     beta.holds_from("alpha", copy, whole)
     replicated(beta, whole, to=())
     beta.told("gamma", holding("gamma", 6), holding("delta", 6))
-    beta.core.temporary_names.torn_copies.on_record(copy)
     replicated(beta, whole, to=())
     assert kept(beta, copy) == [copy]
     beta.loses("alpha")

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from node.capture.files import pacing
+from node.capture.root import torn_files
 from node.capture.root.barrier import ingest_barrier
 from node.capture.root.found import found_at
 from node.capture.root.ingestor import Ingestor
@@ -165,3 +166,30 @@ def test_a_copy_leaves_the_programs_lock_alone(tmp_path: Path, lock: str) -> Non
         with path.open("r+") as file, pytest.raises(BlockingIOError):
             getattr(fcntl, lock)(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         program.communicate(b"\n")
+
+
+def test_a_pair_is_copied_again_if_its_program_moves_data_between_the_two_copies(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    main, log = node.root / PATH, node.root / f"{PATH}.wal"
+
+    async def story(ingestor: Ingestor) -> None:
+        with main.open("wb", buffering=0) as file, log.open("wb", buffering=0) as rows:
+
+            def copy_after_checkpoint(blobstore: BlobStore, path: str) -> object:
+                if path != PATH and file.tell() == 1:
+                    file.write(b"row")
+                    rows.truncate(1)
+                return copy_as_it_is(blobstore, path)
+
+            monkeypatch.setattr(torn_files, "copy_as_it_is", copy_after_checkpoint)
+            file.write(b"\0")
+            rows.write(b"\0row")
+            await until(lambda: len(ingestor.watcher.being_written) == 2, "the writer to be noticed")
+            await ingestor.watcher.rescan()
+            await until(lambda: not any(ingestor.watcher.deciding()), "both files to be examined")
+            ingestor.torn.hurry()
+            await copied(node, f"{PATH}.wal", b"\0")
+            await copied(node, PATH, b"\0row")
+
+    node.play(story)
