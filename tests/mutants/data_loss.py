@@ -363,4 +363,20 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         "        while logs := waiting.intersection(_open_logs(ingestor)) & copied:",
         "-x tests/node/capture/root/test_late_logs.py",
     ),
+    Mutant(
+        LOSING,
+        "retires a torn copy before the whole version is durable",
+        "protocol/replication/torn_copies.py",
+        "            return are_durable or not any(map(self._has_left, ctx.versions(copy.name)))",
+        "            return True",
+        "-x tests/protocol/replication/test_torn_copies.py",
+    ),
+    Mutant(
+        LOSING,
+        "leaves an open file behind in the final flush",
+        "node/capture/root/barrier.py",
+        "    if ingestor.databases.is_final_flush and not path:",
+        "    if ingestor.databases.is_final_flush and path:",
+        "-x tests/node/capture/root/test_torn_files.py",
+    ),
 )
