@@ -1,6 +1,6 @@
 """Copies a database that SQLite cannot open, because another host may be using it or its program keeps it locked.
 
-The files are copied without locks or shared memory. The copies are consistent if no file changed meanwhile. That is
+The files are copied without SQLite or shared memory. The copies are consistent if no file changed meanwhile. That is
 certain only if the files were also idle for a moment before, and if their attributes come from the file server. Writes
 that another host still delays are missing, as after a power cut there. SQLite then recovers the private copy from its
 log, as it does after a crash.
@@ -142,8 +142,9 @@ def copy_files(
             f"{files.path} has a commit without checksums in its WAL, which SQLite can write after `ROLLBACK TO`; it "
             "is copied once its program runs `PRAGMA wal_checkpoint(TRUNCATE)` or closes it"
         )
-    if not files.copy(copy, before, wal_may_grow=wal_may_grow):
-        raise InUseElsewhereError(f"{files.path} changed while it was copied; it can be copied once it is idle")
+    if not files.copy(copy, before, wal_may_grow=wal_may_grow, ignores_locks=ignores_locks):
+        why = "changed while it was copied, or is in a transaction"
+        raise InUseElsewhereError(f"{files.path} {why}; it can be copied once it is idle")
     if journal.names_super_journal(f"{copy}-journal"):
         raise SourceBusyError(
             f"{files.path} is in a transaction of several databases; if its program has crashed, run that again"

@@ -1,4 +1,4 @@
-"""Recognizes an SQLite database, and copies its files without SQLite, so that no lock or shared memory is involved.
+"""Recognizes an SQLite database, and copies its files without SQLite, so that no shared memory is involved.
 
 A process loses all its POSIX locks on a file when it closes any descriptor of that file ("How To Corrupt An SQLite
 Database File", 2.2). Do not copy a database on which this process holds a lock.
@@ -10,6 +10,7 @@ A database is recognized by its first bytes, because users choose kinds and exte
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import struct
@@ -29,7 +30,9 @@ SHARED_BYTE = (1 << 30) + 2  # a writer locks it exclusively while it changes th
 COMMIT_SECONDS = 0.2  # most commits end within this time; a longer wait would starve the copies in exclusive mode
 NFS = 0x6969  # from linux/magic.h
 F_OFD_GETLK = 36  # from asm-generic/fcntl.h
+F_OFD_SETLK = 37
 _FLOCK = struct.Struct("hhqqi4x")
+_READ_LOCK = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, SHARED_BYTE, 1, 0)
 
 
 class JournalInUseError(OSError):
@@ -58,7 +61,13 @@ class DatabaseFiles(NamedTuple):
         return found
 
     def copy(
-        self, copy: str | Path, before: dict[str, os.stat_result], *, wal_may_grow: bool = False, until: float = 0
+        self,
+        copy: str | Path,
+        before: dict[str, os.stat_result],
+        *,
+        wal_may_grow: bool = False,
+        until: float = 0,
+        ignores_locks: bool = False,
     ) -> bool:
         """Copy the files, and return whether the copies are consistent. SQLite recovers them as it does after a crash.
 
@@ -69,25 +78,31 @@ class DatabaseFiles(NamedTuple):
         expected = self._state(before, wal_may_grow)
         remove_database(copy)
         self._copy_file("", copy, until)
+        with suppress(FileNotFoundError):
+            self._copy_file("-wal", copy, until)
         try:
-            for suffix in SQLITE_LOGS:
-                with suppress(FileNotFoundError):
-                    self._copy_file(suffix, copy, until)
-            return self._has_same_journal(copy) and self._state(self.stat(), wal_may_grow) == expected
+            return self._copy_journal(copy, until, ignores_locks) and self._state(self.stat(), wal_may_grow) == expected
         except JournalInUseError:
             return False
 
-    def _has_same_journal(self, copy: str | Path) -> bool:
-        """Whether a copied journal still belongs to its transaction. A part of it would undo only some pages."""
-        copied = b""
-        with suppress(FileNotFoundError), open(f"{copy}-journal", "rb") as journal:
-            copied = journal.read(JOURNAL_HEADER_BYTES)
-        is_ignored_by_sqlite = copied[:1] in (b"", b"\0")
-        if is_ignored_by_sqlite:
+    def _copy_journal(self, copy: str | Path, until: float, ignores_locks: bool) -> bool:
+        """Copy the journal unless SQLite would ignore it. Return False if the copy may undo only some pages.
+
+        On NFS, this takes SQLite's read lock, so that no commit ends while the journal is open (`check_journal`).
+        """
+        header = self._journal_header()
+        if header[:1] in (b"", b"\0"):
             return True
-        with suppress(FileNotFoundError), open(self.open("-journal"), "rb") as journal:
-            return journal.read(JOURNAL_HEADER_BYTES) == copied
+        with suppress(FileNotFoundError), open(self.open(""), "rb") as database:
+            if ignores_locks or _lock_on_nfs(database.fileno()):
+                self._copy_file("-journal", copy, until)
+                return self._journal_header() == header
         return False
+
+    def _journal_header(self) -> bytes:
+        with suppress(FileNotFoundError), open(self.open("-journal"), "rb", buffering=0) as journal:
+            return journal.read(JOURNAL_HEADER_BYTES)
+        return b""
 
     def _state(self, found: dict[str, os.stat_result], wal_may_grow: bool) -> object:
         files = {suffix: (s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for suffix, s in found.items()}
@@ -166,11 +181,20 @@ def _is_on_nfs(fd: int) -> bool:
 
 def _is_locked_exclusively(database_fd: int) -> bool:
     """Whether a writer keeps the readers out of a database. False if the file server cannot tell."""
-    request = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, SHARED_BYTE, 1, 0)
     with suppress(OSError):
-        answer = fcntl.fcntl(database_fd, F_OFD_GETLK, request)
+        answer = fcntl.fcntl(database_fd, F_OFD_GETLK, _READ_LOCK)
         return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
     return False
+
+
+def _lock_on_nfs(database_fd: int) -> bool:
+    """Keep commits out of a database on NFS until the descriptor is closed. Return False if a writer has the lock."""
+    try:
+        if _is_on_nfs(database_fd):
+            fcntl.fcntl(database_fd, F_OFD_SETLK, _READ_LOCK)
+    except OSError as error:
+        return error.errno not in (errno.EAGAIN, errno.EACCES)  # any other error is that of a server without locks
+    return True
 
 
 def _is_still_there(found: os.stat_result, path: str, dir_fd: int | None) -> bool:

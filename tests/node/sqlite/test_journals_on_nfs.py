@@ -1,5 +1,6 @@
 """A running writer's journal stays closed on NFS. `tests/stress/kernels/test_nfs_journals.py` shows the harm."""
 
+import fcntl
 import os
 import sqlite3
 import subprocess
@@ -86,10 +87,10 @@ def revalidate_its_directory(path):
     revalidate_tree(str(path.parent))
 
 
-def copied_games(path):
+def copied_games(path, ignores_locks=False):
     """Return the games in a direct copy, and how many of them an update has changed."""
     copy = path.parent / "copy"
-    copy_quiet(path, path.parent / "raw", copy, quiet_seconds=0)
+    copy_quiet(path, path.parent / "raw", copy, quiet_seconds=0, ignores_locks=ignores_locks)
     with closing(sqlite3.connect(copy)) as database:
         return database.execute("SELECT count(*), sum(moves NOT IN (1, zeroblob(3000))) FROM games").fetchone()
 
@@ -147,8 +148,10 @@ def test_a_journal_that_is_replaced_during_the_lock_test_stays_closed(path, monk
         assert not opens_journal(path, action)
 
 
-@pytest.mark.parametrize(("script", "games"), [(BEGUN, 50), (SPILLED, 50), (EXCLUSIVE, 51)])
-@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize(
+    ("script", "has_crashed", "games"),
+    [(BEGUN, False, 50), (BEGUN, True, 50), (SPILLED, True, 50), (EXCLUSIVE, False, 51), (EXCLUSIVE, True, 51)],
+)
 def test_a_direct_copy_of_an_idle_database_has_its_last_commit(path, monkeypatch, script, games, has_crashed):
     monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
     with writing(path, script) as writer:
@@ -183,10 +186,38 @@ def test_a_copy_is_refused_if_the_directory_of_a_hot_journal_is_renamed(path, tm
         assert not files.copy(tmp_path / "copy", before, wal_may_grow=True)
 
 
+@pytest.mark.parametrize("script", [BEGUN, SPILLED, EXCLUSIVE], ids=["begun", "spilled", "exclusive"])
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_no_commit_can_end_while_a_journal_is_copied(path, monkeypatch, script, has_crashed):
+    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
+    copy_file = DatabaseFiles._copy_file
+
+    def check_and_copy(self, suffix, copy, until):
+        with path.open("rb") as database:
+            lock_type, _ = locks.holder(database.fileno(), locks.LockRange(sqlite_files.SHARED_BYTE, 1))
+        assert suffix != "-journal" or lock_type == fcntl.F_RDLCK
+        copy_file(self, suffix, copy, until)
+
+    monkeypatch.setattr(DatabaseFiles, "_copy_file", check_and_copy)
+    with writing(path, script) as writer:
+        if has_crashed:
+            writer.kill()
+            writer.wait()
+        copy_directly(path)
+
+
+def test_a_paused_transaction_is_copied_only_once_its_lock_counts_as_abandoned(path, monkeypatch):
+    monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
+    with writing(path, SPILLED):
+        with pytest.raises(InUseElsewhereError):
+            copied_games(path)
+        assert copied_games(path, ignores_locks=True) == (50, 0)
+
+
 def test_a_direct_copy_leaves_the_journal_of_a_paused_transaction_closed(path, monkeypatch):
     monkeypatch.setattr(sqlite_files, "COMMIT_SECONDS", 0)
     with writing(path, SPILLED):
-        was_opened = opens_journal(path, copied_games)
+        was_opened = opens_journal(path, copy_directly)
     with known_fault("Readers on another NFS host"):
         assert not was_opened
 

@@ -71,11 +71,13 @@ for step, script in (("begun", "BEGIN; INSERT INTO games VALUES (1)"), ("spilled
 DIRECT_COPY = """
 import sqlite3, tempfile
 from pathlib import Path
-from node.sqlite.offline_copy import copy_quiet
+from node.sqlite.offline_copy import InUseElsewhereError, copy_quiet
 with tempfile.TemporaryDirectory() as scratch:
-    copy_quiet(Path("paused.db"), Path(scratch, "raw"), Path(scratch, "copy"), quiet_seconds=0)
-    games = sqlite3.connect(f"{scratch}/copy").execute("SELECT count(*), sum(moves = 1) FROM games").fetchone()
-print(*games)
+    try:
+        copy_quiet(Path("paused.db"), Path(scratch, "raw"), Path(scratch, "copy"), quiet_seconds=0)
+        print(*sqlite3.connect(f"{scratch}/copy").execute("SELECT count(*), sum(moves = 1) FROM games").fetchone())
+    except InUseElsewhereError:
+        print("refused")
 """
 READER = """
 import sqlite3
@@ -136,7 +138,7 @@ def test_a_direct_copy_during_a_transaction_has_the_last_commit(options):
         assert copy_on_both_hosts() == {"50 0"}
         first.sh("touch begun")
         await_line(first, "writer.log", "spilled")
-        assert copy_on_both_hosts() == {"50 0"}
+        assert copy_on_both_hosts() - {"50 0"} == {"refused"}  # a delegation can hide the lock from the second host
         first.sh(f"kill -KILL {writer}")
         assert copy_on_both_hosts() == {"50 0"}
 
