@@ -3,7 +3,7 @@
 The first such version of a file is ingested by a hard link, so that its upload begins at once. The same holds for every
 version of a directory. It then gets a copy of its own in the background, and `transfers.release` deletes both.
 
-- If the previous version was overwritten before it was durable, the copy is made at once, provided the next save fits.
+- If an earlier version was overwritten before it was durable, the copy is made at once, provided the next save fits.
 - Otherwise it is made once a fast upload would have finished, and only on an ample disk.
 - A copy whose original still exists is deleted again when that room is gone.
 - An unsent version is dropped once its writer has as many newer ones as the kind keeps, unless its upload has begun.
@@ -74,14 +74,14 @@ class LinkedVersions:
         # No program can write to a link that is its file's last name. That is unknown for a directory's files.
         if not is_folder(record.name) and all(place in event.files for place in originals):
             return copies
-        is_urgent = any(map(self._was_overwritten, versions[1:2]))
+        is_urgent = any(map(self._was_overwritten, versions[1:]))
         next_bytes = record.size if is_urgent else RESERVED_SAVES * (self._spare_bytes + record.size)
         room_bytes = event.free_bytes - needed_bytes(event.save_bytes + next_bytes)
         if copies:
             self._spare_bytes += record.size
             return copies if room_bytes < 0 else []
         is_slow = (self.ctx.now_ms - pending.since_ms) * FAST_BYTES_PER_MS >= record.size
-        is_due = is_urgent or (is_slow and event.is_space_known and not self._copying_bytes)
+        is_due = is_urgent or (is_slow and event.is_space_known and not self._copying_bytes and not self._outbound.held)
         if is_due and room_bytes - self._copying_bytes >= record.size:
             self._copy(record)
         return []

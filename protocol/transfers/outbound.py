@@ -11,8 +11,8 @@ The offer costs a round trip. Sending the content at once would save it, but was
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, islice
 
@@ -108,6 +108,10 @@ class Outgoing:
         return not self.arrived and (self.uploading or (self.fetching and not self.forwarded))
 
     @property
+    def keys(self) -> list[RecordKey]:
+        return [record.key for record in self.records]
+
+    @property
     def route(self) -> tuple[NodeId, Digest]:
         """Identifies the transfer to the driver, which does not know the number of a peer's download."""
         return self.peer, self.records[0].digest
@@ -122,8 +126,18 @@ class PeerQueue:
     offers: dict[int, Outgoing] = field(default_factory=dict)
     examined: tuple[int, ...] = ()  # the state in which none of `large` could be offered
 
+    @property
+    def keys(self) -> dict[RecordKey, None]:
+        """The artifacts that are offered or queued, each once."""
+        offered = [key for offer in self.offers.values() for key in offer.keys]
+        return dict.fromkeys([*offered, *self.small, *self.large])
+
     def counted(self) -> list[Outgoing]:
         return [offer for offer in self.offers.values() if offer.is_counted]
+
+
+def _counted_large(offers: Iterable[Outgoing]) -> list[Outgoing]:
+    return [offer for offer in offers if offer.large and offer.is_counted]
 
 
 def _may_forward(lane: PeerQueue) -> bool:
@@ -137,7 +151,7 @@ class Outbound:
         self.ctx = ctx
         self.members = members
         self.backlog = backlog
-        self.lanes: dict[NodeId, PeerQueue] = {}
+        self.lanes: defaultdict[NodeId, PeerQueue] = defaultdict(PeerQueue)
         self.uplink = Uplink()
         self.egress_capacity = EgressCapacity(ctx, members)
         self.indirect_queries = IndirectQueries(ctx, members, backlog, self._answered)
@@ -216,7 +230,7 @@ class Outbound:
 
     def _queue(self, pending: PendingReplication, node: NodeId) -> None:
         pending.ask(node)
-        lane = self.lanes.setdefault(node, PeerQueue())
+        lane = self.lanes[node]
         (lane.small if pending.record.size <= SMALL_BYTES else lane.large).append(pending.record.key)
 
     def replan(self) -> None:
@@ -226,10 +240,18 @@ class Outbound:
         keys = list(islice(self._unplanned, REPLANS_MAX))
         for key in keys:
             del self._unplanned[key]
-        records = [self.backlog.open[key].record for key in keys if key in self.backlog.open]
+        records = [pending.record for pending in self._open_among(keys)]
         for record in newest_first(self.ctx, records):
             self.plan(self.backlog.open[record.key])
         self._replan_succeeded = any(key not in self._unplanned for key in keys)
+
+    def _open_among(self, keys: Iterable[RecordKey]) -> Iterator[PendingReplication]:
+        """Yield the replications that are still pending when their turn comes."""
+        return filter(None, map(self.backlog.open.get, keys))
+
+    def _offers_to(self, peer: NodeId) -> dict[int, Outgoing]:
+        """Return a peer's open offers by transfer, without creating its queue."""
+        return self.lanes[peer].offers if peer in self.lanes else {}
 
     def replan_all(self) -> None:
         """Choose target peers again for all under-replicated artifacts: one batch now, the rest later."""
@@ -241,11 +263,9 @@ class Outbound:
     def hold(self) -> None:
         """Suspend normal uploads and clear their queues, to free the uplink for an evacuation before shutdown."""
         self.held = True
-        for peer in sorted(self.lanes):
-            lane = self.lanes[peer]
-            for key in (*lane.small, *lane.large):
-                if key in self.backlog.open:
-                    self.backlog.open[key].unask(peer)
+        for peer, lane in self.lanes.items():
+            for pending in self._open_among((*lane.small, *lane.large)):
+                pending.unask(peer)
             lane.small.clear()
             lane.large.clear()
 
@@ -257,14 +277,15 @@ class Outbound:
         """Offer pending records at once, bypassing the queues."""
         for record in records:
             self.backlog.open[record.key].ask(peer)
-        lane = self.lanes.setdefault(peer, PeerQueue())
+        lane = self.lanes[peer]
         self._offer(peer, lane, records, large=records[0].size > SMALL_BYTES)
         lane.offers[self._transfer].priority = priority
         return lane.offers[self._transfer]
 
     def offer_to(self, peer: NodeId, records: list[Record]) -> list[Record]:
         """Offer artifacts to a peer, durable or not, within its limit of open offers. Returns those offered."""
-        lane, offered = self.lanes.setdefault(peer, PeerQueue()), list[Record]()
+        lane = self.lanes[peer]
+        offered: list[Record] = []
         small = [record for record in records if record.size <= SMALL_BYTES]
         fitting = sum(size <= BATCH_BYTES for size in accumulate(record.size for record in small[:BATCH_COUNT]))
         batches = [small[:fitting]] if small else []
@@ -275,8 +296,7 @@ class Outbound:
         return offered
 
     def is_offering(self, peer: NodeId, record: Record) -> bool:
-        lane = self.lanes.get(peer)
-        return lane is not None and any(record in offer.records for offer in lane.offers.values())
+        return any(record in offer.records for offer in self._offers_to(peer).values())
 
     def offers(self) -> list[Outgoing]:
         return [offer for lane in self.lanes.values() for offer in lane.offers.values()]
@@ -298,12 +318,10 @@ class Outbound:
             self._abandoned.append((peer, transfer))
         if offer.uploading:
             self.ctx.emit(Abandon(transfer, why or "the upload is being rescheduled"))
-        for record in () if offer.asked else offer.records:
-            pending = self.backlog.open.get(record.key)
-            if pending is not None:
-                pending.unask(peer)
-                if why:
-                    pending.refused[peer] = (self.ctx.now_ms + BUSY_MS, why)
+        for pending in () if offer.asked else self._open_among(offer.keys):
+            pending.unask(peer)
+            if why:
+                pending.refused[peer] = (self.ctx.now_ms + BUSY_MS, why)
 
     def stop_barred(self) -> None:
         """Cancel the offers to peers that are now excluded, or no longer accept that kind of artifact.
@@ -316,8 +334,7 @@ class Outbound:
             for transfer in barred:
                 self.abandon(peer, transfer, Reason(Code.EXCLUDED, f"{peer} may no longer store this artifact"))
             for queue in (lane.small, lane.large):
-                queued = [pending for key in queue if (pending := self.backlog.open.get(key)) is not None]
-                for pending in queued:
+                for pending in self._open_among([*queue]):
                     if self._bars(peer, [pending.record]):
                         queue.remove(pending.record.key)
                         pending.unask(peer)
@@ -371,14 +388,14 @@ class Outbound:
 
     def _state_of(self, lane: PeerQueue) -> tuple[int, ...]:
         """Return numbers of which one changes whenever a waiting large artifact may have become ready."""
-        offers = sum(len(each.offers) for each in self.lanes.values())
+        offers = len(self.offers())
         return self._ticks, self._transfer, offers, len(lane.large), len(self.backlog.open)
 
     def _offer_large(self, node: NodeId, lane: PeerQueue) -> bool:
         """Offer one large artifact, and return whether any was ready."""
         while lane.large and lane.large[0] not in self.backlog.open:
             lane.large.popleft()
-        running = [offer for offer in lane.counted() if offer.large]
+        running = _counted_large(lane.offers.values())
         has_slot = len(lane.counted()) < OFFERS_PER_PEER and len(running) < LARGE_PER_PEER and self._large_space(node)
         pending = self._next_in_turn(node, lane) if has_slot else None
         is_extra = pending is None
@@ -400,11 +417,11 @@ class Outbound:
         return pending
 
     def _first_ready(self, node: NodeId, lane: PeerQueue) -> PendingReplication | None:
-        for key in lane.large:
-            pending = self.backlog.open.get(key)
-            if pending is None or (self.forwarding.has_source(pending) and not _may_forward(lane)):
+        for pending in self._open_among(lane.large):
+            if self.forwarding.has_source(pending) and not _may_forward(lane):
                 continue
-            if (key in self._in_turn or not pending.awaits_turn()) and not self._awaits_version(node, pending):
+            is_in_turn = pending.record.key in self._in_turn or not pending.awaits_turn()
+            if is_in_turn and not self._awaits_version(node, pending):
                 return pending
         return None
 
@@ -414,15 +431,11 @@ class Outbound:
 
     def _next_extra(self, node: NodeId, lane: PeerQueue) -> PendingReplication | None:
         """Return an artifact that need not wait for the running uploads: it is far smaller, or a holder forwards it."""
-        offers = [offer for each in self.lanes.values() for offer in each.counted() if offer.large]
-        running = [offer for offer in lane.counted() if offer.large] or offers
+        running = _counted_large(lane.offers.values()) or _counted_large(self.offers())
         bytes_max = min((offer.records[0].size for offer in running), default=0) // MINOR_RATIO
         if any(offer.overtakes for offer in lane.offers.values()):
             bytes_max = 0
-        for key in islice(reversed(lane.large), OVERTAKERS_EXAMINED):
-            pending = self.backlog.open.get(key)
-            if pending is None:
-                continue
+        for pending in self._open_among(islice(reversed(lane.large), OVERTAKERS_EXAMINED)):
             if self.forwarding.has_source(pending):
                 if _may_forward(lane) and not self._awaits_version(node, pending):
                     return pending
@@ -438,8 +451,7 @@ class Outbound:
         """Return how many more large offers `max_concurrent_syncs` allows. Critical hosts are exempt."""
         if self.ctx.fleet.host(node).sync_priority == "critical":
             return LARGE_PER_PEER
-        offers = [offer for lane in self.lanes.values() for offer in lane.counted()]
-        return max(0, self.ctx.routing.max_concurrent_syncs - sum(offer.large for offer in offers))
+        return max(0, self.ctx.routing.max_concurrent_syncs - len(_counted_large(self.offers())))
 
     def _gather(self, lane: PeerQueue) -> list[Record]:
         """Take the next batch of small artifacts, without those in an open offer, whose upload a new one would end."""
@@ -491,7 +503,7 @@ class Outbound:
         """
         if self.held and (self.members.is_ephemeral(peer) or self.backlog.own_bytes()):
             return
-        lane = self.lanes.setdefault(peer, PeerQueue())
+        lane = self.lanes[peer]
         records = []
         for digest in ask.digests:
             sharers = self.ctx.catalog.sharers(digest)
@@ -543,10 +555,8 @@ class Outbound:
 
     def _note_taken(self, offer: Outgoing) -> None:
         """Note that a peer has space for an offer, and that its data is on its way."""
-        for record in offer.records:
-            pending = self.backlog.open.get(record.key)
-            if pending is None:
-                continue
+        for pending in self._open_among(offer.keys):
+            record = pending.record
             if offer.peer not in pending.taken_by:
                 pending.taken_by += (offer.peer,)
             if pending.no_space:
@@ -563,8 +573,7 @@ class Outbound:
 
     def on_pieces(self, peer: NodeId, pieces: Pieces) -> None:
         """Extend the deadline of an offer whose receiver reports download progress."""
-        lane = self.lanes.get(peer)
-        for offer in lane.offers.values() if lane else ():
+        for offer in self._offers_to(peer).values():
             if offer.fetching and offer.records[0].digest == pieces.digest:
                 layout = Layout(offer.records[0].size)
                 whole = pieces.have == layout.full
@@ -585,19 +594,19 @@ class Outbound:
 
     def on_uploaded(self, transfer: int, error: str, unreachable: bool = False) -> None:
         """Handle the end of an upload: wait for the peer's receipt or, after an error, schedule a retry."""
-        for peer in sorted(self.lanes):
-            offer = self.lanes[peer].offers.get(transfer)
-            if offer is not None and error:
-                if unreachable:
-                    self.ctx.send(peer, Unreachable(transfer))
-                self._fail(peer, transfer, error)
-            elif offer is not None:
+        for offer in self.offers():
+            if offer.transfer != transfer:
+                continue
+            if not error:
                 offer.arrived, offer.deadline_ms = True, self.ctx.now_ms + RECEIPT_MS_MAX
+                return
+            if unreachable:
+                self.ctx.send(offer.peer, Unreachable(transfer))
+            self._fail(offer.peer, transfer, error)
 
     def on_receipt(self, peer: NodeId, receipt: Receipt) -> None:
         """Close an offer after its receipt, and replan the artifacts that did not arrive."""
-        lane = self.lanes.get(peer)
-        offer = lane.offers.pop(receipt.transfer, None) if lane else None
+        offer = self._offers_to(peer).pop(receipt.transfer, None)
         got = {holding.digest for holding in receipt.holdings}
         if offer is None:
             for record in self._given_up.pop(receipt.transfer, ()):  # a late receipt still counts
@@ -608,10 +617,9 @@ class Outbound:
         offer.arrived = bool(sizes)  # a receipt can overtake the end of its upload
         if offer.uploading:
             self.uplink.delivered(receipt.transfer, sum(sizes), self.ctx.now_ms)
-        for key in offer.queued_again:  # the receipt may be older than a retraction, and then changes nothing
-            if pending := self.backlog.open.get(key):
-                pending.unask(peer)
-                self._unplanned[key] = None
+        for pending in self._open_among(offer.queued_again):  # a receipt that is older than a retraction counts nothing
+            pending.unask(peer)
+            self._unplanned[pending.record.key] = None
         reasons = dict(receipt.failed)
         for record in offer.records:
             if record.digest in got:
@@ -650,10 +658,8 @@ class Outbound:
         """Ask again for the receipts that could not be committed while the disk was failing."""
         asked: dict[RecordKey, tuple[NodeId, ...]] = {}
         for peer, lane in self.lanes.items():
-            offered = [record.key for offer in lane.offers.values() for record in offer.records]
-            for key in (*offered, *lane.small, *lane.large):
-                if peer not in asked.get(key, ()):
-                    asked[key] = (*asked.get(key, ()), peer)
+            for key in lane.keys:
+                asked[key] = (*asked.get(key, ()), peer)
         for key, pending in self.backlog.open.items():
             pending.asked = asked.get(key, ())
         self.replan_all()
@@ -663,14 +669,11 @@ class Outbound:
         lane = self.lanes.pop(peer, None)
         if lane is None:
             return
-        keys = [record.key for offer in lane.offers.values() for record in offer.records]
-        for key in dict.fromkeys([*keys, *lane.small, *lane.large]):
-            pending = self.backlog.open.get(key)
-            if pending is not None:
-                pending.unask(peer)
-                pending.refused[peer] = (self.ctx.now_ms + REFUSED_MS, NO_SESSION)
-                self.backlog.out_of_reach(pending, peer)
-                self.plan(pending)
+        for pending in self._open_among(lane.keys):
+            pending.unask(peer)
+            pending.refused[peer] = (self.ctx.now_ms + REFUSED_MS, NO_SESSION)
+            self.backlog.out_of_reach(pending, peer)
+            self.plan(pending)
 
     def tick(self) -> None:
         now = self.ctx.now_ms
@@ -746,13 +749,11 @@ class Outbound:
             self.plan(pending)
 
     def find(self, peer: NodeId, transfer: int) -> Outgoing | None:
-        lane = self.lanes.get(peer)
-        return lane.offers.get(transfer) if lane else None
+        return self._offers_to(peer).get(transfer)
 
     def _close(self, peer: NodeId, transfer: int) -> Outgoing | None:
-        lane = self.lanes.get(peer)
         self.uplink.ended(transfer)
-        offer = lane.offers.pop(transfer, None) if lane else None
+        offer = self._offers_to(peer).pop(transfer, None)
         if offer is not None:
             self._given_up[transfer] = offer.records
             if len(self._given_up) > GIVEN_UP_MAX:

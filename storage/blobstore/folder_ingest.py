@@ -146,69 +146,70 @@ class FolderSpool:
             tree = found or _read(folder, relpath)
             if trees.store.shared:
                 Claims(trees.store, trees.files).claim(relpath, Layout(tree.listing).size, tree.mtime_ns, take_over)
-            temp_file = trees.temp_file()
-            try:
-                return self._accept(relpath, folder, tree, temp_file)
-            except BlobChangedError as changed:
-                raise FileChangingError(
-                    f"{relpath} changed while it was read; it is retried when it stops changing"
-                ) from changed
-            finally:
-                trees.discard(temp_file)
+            with self._pins(folder, tree, self.copy_max_bytes, relpath) as pins:
+                return self._accept(relpath, pins)
 
-    def _accept(self, relpath: str, folder: Path, tree: Tree, temp_file: Path) -> Accepted:
-        trees = self.trees
-        pins = Pins(trees.files, folder, tree, temp_file, self.copy_max_bytes)
-        pinned = pins.tree() if pins.make() else None
+    @contextmanager
+    def _pins(self, folder: Path, tree: Tree, copy_max_bytes: int, name: str | Path) -> Iterator[Pins]:
+        """Yield an empty snapshot, and discard it unless it was kept. A change of the directory is retried later."""
+        temp_file = self.trees.temp_file()
+        try:
+            yield Pins(self.trees.files, folder, tree, temp_file, copy_max_bytes)
+        except BlobChangedError as changed:
+            why = f"{name} changed while it was read; it is retried when it stops changing"
+            raise FileChangingError(why) from changed
+        finally:
+            self.trees.discard(temp_file)
+
+    def _accept(self, relpath: str, pins: Pins) -> Accepted:
+        trees, tree = self.trees, pins.listed
         layout = Layout(tree.listing)
-        hashed = trees.hash(temp_file, pinned, layout) if pinned else trees.hash(folder, tree, layout)
-        if pinned is None and _read(folder, relpath).mark != tree.mark:
-            raise FileChangingError(f"{relpath} changed while it was read; it is retried when it stops changing")
-        place = trees.place_at(relpath, hashed.digest, hashed.size, tree)
-        sync_tree(trees.files, temp_file if pinned else folder, tree.listing)
-        trees.save_listing(hashed.digest, tree.listing)
-        if pinned is None:
-            source: Source = Referenced(place)
-        elif pins.linked:
-            source = self._keep_links(temp_file, hashed, pinned, layout)
+        source: Source | None = None
+        if pins.make():
+            hashed, source = self._keep_pins(pins, layout)
         else:
-            source = self._keep(temp_file, hashed, pinned)
+            hashed = self._hash_and_sync(pins.folder, tree, layout)
+            if _read(pins.folder, relpath).mark != tree.mark:
+                raise BlobChangedError("a file in the directory was changed")
+        place = trees.place_at(relpath, hashed.digest, hashed.size, tree)
         trees.files.fsync_dir(trees.folder)
         trees.places.drop(relpath)  # forget any replica that was published at this path
         trees.seen(place, tree, layout)
-        meta = parts_meta(layout.large_files()) + umask_meta(trees.store.root, folder, tree.listing)
-        return Accepted(
-            hashed.digest, hashed.blake3, hashed.size, tree.listing.mode, source, place, hashed.leaves, meta
-        )
+        accepted = _accepted(hashed, layout, source or Referenced(place))
+        meta = accepted.meta + umask_meta(trees.store.root, pins.folder, tree.listing)
+        return replace(accepted, place=place, meta=meta)
 
     def hold(self, folder: Path) -> Accepted | None:
         """Snapshot a directory outside the root by hard links, and hash it. Raises StoreError.
 
         Returns None if more than a few bytes are on another file system, or if the directory cannot be an archive.
         """
-        trees = self.trees
         with storage_errors(f"accept {folder}"):
             tree = with_link_targets(folder, read_tree(folder))
             if tree.left_out or len(tree.listing.entries) > ENTRIES_MAX:
                 return None
-            copy_max_bytes = min(self.copy_max_bytes, margin_bytes(tree.size_bytes))
-            temp_file = trees.temp_file()
-            try:
-                pins = Pins(trees.files, folder, tree, temp_file, copy_max_bytes, may_reflink=False)
+            with self._pins(folder, tree, min(self.copy_max_bytes, margin_bytes(tree.size_bytes)), folder) as pins:
+                pins.may_reflink = False
                 if not (pins.make() and pins.linked):
                     return None
-                pinned, layout = pins.tree(), Layout(tree.listing)
-                hashed = trees.hash(temp_file, pinned, layout)
-                sync_tree(trees.files, temp_file, tree.listing)
-                trees.save_listing(hashed.digest, tree.listing)
-                source = self._keep_links(temp_file, hashed, pinned, layout)
-                trees.files.fsync_dir(trees.folder)
-            except BlobChangedError as changed:
-                raise FileChangingError(f"{folder} changed while it was read") from changed
-            finally:
-                trees.discard(temp_file)
-        mode, meta = tree.listing.mode, parts_meta(layout.large_files())
-        return Accepted(hashed.digest, hashed.blake3, hashed.size, mode, source, None, hashed.leaves, meta)
+                layout = Layout(tree.listing)
+                hashed, source = self._keep_pins(pins, layout)
+                self.trees.files.fsync_dir(self.trees.folder)
+        return _accepted(hashed, layout, source)
+
+    def _hash_and_sync(self, folder: Path, tree: Tree, layout: Layout) -> Hashed:
+        hashed = self.trees.hash(folder, tree, layout)
+        sync_tree(self.trees.files, folder, tree.listing)
+        self.trees.save_listing(hashed.digest, tree.listing)
+        return hashed
+
+    def _keep_pins(self, pins: Pins, layout: Layout) -> tuple[Hashed, Source]:
+        """Hash a snapshot that has been made, and give it its name in `.spore/folders/`."""
+        pinned = pins.tree()
+        hashed = self._hash_and_sync(pins.temp_file, pinned, layout)
+        if pins.linked:
+            return hashed, self._keep_links(pins.temp_file, hashed, pinned, layout)
+        return hashed, self._keep(pins.temp_file, hashed, pinned)
 
     def _keep_links(self, temp_file: Path, hashed: Hashed, pinned: Tree, layout: Layout) -> Referenced:
         """Give a snapshot that has hard links its name in `.spore/folders/`."""
@@ -238,8 +239,7 @@ class FolderSpool:
                 self.trees.save_listing(hashed.digest, layout.listing)
                 kept = self._keep(temp_file, hashed, read_tree(temp_file))
                 self.trees.files.fsync_dir(self.trees.folder)
-            mode, meta = layout.listing.mode, parts_meta(layout.large_files())
-            return Accepted(hashed.digest, hashed.blake3, hashed.size, mode, kept, None, hashed.leaves, meta)
+            return _accepted(hashed, layout, kept)
         finally:
             spooled.discard()
             self.trees.discard(temp_file)
@@ -274,6 +274,11 @@ class FolderSpool:
                 raise
             return False
         return True
+
+
+def _accepted(hashed: Hashed, layout: Layout, source: Source) -> Accepted:
+    meta = parts_meta(layout.large_files())
+    return Accepted(hashed.digest, hashed.blake3, hashed.size, layout.listing.mode, source, None, hashed.leaves, meta)
 
 
 def _read(folder: Path, relpath: str) -> Tree:

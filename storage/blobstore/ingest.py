@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from protocol.chunks import Hasher
-from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
+from protocol.effects import INLINE_BYTES_MAX, Inline, Referenced, Source
 from protocol.maintenance.headroom import needed_bytes
 from protocol.names import is_held, is_rescued
 from protocol.values import Digest, Place
@@ -143,7 +143,7 @@ class Spool:
                 fd = spooled.staged.locate(0)[0]
                 if mtime_ns is not None:
                     self._files.futime_ns(fd, mtime_ns)
-                return accepted_from(hashed, mode, self._keep(spooled.temp_file, fd, hashed), None)
+                return accepted_from(hashed, mode, self._private.keep(spooled.temp_file, fd, hashed.digest), None)
         finally:
             spooled.discard()
 
@@ -153,8 +153,10 @@ class Spool:
             with storage_errors("accept a snapshot"):
                 with opened(self._files, temp_file, FILE_FLAGS) as fd:
                     hashed = hash_file(self._files, fd)
-                    content = self._files.pread(fd, hashed.size, 0) if hashed.size <= INLINE_BYTES_MAX else None
-                    source = Inline(content) if content is not None else self._keep(temp_file, fd, hashed)
+                    if hashed.size <= INLINE_BYTES_MAX:
+                        source: Source = Inline(self._files.pread(fd, hashed.size, 0))
+                    else:
+                        source = self._private.keep(temp_file, fd, hashed.digest)
                 return accepted_from(hashed, mode, source, None)
         finally:
             discard_temp_file(self._files, temp_file)
@@ -185,7 +187,7 @@ class Spool:
                 if copied is not None:
                     self.require_unchanged(fd, relpath, stamp, copied, named)
                     place = place_of(relpath, copied.digest, stamp)
-                    return accepted_from(copied, 0, self._keep(temp_file, temp_file_fd, copied), place)
+                    return accepted_from(copied, 0, self._private.keep(temp_file, temp_file_fd, copied.digest), place)
         except (OSError, StoreError) as error:
             if not is_disk_full(error):  # a reference needs no space, so a full disk can still be replicated
                 raise
@@ -200,10 +202,7 @@ class Spool:
             self.require_unchanged(fd, relpath, stamp, hashed, named=temp_file is None)
             self._files.fsync(fd)
             place = place_of(relpath, hashed.digest, stamp)
-            if temp_file is None:
-                return accepted_from(hashed, 0, Referenced(place), place)
-            held = self._private.hold(temp_file, hashed.digest, stamp)
-            self._private.sync()
+            held = place if temp_file is None else self._private.hold(temp_file, hashed.digest, stamp)
             return accepted_from(hashed, 0, Referenced(held), place)
         finally:
             if temp_file is not None:
@@ -225,9 +224,6 @@ class Spool:
             return None
         self._space.require_local(size)
         return copy_hashed(self._files, fd, temp_file_fd)
-
-    def _keep(self, temp_file: Path, temp_file_fd: int, hashed: Hashed) -> PrivateCopy:
-        return self._private.keep(temp_file, temp_file_fd, hashed.digest)
 
     def require_unchanged(
         self, fd: int, relpath: str, stamp: StatSignature, hashed: Hashed, named: bool = True

@@ -47,6 +47,17 @@ _VERSION_NAME = re.compile(r"[0-9a-f]{64}")
 NO_LINK = frozenset({errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS, errno.EXDEV})
 
 
+def try_link(files: FileLayer, source: Path, target: Path, *expected: int) -> bool:
+    """Hard-link a file. Returns False if that is impossible, or fails with an `expected` errno. Raises OSError."""
+    try:
+        files.link(source, target)
+    except OSError as error:
+        if error.errno not in (*NO_LINK, *expected):
+            raise
+        return False
+    return True
+
+
 class PrivateFiles:
     """Manages the files in `versions/`. Thread-safe. One `sync` makes any number of new names durable."""
 
@@ -68,9 +79,7 @@ class PrivateFiles:
             existing = self._existing(relpath, digest)
             is_new = existing is None
             if existing is None or (pin and self.is_linked(self._store.root / relpath)):
-                self._move_into_place(temp_file, self._store.root / relpath)
-                existing = place_of(relpath, digest, stamp)
-                self._places.remember(existing)
+                existing = self._take(temp_file, relpath, digest, stamp)
             if pin:
                 self._pin(relpath)
             if pin and is_new:
@@ -120,13 +129,7 @@ class PrivateFiles:
     def link_to_temp(self, path: Path, stamp: StatSignature) -> Path | None:
         """Hard-link a user's file to a temp path, so that it survives deletion; None if impossible. Raises OSError."""
         temp_file = self._staging.temp_file()
-        try:
-            self._files.link(path, temp_file)
-        except FileNotFoundError:
-            return None
-        except OSError as error:
-            if error.errno not in NO_LINK:
-                raise
+        if not try_link(self._files, path, temp_file, errno.ENOENT):
             return None
         if signature_of(self._files.lstat(temp_file)) == stamp:
             return temp_file
@@ -134,11 +137,10 @@ class PrivateFiles:
         return None
 
     def hold(self, temp_file: Path, digest: Digest, stamp: StatSignature) -> Place:
-        """Move a temp hard link to a user's file into `versions/`, where the WAL entry will refer to it."""
+        """Durably move a temp hard link to a user's file into `versions/`, where the WAL entry will refer to it."""
         relpath = held_path(digest, self._store.node, time.time_ns())
-        self._move_into_place(temp_file, self._store.root / relpath)
-        held = place_of(relpath, digest, stamp)
-        self._places.remember(held)
+        held = self._take(temp_file, relpath, digest, stamp)
+        self.sync()
         return held
 
     def point_to(self, target: Path, digest: Digest, stamp: StatSignature) -> Place:
@@ -214,13 +216,9 @@ class PrivateFiles:
                 return existing
             temp_file = self._staging.temp_file()
             try:
-                stamp = self._link_or_copy(path, temp_file, place)
-                self._move_into_place(temp_file, self._store.root / relpath)
+                return self._take(temp_file, relpath, place.digest, self._link_or_copy(path, temp_file, place))
             finally:
                 discard_temp_file(self._files, temp_file)
-            kept = place_of(relpath, place.digest, stamp)
-            self._places.remember(kept)
-            return kept
 
     def copy_file(self, path: Path, place: Place) -> Place:
         """Like `adopt_file`, for a file that is about to grow, so the copy is never a hard link to it."""
@@ -229,13 +227,11 @@ class PrivateFiles:
             return existing
         temp_file = self._staging.temp_file()
         try:
-            kept = place_of(self._store.private_path(place.digest), place.digest, self._copy(path, temp_file, place))
+            stamp = self._copy(path, temp_file, place)
             with self._lock:
-                self._move_into_place(temp_file, self._store.root / kept.path)
-                self._places.remember(kept)
+                return self._take(temp_file, self._store.private_path(place.digest), place.digest, stamp)
         finally:
             discard_temp_file(self._files, temp_file)
-        return kept
 
     def existing(self, digest: Digest) -> Place | None:
         """Return the private copy of a digest if it exists and is intact."""
@@ -260,11 +256,9 @@ class PrivateFiles:
     def _is_pinned(self, path: str) -> bool:
         now_seconds = time.monotonic()
         with self._pins_lock:
-            ends = [end for end in self._pins.get(path, []) if end > now_seconds]
+            ends = [end for end in self._pins.pop(path, []) if end > now_seconds]
             if ends:
                 self._pins[path] = ends
-            else:
-                self._pins.pop(path, None)
         return bool(ends)
 
     def _existing(self, relpath: str, digest: Digest) -> Place | None:
@@ -288,23 +282,19 @@ class PrivateFiles:
                 return place
         return None
 
-    def _move_into_place(self, temp_file: Path, target: Path) -> None:
-        """Link the file or, if that fails, rename it. A rename also needs a sync of the source directory."""
-        try:
-            self._files.link(temp_file, target)
-        except OSError as error:
-            if error.errno not in NO_LINK | {errno.EEXIST}:
-                raise
+    def _take(self, temp_file: Path, relpath: str, digest: Digest, stamp: StatSignature) -> Place:
+        """Give a temp file its name, by a link or else a rename, and remember its location."""
+        target = self._store.root / relpath
+        if not try_link(self._files, temp_file, target, errno.EEXIST):
             self._files.rename(temp_file, target)
-            self._files.fsync_dir(temp_file.parent)
+            self._files.fsync_dir(temp_file.parent)  # a rename also changes the source directory
+        place = place_of(relpath, digest, stamp)
+        self._places.remember(place)
+        return place
 
     def _link_or_copy(self, path: Path, temp_file: Path, place: Place) -> StatSignature:
         """Link the file to a temp path, or copy it if linking is impossible, and check that it matches `place`."""
-        try:
-            self._files.link(path, temp_file)
-        except OSError as error:
-            if error.errno not in NO_LINK:
-                raise
+        if not try_link(self._files, path, temp_file):
             return self._copy(path, temp_file, place)
         stamp = signature_of(self._files.lstat(temp_file))
         if not same_file(place, stamp):
