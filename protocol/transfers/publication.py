@@ -321,9 +321,11 @@ class Publications:
 
         That applies in the store where the version was written, if a peer sends it back or it was put from that path.
         The exceptions are a damaged file, a version that replaces a removed one or a replica, and `spore get --here`.
-        An excluded node writes only private files.
+        An excluded node writes only private files, and so does one that has received a version after its deletion.
         """
-        paths = [] if self.ctx.excluded else self.policy.paths(self._ranked_for_path(record) if received else record)
+        if self.ctx.excluded or (received and self.ctx.deleted(record)):
+            return []
+        paths = self.policy.paths(self._ranked_for_path(record) if received else record)
         if self.policy.is_inherited(record):
             return [self._followed[record.key][1]] if record.key in self._followed else paths
         is_repair = self._repairs.pop(record.key, True) is None

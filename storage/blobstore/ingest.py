@@ -169,7 +169,7 @@ class Spool:
             return accepted_from(hashed, 0, Inline(content), place)
         if copy_max_bytes == stamp.size:  # the caller expects another save of this size
             try:
-                self._space.require_local(stamp.size + needed_bytes(stamp.size))
+                self._space.require_local(stamp.size + needed_bytes(stamp.size), is_optional=True)
             except NoSpaceError:
                 copy_max_bytes = 0
         return self.private_copy(fd, relpath, stamp, copy_max_bytes) or self.refer(
@@ -222,7 +222,7 @@ class Spool:
             return hash_file(self._files, temp_file_fd)
         if size > copy_max_bytes:
             return None
-        self._space.require_local(size)
+        self._space.require_local(size, is_optional=True)  # a link would do
         return copy_hashed(self._files, fd, temp_file_fd)
 
     def require_unchanged(

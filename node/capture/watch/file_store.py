@@ -13,6 +13,7 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from node.base.files.paths import name_of
+from node.capture.files.inodes import Inodes
 from node.capture.watch import content
 from node.capture.watch.access import Access
 from node.capture.watch.content import Content
@@ -44,7 +45,6 @@ from storage.snapshots.stamps import stamp_of
 SECOND_NS = 10**9
 RECENT_NS = 60 * SECOND_NS  # a file that is older has no writer that the kernel cannot report
 LINE_BYTES_MAX = 1 << 20  # a longer last line is stored although it is unfinished
-INODES_MAX = 10_000  # large files whose inode is remembered
 
 
 class SourceFile(NamedTuple):
@@ -68,7 +68,7 @@ class FileStore:
         self._listing = listing
         self._parts = parts
         self._pacing = pacing
-        self._inodes: dict[str, int] = {}  # of each large file when it was last stored
+        self._inodes = Inodes()
         self.settings = Settings(0, 0, 0)
         self.lost: Collection[int] = ()  # parts that no new entry may use
         self.next_save = NextSave()
@@ -82,11 +82,6 @@ class FileStore:
         if any(number in self.lost for number, _, _ in old.extents):
             return None
         return old
-
-    def limit_memory(self) -> None:
-        """Forget all large files once there are too many. That only costs a copy or a read of some of them."""
-        if len(self._inodes) > INODES_MAX:
-            self._inodes.clear()
 
     def store_beside(self, file: SourceFile, entry_path: str) -> Entry:
         """Store an unfinished file under another path, unless the copy that is listed there is still current."""
@@ -222,11 +217,10 @@ class FileStore:
         # Most libraries rewrite a save in place, whereas safetensors replaces the file.
         is_in_place_format = may_be_save(path) and not path.endswith(".safetensors")
         is_name_reused = replaces_entry or (is_in_place_format and step_of(path) is None)
-        last_inode = self._inodes.get(path)
+        last_inode = self._inodes.note(path, status.st_ino)
         may_be_rewritten = is_name_reused and last_inode in (None, status.st_ino)
         was_rewritten = replaces_entry and last_inode == status.st_ino
         self.next_save.note_file(path, status.st_size, is_in_place_format and was_rewritten)
-        self._inodes[path] = status.st_ino
 
         copy_max_bytes = self._copy_max_bytes(file, may_be_rewritten)
         outside = OutsideFile(

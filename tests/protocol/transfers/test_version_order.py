@@ -6,6 +6,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.streams.upload_order import turns
 from protocol.transfers.outbound import SMALL_BYTES
+from protocol.values import NO_DIGEST, State
 from tests.support.core.cores import NOW, Bench, holding, large, offered_to, only
 
 NAME = "model/models/best.pth"
@@ -57,6 +58,16 @@ def test_a_flush_begins_with_the_newest():
     alpha = writer()
     saves = [save(alpha, number) for number in (1, 2, 3)]
     assert [turns(alpha.core.streams)[record.key] for record in saves] == [2, 1, 0]
+
+
+def test_a_version_that_was_deleted_during_its_download_gets_no_path():
+    alpha = writer()
+    made = large(NAME, 1, at_ms=NOW - 60_000)
+    alpha.told("beta", made, holding("beta", 1))
+    (incoming,) = alpha.core.inbound.incoming.values()
+    alpha.told("beta", replace(made, hlc=made.hlc + 1, state=State.DELETED, digest=NO_DIGEST, size=0))
+    (publish,) = only(alpha.done(e.Arrived("alpha", incoming.transfer, (made,))), f.Publish)
+    assert [item.path for item in publish.items] == [None]
 
 
 def test_a_consumer_downloads_one_version_at_a_time_and_delivers_each():
