@@ -68,6 +68,7 @@ ALLOWED = {
         node/peers/transports/scratch.py:2 node/capture/watch/database_copy.py:1
     """,
     "remove the agent's own state": """
+        storage/blobstore/spare_space.py:1
         storage/blobstore/claims.py:2 storage/wal/log.py:2 storage/wal/recovery.py:1 node/agent/recovery/catalog.py:1
         node/agent/recovery/root_import.py:1 node/agent/api/server.py:2 node/external/backup/scheduler.py:1
         node/external/backup/verified_cache.py:1 node/capture/directories/replica_notes.py:1
