@@ -92,6 +92,7 @@ LAYERS = {
         transports
     """,
     "node/capture": """
+        files
         root
         context
         streams

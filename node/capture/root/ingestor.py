@@ -161,7 +161,7 @@ class Ingestor:
     def __post_init__(self) -> None:
         self.group = Group(self.blobstore.store, self.fleet)
         self.databases = SnapshotScheduler(self)
-        self.folders = CheckpointIngestor(self)
+        self.folders = CheckpointIngestor(self, self.pacing, lambda: self.databases.is_final_flush)
         self.overwrites = Overwrites(self.root, self.blobstore.revalidator.places)
         self.sources = SourceSync(FileLayer(), lambda: self.databases.is_final_flush)
         self.torn = TornFiles(self, self.pacing, lambda: self.databases.is_final_flush)

@@ -23,13 +23,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from node.base.host.accounts import permission_denied
+from node.capture.files.pacing import CopyPacing
 from node.capture.files.readiness import QuietTimes, seconds_until_ready
 from node.capture.root.checkpoints.copies import copy_as_it_is, copy_as_listed
 from node.capture.root.checkpoints.matcher import CheckpointMatcher
-from node.capture.root.context import Ingested
+from node.capture.root.context import IngestContext, Ingested
 from node.capture.root.cut_replicas import cut_folder_meta, shrunk_files
 from node.capture.root.found import FolderFound, found_at
 from node.capture.root.open_logs import BYTES_PER_SECOND
@@ -71,15 +72,13 @@ from storage.blobstore.ingest import Accepted
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
 from storage.portable.link_targets import WEIGHTS
 
-if TYPE_CHECKING:
-    from node.capture.root.ingestor import Ingestor
-
 WORKERS = 4  # directories pinned and hashed concurrently, so that a large one does not delay pinning the others
 INSPECT_SECONDS_MIN = 0.1  # between inspections of one directory; also at least four times the duration of one
 INCOMPLETE_SECONDS = 600.0  # no framework pauses this long in the middle of a checkpoint
 RETRY_SECONDS = 30.0  # after a failure
 UNCHANGED_SECONDS = 600.0  # a known directory without events is inspected again after this
 OWN_LINKS = {"logs/debug-core.log"}  # wandb links its debug log from the user's cache into every run
+TEMPORARY_NAME = "its name is temporary"
 ANY_PROGRAM = Framework("a program", (whole,))
 KEEPS_CHANGING = Reason(Code.FILE_CHANGING, "keeps changing, and is copied periodically; stop its program first")
 
@@ -131,10 +130,11 @@ class Inspection:
 class CheckpointIngestor:
     """Ingests the checkpoint directories of one root. Methods run on the event loop unless they say otherwise."""
 
-    def __init__(self, ingestor: Ingestor) -> None:
+    def __init__(self, ingestor: IngestContext, pacing: CopyPacing, is_final_flush: Callable[[], bool]) -> None:
         self._ingestor = ingestor
         self._quiet = QuietTimes()
-        self._pacing = ingestor.pacing
+        self._pacing = pacing
+        self._is_final_flush = is_final_flush
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
         self._reading = threading.Lock()  # concurrent listings of thousands of files are several times slower
         self._waiting: dict[str, PendingFolder] = {}
@@ -399,7 +399,7 @@ class CheckpointIngestor:
         framework, temp_file = framework_of(folder.name, names), will_be_renamed(folder.name, names)
         if framework is None and not temp_file and holds_others(names) and not self._watcher.matcher.is_stated(path):
             return Inspection(tree, folders, grouping=True)
-        lacks = "its name is temporary" if temp_file else broken
+        lacks = TEMPORARY_NAME if temp_file else broken
         findings = examine(checkpoint, framework)
         writing, log = findings.open_file, findings.open_log
         if self._has_live_files(path, paths, writing or log):
@@ -548,13 +548,15 @@ class CheckpointIngestor:
         tree = inspection.tree
         kind = self._ingestor.fleet().kind(found.kind)
         may_settle = not waiting.why and waiting.changed_after <= self._asked
-        is_final = self._ingestor.databases.is_final_flush and waiting.busy_copy_at <= self._asked and not may_settle
+        is_final = self._is_final_flush() and waiting.busy_copy_at <= self._asked and not may_settle
         if self._pacing.wait_seconds(found.path, is_final) or kind is None or inspection.rest_of or not tree.size_bytes:
             return
         group = self._ingestor.group
         is_ours = next(filter(group.is_up, group.members()), None) in (self._ingestor.node, None)
         has_changed = tree.mark != waiting.busy_copy_mark  # a final flush ignores this, as a mapping may hide writes
-        if not (is_final or (is_ours and has_changed and has_left(self._ingestor, waiting.busy_copy_digest))):
+        keeps_name = inspection.lacks != TEMPORARY_NAME  # otherwise no whole version would retire the copy
+        is_due = is_ours and has_changed and keeps_name and has_left(self._ingestor, waiting.busy_copy_digest)
+        if not (is_final or is_due):
             return
         waiting.busy_copy_at = waiting.began
         copy = partial(self._copy_busy, kind, inspection, is_final)

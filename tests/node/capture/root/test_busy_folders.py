@@ -257,3 +257,18 @@ def test_a_copy_has_the_digest_of_the_directory_and_an_idle_writer_makes_it_torn
     with (folder / "games.dat").open("ab"):
         copied = copies.copy_as_it_is(node.bench.blobstore, f"{PATH}/", read_tree(folder), may_be_whole=True)
     assert (copied.digest, copied.place) == (node.bench.blobstore.accept_folder(f"{PATH}/").digest, None)
+
+
+@pytest.mark.usefixtures("busy_at_once")
+def test_a_save_under_a_temporary_name_is_copied_only_in_a_final_flush(tmp_path: Path) -> None:
+    node = node_with(tmp_path, Kind("checkpoint", usual_folders=("checkpoints/**",)))
+    write_folder(node.root / "checkpoints/tmp-checkpoint-100", {"model.safetensors": b"x", "trainer_state.json": b"{}"})
+
+    async def story(ingestor: Ingestor) -> None:
+        await ask(ingestor)
+        assert node.puts == {}
+        ingestor.databases.until_seconds = asyncio.get_running_loop().time() + 20
+        await ask(ingestor)
+        assert [TORN_MARK in put.meta for put in node.puts.values()] == [True]
+
+    node.play(story)

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from node.agent.agent import Agent
+from node.capture.files.pacing import CopyPacing
 from node.capture.root import vacancies
 from node.capture.root.checkpoints.ingest import CheckpointIngestor
 from protocol.values import MODIFIED
@@ -75,7 +76,7 @@ def test_an_inspection_during_a_deletion_reports_a_clean_up(bench):
     context = MagicMock(root=bench.root, blobstore=bench.blobstore)
     context.manifest.place = bench.manifest.places.get
     versions = [replace(record, meta=((MODIFIED, place.mtime_ns),))]
-    with closing(CheckpointIngestor(context)) as folders:
+    with closing(CheckpointIngestor(context, CopyPacing(), lambda: False)) as folders:
         folders._is_safe_rest(PATH[:-1], folders._inspect(PATH[:-1], False, versions))
     assert context.post.call_args.args[0].vacated
 
