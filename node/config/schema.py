@@ -144,12 +144,16 @@ class SharedSettings(Section):
         "section of rates", "an egress limit to each host that matches a pattern, such as `runpod-*: 100 Mbit/s`"
     )
     max_disk_usage_percent: Percent = _setting(
-        "percent", "the disk usage, as df prints it, above which the node accepts no replicas"
+        "percent",
+        "the use of bytes or inodes, as df prints it, above which the node accepts no replicas; unless you set it, "
+        "data that has no other copy is accepted up to 90",
     )
     min_free_disk_percent: Percent = _setting(
         "percent", "the same limit as free space; if both are set, the stricter one applies"
     )
-    min_free_bytes: Size = _setting("size", "the free space below which the node also refuses its own new artifacts")
+    min_free_bytes: Size = _setting(
+        "size", "the free space that replicas leave; if you set it, the node also refuses its own data below it"
+    )
     max_bytes: Size = _setting("size", "the most space used for other nodes' replicas, whatever the disk's size")
     emergency_disk_percent: Percent = _setting(
         "percent", "above this usage and the disk limit, evict copies that enough other nodes confirm"

@@ -1,4 +1,4 @@
-"""A writer whose disk has no block or no inode left still sends its files and commits when it is stopped."""
+"""A writer whose disk has no block or no inode left still sends its files, commits and watches when it is stopped."""
 
 from __future__ import annotations
 
@@ -42,17 +42,20 @@ def test_the_final_flush_of_a_full_writer_sends_its_files_and_commits(
     monkeypatch.setattr("node.cli.demo.local_fleet.ROUTING", {"max_disk_usage_percent": 99})
     with running(HOSTS, {"kinds": KINDS}, only=("a",), **DEFAULTS) as fleet:
         writer = fleet.nodes["b"]
-        moved = writer.folder.rename(writer.folder.with_name("moved"))
-        with tmpfs(writer.folder, 100 * MIB) as disk:
+        with tmpfs(writer.folder.with_name("disk"), 200 * MIB) as disk:
             subprocess.run(["mount", "-o", "remount,nr_inodes=1000", disk], check=True)
-            shutil.copytree(moved, disk, dirs_exist_ok=True)
+            shutil.move(writer.folder, disk / "b")
+            writer.folder.symlink_to(disk / "b")
             started(fleet, "b")
             (writer.root / "games").mkdir()
+            (disk / "outputs").mkdir()
+            (disk / "outputs/log.txt").write_text("started\n")
+            fleet.spore("b", "watch", f"{disk / 'outputs'}", "--name", "outputs", "--wait")
             with closing(sqlite3.connect(writer.root / "games/play.db", isolation_level=None)) as database:
                 database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (moves BLOB)")
                 database.execute("INSERT INTO games VALUES (randomblob(2000000))")
                 durable(fleet, "a", "game/b/games/play.db")
-                last_spare_file = disk / FOLDER_NAME / f"{FILE_COUNT - 1}"
+                last_spare_file = writer.folder / FOLDER_NAME / f"{FILE_COUNT - 1}"
                 fleet.until(last_spare_file.exists, "b has spare space", GENEROUS_SECONDS)
 
                 assert writer.process is not None
@@ -62,12 +65,18 @@ def test_the_final_flush_of_a_full_writer_sends_its_files_and_commits(
                 for name, moves in games.items():
                     (writer.root / "games" / name).write_bytes(moves)
                     database.execute("INSERT INTO games VALUES (?)", [moves])
+                weights = os.urandom(20 * MIB)
+                (disk / "outputs/weights.dat").write_bytes(weights)
+                (disk / "outputs/log.txt").write_text("started\nsaved\n")
                 (use_up_bytes if lacking == "bytes" else use_up_inodes)(disk)
                 paused.resume()
                 failures = ("disk_failed", "snapshot_failed")
                 fleet.until(lambda: any(each in writer.log.read_text() for each in failures), "b's writes fail")
                 assert fleet.terminate("b") == 0
 
+        fleet.spore("a", "restore", "outputs", f"{tmp_path / 'outputs'}")
+        assert (tmp_path / "outputs/weights.dat").read_bytes() == weights
+        assert (tmp_path / "outputs/log.txt").read_text() == "started\nsaved\n"
         for name, moves in games.items():
             fleet.spore("a", "get", f"game/b/games/{name}", "-o", f"{tmp_path / name}")
             assert (tmp_path / name).read_bytes() == moves
