@@ -42,12 +42,14 @@ class SpareSpace:
                 with opened(self._files, self._folder / f"{number}", os.O_WRONLY | os.O_CREAT) as fd:
                     self._files.fallocate(fd, 0, FILE_BYTES)
 
-    def release_if_full(self) -> None:
-        """Delete the files if the disk has less room than they take."""
+    def release_if_full(self) -> bool:
+        """Delete the files if the disk has less room than they take, and return whether it had."""
         with self._lock:
-            if self._is_short(1):
+            is_full = self._is_short(1)
+            if is_full:
                 shutil.rmtree(self._folder, ignore_errors=True)
                 self._is_allocated = False
+            return is_full
 
     def _is_short(self, factor: int) -> bool:
         usage = disk_usage(self._files, self._folder.parent) or DiskUsage(0, 0)

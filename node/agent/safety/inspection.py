@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 INGEST_SHARE = 0.5  # the largest share of the time for ingestion; replication runs meanwhile
 STEP_SECONDS_MIN = 0.5  # for a probe, a survey or an audit, even if earlier steps have used up the time
+RECOVERY_SECONDS = 1.5  # during a flush, the core probes a failing disk every second
 PROBE_SECONDS_MAX = 3.0
 VERIFY_SECONDS_MIN = 1.0  # likewise for the comparison, which may need another snapshot
 OVERTIME_SECONDS = 2.0  # after the deadline, a check that is still running is abandoned
@@ -107,13 +108,20 @@ class Inspection:
 
         The disk's state enters the evidence last, so that the node stays unsafe if the ingestion is abandoned.
         """
-        await asyncio.to_thread(self._agent.spare_space.release_if_full)
+        if await asyncio.to_thread(self._agent.spare_space.release_if_full):
+            await self._agent.committer.settle()  # a write that began before may still fail
+        await self._await_recovery(min(until, time.monotonic() + RECOVERY_SECONDS))
         probe_seconds = min(PROBE_SECONDS_MAX, max(2 * STEP_SECONDS_MIN, _step_seconds(until)))
         trouble = await self._agent.probe_store(probe_seconds)
         if not trouble:
             await self.files.ingest(until, unfinished=unfinished)
         self._store_trouble = trouble
         return not trouble
+
+    async def _await_recovery(self, until: float) -> None:
+        """After a failed write, wait for the core's next probe, because it accepts no file before that succeeds."""
+        while not self._agent.core.acceptance.healthy and time.monotonic() < until:  # noqa: ASYNC110 - rarely waits
+            await asyncio.sleep(RECOVERY_SECONDS / 100)
 
     async def verify(self, until: float, *, everywhere: bool = True) -> None:
         """Compare the files with what is stored, and repair it. `everywhere` includes the content held for others."""
