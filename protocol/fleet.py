@@ -433,8 +433,8 @@ class Fleet:
     def domain(self, node: str) -> str:
         """Return a node's failure domain. A domain set for one member of an NFS group applies to all members."""
         members = [self.host(name) for name in self.nfs_members(node) or (node,)]
-        stated = [member for member in members if member.domain]
-        return (*stated, *members)[0].own_domain
+        with_domain = [member for member in members if member.domain]
+        return (*with_domain, *members)[0].own_domain
 
     def nfs_members(self, node: str) -> tuple[str, ...]:
         """Return the sorted nodes of a node's NFS group, including itself; empty if its root is not shared."""
