@@ -26,6 +26,7 @@ USED = "used"  # a meta field of a database's version or snapshot: its bytes, wi
 LINK_MARK = ("link", "file")  # in a record's meta: at its origin, its path is a symlink and must stay one
 APPENDED_MARK = ("appended", 1)  # the closed file has grown in place, so its replicas may do so too
 OPEN_MARK = ("open", "file")  # likewise: at its origin, the file was still being written
+TORN_MARK = ("torn", 1)  # in the meta of a put and its record: the content was read while a program could write it
 CONFLICT_OF = "sibling"  # a meta field: see `Record.conflict_of`
 ROTATED_MARK = ("rotated", 1)  # likewise: the user has the original elsewhere, so the origin may evict its copy
 NEW_FILE = "new"  # a meta field of a name's first version: see `user_files.identity_of`

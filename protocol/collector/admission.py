@@ -12,8 +12,7 @@ from protocol.collector.margins import THINNED_MAX
 from protocol.collector.snapshots import ManifestRows, Retired, attempt_of, describe, epoch_of, numbered, state_of
 from protocol.composites import Numbers, needs_of, position_of
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
-from protocol.replication.withholding import TORN_MARK
-from protocol.values import Batch, Hlc, NodeId, Record, number_in
+from protocol.values import TORN_MARK, Batch, Hlc, NodeId, Record, number_in
 
 
 def dropped_numbers(batches: Iterable[Batch]) -> dict[str, list[int]]:

@@ -36,6 +36,7 @@ from protocol.values import (
     OPEN_MARK,
     SNAPSHOT_MARK,
     SPACE_MARK,
+    TORN_MARK,
     Batch,
     Digest,
     Record,
@@ -289,7 +290,7 @@ class ConflictCopies:
         self._since_ms: dict[RecordKey, int] = {}
 
     def on_record(self, record: Record) -> None:
-        if not record.conflict_of or record.origin != self.ctx.node or withholding.TORN_MARK in record.meta:
+        if not record.conflict_of or record.origin != self.ctx.node or TORN_MARK in record.meta:
             return
         if withholding.WITHHELD_MARK in record.meta:
             self.ctx.report("warning", "set_apart", withholding.describe(self.ctx, record))

@@ -55,8 +55,8 @@ from protocol.replication.retirements import Retirements, is_held_version
 from protocol.replication.series import Series
 from protocol.replication.torn_copies import is_replaced
 from protocol.replication.withdrawals import Withdrawals
-from protocol.replication.withholding import TORN_MARK, awaits_replacement, is_passed_over
-from protocol.values import NO_DIGEST, Digest, Record, Rows, State
+from protocol.replication.withholding import awaits_replacement, is_passed_over
+from protocol.values import NO_DIGEST, TORN_MARK, Digest, Record, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
 ROOT_KNOWN_MS_MAX = 10 * 60 * 1000  # retention starts after this long even if the first scan has not finished

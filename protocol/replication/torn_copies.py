@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from posixpath import splitext
 
 from protocol.events import Renamed
 from protocol.names import name_apart
@@ -23,8 +22,8 @@ from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import continues
 from protocol.replication.lineage import LINEAGE, SESSION
 from protocol.replication.pending import ReplicationBacklog
-from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, TORN_MARK, torn_name
-from protocol.values import SPACE_MARK, STREAMED_MARK, Record, State, stores_of, text_in
+from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, torn_name
+from protocol.values import SPACE_MARK, STREAMED_MARK, TORN_MARK, Record, RecordKey, State, stores_of, text_in
 
 CHECKS_PER_TICK = 50  # a few cached lookups each; the copies of vanished rentals stay in the round
 
@@ -43,25 +42,25 @@ class TornCopies:
     def __init__(self, acceptance: Acceptance) -> None:
         self._ctx = acceptance.ctx
         self._acceptance = acceptance
-        self._originals: dict[str, list[str]] = {}  # by the copy's name: the names whose whole version retires it
+        self._originals: dict[RecordKey, list[str]] = {}  # for each copy, the names whose whole version retires it
 
     def on_record(self, record: Record) -> None:
-        if TORN_MARK in record.meta:
-            originals = self._originals[record.name] = [record.conflict_of]
+        if TORN_MARK in record.meta and record.key not in self._originals:
+            originals = self._originals[record.key] = [record.conflict_of]
             if COMPANION_MARK in record.meta:
-                originals.append(splitext(record.conflict_of)[0])
+                originals.append(record.conflict_of.rpartition(".")[0])
 
     def on_renamed(self, event: Renamed) -> None:
-        if self._originals and event.final:
-            self._originals.get(torn_name(self._ctx, event.name), []).append(event.final)
+        if self._originals and event.final and (copy := self._ctx.current(torn_name(self._ctx, event.name))):
+            self._originals.get(copy.key, []).append(event.final)
 
     def tick(self) -> None:
-        for name in list(islice(self._originals, CHECKS_PER_TICK)):
-            originals = self._originals.pop(name)
-            copy = self._ctx.current(name)
-            if copy is None or TORN_MARK not in copy.meta:
+        for key in list(islice(self._originals, CHECKS_PER_TICK)):
+            originals = self._originals.pop(key)
+            copy = self._ctx.current(key.name)
+            if copy is None or copy.key != key:
                 continue
-            self._originals[name] = originals
+            self._originals[key] = originals
             if self._is_obsolete(copy, self._successors(copy, originals)):
                 self._acceptance.delete(0, copy, SPACE_MARK, STREAMED_MARK)
 

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from posixpath import splitext
 
 from protocol import shell
 from protocol.context import Context
@@ -33,11 +32,21 @@ from protocol.placement.ranking import wanted_by_role
 from protocol.replication.removals import standing
 from protocol.replication.speculative import rank_alias
 from protocol.replication.user_files import IN_ROOT_MARK
-from protocol.values import CONFLICT_OF, LINK_MARK, NO_DIGEST, OPEN_MARK, STAND_IN, Place, Record, State, text_in
+from protocol.values import (
+    CONFLICT_OF,
+    LINK_MARK,
+    NO_DIGEST,
+    OPEN_MARK,
+    STAND_IN,
+    TORN_MARK,
+    Place,
+    Record,
+    State,
+    text_in,
+)
 
 CUT_MARK = ("cut", 1)  # in a record's meta: the check of the file's format failed
 WITHHELD_MARK = ("withheld", 1)  # in a conflict copy's meta: it never was a version of the original name
-TORN_MARK = ("torn", 1)  # in the meta of a put and its record: the content was read while a program could write it
 COMPANION_MARK = ("companion", 1)  # beside `TORN_MARK`: the file whose name lacks the last extension was open too
 DELIVERED_MARK = ("delivered", 1)  # in a torn copy's meta: the consumers of its kind get a plain file of it
 
@@ -66,9 +75,13 @@ def own_copies(ctx: Context, name: str) -> list[Record]:
 
 def torn_name(ctx: Context, name: str, is_companion: bool = False) -> str:
     """Return the name under which this node's torn copies of a name are recorded."""
-    stem, extension = splitext(name) if is_companion else (name, "")
-    writer = "" if _delivers_torn_copies(ctx, name) else f"{ctx.writer(ctx.node)}~"
-    return name_apart(stem, f"{writer}{INCOMPLETE}{extension}")
+    stem = name.rpartition(".")[0] if is_companion else name
+    label = INCOMPLETE + name.removeprefix(stem)
+    short_name = name_apart(stem, label)
+    is_users_name = any(TORN_MARK not in version.meta for version in standing(ctx.versions(short_name)))
+    if _delivers_torn_copies(ctx, name) and not is_users_name:
+        return short_name
+    return name_apart(stem, f"{ctx.writer(ctx.node)}~{label}")
 
 
 def _delivers_torn_copies(ctx: Context, name: str) -> bool:

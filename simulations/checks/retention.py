@@ -16,8 +16,7 @@ from protocol.clock import SCANNED_MAX, age_ms, modified_ns, saved_stamp
 from protocol.composites import position_of, retirement_name, retirement_of
 from protocol.fleet import Fleet, Kind
 from protocol.names import called, is_composite
-from protocol.replication.withholding import TORN_MARK
-from protocol.values import SPACE_MARK, Digest, NodeId, Record, RecordKey, State
+from protocol.values import SPACE_MARK, TORN_MARK, Digest, NodeId, Record, RecordKey, State
 from simulations.engine.disks import EPOCH_MS, LocalDisk, StoreDisk
 from simulations.engine.schedule import Schedule
 

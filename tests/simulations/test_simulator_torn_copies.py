@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from protocol.fleet import Kind
-from protocol.replication.withholding import TORN_MARK
+from protocol.values import TORN_MARK
 from simulations.scenarios import Case, build_case
 from simulations.workloads.fleets import generate_fleet
 

@@ -141,13 +141,14 @@ class FinalFlush:
         more_may_come = machine_goes and not agent.runs.writers_ended
         linger_seconds = 0.0 if agent.runs.writers_ended else agent.fleet.routing_for(agent.node).linger_seconds
         quiet_seconds = agent.fleet.flush_seconds(agent.node) if more_may_come else linger_seconds
+        torn = agent.ingestor.torn
+        agent.loop.call_at(until - 2 * torn.copy_seconds(), torn.hurry)  # the last scan is too late for a large file
         await within(agent, until - self._backlog_seconds(), self._await_runs)
         while self._has_takers():
             written = max(began, agent.watches.written_at(), await last_written(agent.ingestor))
             if time.time() - written >= quiet_seconds:
                 return
-            open_files_seconds = 2 * agent.ingestor.torn.copy_seconds()  # to copy them again, and to send the changes
-            if agent.loop.time() + self._backlog_seconds() + open_files_seconds >= until:
+            if agent.loop.time() + self._backlog_seconds() >= until:
                 return
             await asyncio.sleep(LINGER_SECONDS)
 

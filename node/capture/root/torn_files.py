@@ -16,19 +16,20 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from posixpath import splitext
 
 from node.base.files.stability import FileIdentity
 from node.capture.files.pacing import CopyPacing
 from node.capture.root.context import IngestContext, Ingested
 from node.capture.root.found import Found
-from node.saves.names import may_be_save
+from node.saves.names import SAVE_ENDINGS
 from node.sqlite.snapshot import close_between_copies
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
 from protocol.errors import Reason, SporeError, code_of
-from protocol.replication.withholding import COMPANION_MARK, TORN_MARK
-from protocol.values import MODIFIED, NO_DIGEST, Digest
+from protocol.replication.withholding import COMPANION_MARK
+from protocol.values import MODIFIED, NO_DIGEST, TORN_MARK, Digest
 from storage.blobstore.access import umask_meta
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.detaching import detach
@@ -44,6 +45,8 @@ LAST_HOLE_BYTES_MAX = 64 << 20  # a longer hole at the end is reserved address s
 RETRY_SECONDS = 0.25  # a file that is written during its copy is read again for this long; most writers pause
 ATTEMPTS_MAX = 3  # to copy a file and its companions between two writes to that file
 SAVE_STEP_BYTES = 1 << 20  # a save that grows by this much between two examinations will be whole soon
+SAVE_SECONDS_MAX = 600.0  # a file that grows for longer is no save, whatever its name
+SPARE_BYTES_MAX = 4 << 30  # a copy leaves its own size free, up to this, so that its program can go on writing
 BLOCK_BYTES = 512  # the unit of `st_blocks`, see stat(2)
 
 
@@ -90,9 +93,10 @@ class TornFiles:
             self._files[main_path].companions.setdefault(found.path, file)
             return
         self._files[found.path] = file
-        is_save = may_be_save(found.path)
-        self._pacing.unsettled_since.setdefault(found.path, now if is_save else now - unnoticed_seconds)
-        file.is_being_saved = is_save and found.size_bytes > file.size_bytes_max + SAVE_STEP_BYTES
+        is_save = found.path.endswith(SAVE_ENDINGS)
+        since = self._pacing.unsettled_since.setdefault(found.path, now if is_save else now - unnoticed_seconds)
+        has_grown = found.size_bytes > file.size_bytes_max + SAVE_STEP_BYTES
+        file.is_being_saved = is_save and has_grown and now - since < SAVE_SECONDS_MAX
         file.size_bytes_max = max(file.size_bytes_max, found.size_bytes)
         self._copy_if_due(file)
 
@@ -174,8 +178,10 @@ class TornFiles:
         ingestor = self._ingestor
         name = ingestor.group.name_of(file.found.kind, file.found.path)
         began_ns = time.time_ns()
+        spare_bytes_max = 0 if self._is_final_flush() else SPARE_BYTES_MAX
         try:
-            accepted, file.identity = await asyncio.to_thread(copy_as_it_is, ingestor.blobstore, file.found.path)
+            copy = partial(copy_as_it_is, ingestor.blobstore, file.found.path, spare_bytes_max)
+            accepted, file.identity = await asyncio.to_thread(copy)
             file.is_racy = began_ns - file.identity.mtime_ns < COARSE_TICK_NS
         except FileGoneError:
             accepted = await asyncio.to_thread(ingestor.blobstore.accept_bytes, b"")
@@ -185,7 +191,7 @@ class TornFiles:
             ingestor.put(name, Ingested(accepted, meta=meta), True)
 
 
-def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdentity]:
+def copy_as_it_is(blobstore: BlobStore, path: str, spare_bytes_max: int = 0) -> tuple[Accepted, FileIdentity]:
     """Store a file's current content, without its holes. Also return its stat before the copy. Blocks.
 
     The program's locks are not affected, because POSIX locks belong to a process, and flock(2) locks to a descriptor.
@@ -195,7 +201,8 @@ def copy_as_it_is(blobstore: BlobStore, path: str) -> tuple[Accepted, FileIdenti
     try:
         detach(fd)
         protect_pages(fd)
-        temp_file = blobstore.temp_file(min(status.st_size, status.st_blocks * BLOCK_BYTES))
+        data_bytes = min(status.st_size, status.st_blocks * BLOCK_BYTES)
+        temp_file = blobstore.temp_file(data_bytes + min(data_bytes, spare_bytes_max))
         try:
             with opened(files, temp_file, TEMP_FILE_FLAGS) as target_fd:
                 _copy_between_writes(files, fd, target_fd)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from protocol.clock import SCANNED_MAX
-from protocol.replication.withholding import TORN_MARK
-from protocol.values import RENAMED_MARK, SPACE_MARK, Digest, NodeId, Record
+from protocol.values import RENAMED_MARK, SPACE_MARK, TORN_MARK, Digest, NodeId, Record
 from simulations.checks import retention
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle

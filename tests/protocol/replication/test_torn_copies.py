@@ -10,9 +10,9 @@ from protocol.collector.admission import Admission
 from protocol.collector.contents import TrashContents
 from protocol.collector.entries import TrashReason
 from protocol.fleet import Host, Kind
-from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, TORN_MARK, own_copies
+from protocol.replication.withholding import COMPANION_MARK, CUT_MARK, own_copies
 from protocol.scope import Access, GuestScope
-from protocol.values import Record, State
+from protocol.values import TORN_MARK, Record, State
 from tests.support.core.cores import Bench, fleet, holding, only
 
 KINDS = (
@@ -128,8 +128,16 @@ def test_the_whole_version_of_a_renamed_file_retires_its_copy() -> None:
     alpha = ready()
     copy = torn(alpha, "model/models/new.pth", 5)
     alpha.done(e.Renamed("model/models/new.pth", MODEL))
+    alpha.core.temporary_names.on_swept(copy)
     replicated(alpha, alpha.accepted(MODEL, 6))
     assert kept(alpha, copy) == []
+
+
+def test_a_torn_copy_leaves_a_users_file_with_its_name_alone() -> None:
+    alpha = ready()
+    users = replicated(alpha, alpha.accepted(f"{TABLE}~incomplete", 4, watched=False))
+    assert torn(alpha, TABLE, 5).name == f"{TABLE}~alpha~incomplete"
+    assert kept(alpha, users) == [users]
 
 
 def test_a_cut_off_version_retires_nothing() -> None:

@@ -21,7 +21,8 @@ from node.capture.root.found import found_at
 from node.capture.root.ingestor import Ingestor
 from node.capture.root.torn_files import copy_as_it_is
 from protocol.effects import Inline, PrivateCopy
-from protocol.replication.withholding import COMPANION_MARK, TORN_MARK
+from protocol.replication.withholding import COMPANION_MARK
+from protocol.values import TORN_MARK
 from storage.blobstore.blobstore import BlobStore
 from storage.errors import FileChangingError
 from tests.support.components.ingestors import FLEET, Node
@@ -176,7 +177,7 @@ def test_a_pair_is_copied_again_if_its_program_moves_data_between_the_two_copies
     async def story(ingestor: Ingestor) -> None:
         with main.open("wb", buffering=0) as file, log.open("wb", buffering=0) as rows:
 
-            def copy_after_checkpoint(blobstore: BlobStore, path: str) -> object:
+            def copy_after_checkpoint(blobstore: BlobStore, path: str, spare_bytes_max: int) -> object:
                 if path != PATH and file.tell() == 1:
                     file.write(b"row")
                     rows.truncate(1)
