@@ -426,8 +426,8 @@ class Outbound:
         return None
 
     def _awaits_version(self, node: NodeId, pending: PendingReplication) -> bool:
-        offered = {offer.route for offer in self.offers() if offer.large}
-        return upload_waits(self.backlog, pending, node, offered)
+        routes = {offer.route for offer in self.offers() if offer.large}
+        return upload_waits(self.backlog, pending, node, routes)
 
     def _next_extra(self, node: NodeId, lane: PeerQueue) -> PendingReplication | None:
         """Return an artifact that need not wait for the running uploads: it is far smaller, or a holder forwards it."""
