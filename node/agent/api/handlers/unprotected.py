@@ -81,7 +81,7 @@ class UnprotectedHandler:
     def _may_be_protected(self, folder: str) -> bool:
         """Whether a directory is in or around the root or a watched directory."""
         watched = (watch.registration.path for watch in self.agent.watches.active.values())
-        places = (real_root(self.agent.store.root), *watched)
+        places = (os.fspath(real_root(self.agent.store.root)), *watched)
         return any(os.path.commonpath([folder, place]) in (folder, place) for place in places)
 
     def _watch_command(self, folder: Path) -> str:
