@@ -8,23 +8,20 @@ ordinary one: it counts like any other, and is evicted only after other holders 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping
 
-from protocol.errors import NO_REASON, Code
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import Routing
 from protocol.gossip.members import Membership
 from protocol.placement.ranking import CandidateTable, PlacementCandidate, PlacementCandidates, candidate_of
-from protocol.values import Member, Record
-
-if TYPE_CHECKING:
-    from protocol.replication.pending import ReplicationBacklog
+from protocol.values import Member, NodeId
 
 NEVER_REFUSED = (0, NO_REASON)
 
 
-def is_only_copy(backlog: ReplicationBacklog, record: Record) -> bool:
+def lacks_lasting_copy(receipts: Collection[PlacementCandidate]) -> bool:
     """Whether a version has no other copy. Copies on ephemeral nodes may all vanish at once, and so do not count."""
-    return all(holder.ephemeral for holder in backlog.receipts(record).values())
+    return all(holder.ephemeral for holder in receipts)
 
 
 def room_bytes(row: Member, routing: Routing, is_only_copy: bool = False) -> int:
@@ -50,29 +47,27 @@ def is_last_resort(members: Membership, row: Member) -> bool:
     return room_bytes(row, routing, is_only_copy=True) > room_bytes(row, routing)
 
 
-def may_take(backlog: ReplicationBacklog, row: Member, record: Record) -> bool:
-    """Whether a node accepts replicas, or else is a last resort for this version."""
-    return row.accepting or (is_last_resort(backlog.members, row) and is_only_copy(backlog, record))
-
-
 def last_resorts(members: Membership, kind: str = "") -> list[PlacementCandidate]:
     """Return the other stores that may accept a kind's data only if that has no other copy, in name order."""
     rows = [row for row in members.alive.values() if is_last_resort(members, row) and row.store != members.ctx.store]
     return sorted(candidate_of(row) for row in rows if members.ctx.fleet.receives(row.node, kind))
 
 
-def with_last_resort(backlog: ReplicationBacklog, record: Record, eligible: PlacementCandidates) -> PlacementCandidates:
-    """Return the eligible stores of a version, and one more if it is pending here and would otherwise get no copy.
+def with_last_resort(
+    members: Membership,
+    kind: str,
+    eligible: PlacementCandidates,
+    receipts: Collection[PlacementCandidate],
+    refusals: Mapping[NodeId, tuple[int, Reason]],
+) -> PlacementCandidates:
+    """Return the eligible stores of a pending version, and one more if it would otherwise get no copy.
 
     An ephemeral store, or one that has refused before, is added only if no other store has or may take the version.
     """
-    pending = backlog.open.get(record.key)
-    if pending is None or not pending.own or len(eligible.persistent) > len(pending.refused):
+    resorts = last_resorts(members, kind) if lacks_lasting_copy(receipts) else ()
+    if not resorts:
         return eligible
-    resorts = last_resorts(backlog.members, record.kind)
-    if not resorts or not is_only_copy(backlog, record):
-        return eligible
-    refused = {node: refusal for node, refusal in pending.refused.items() if refusal[1].code is not Code.QUEUED}
+    refused = {node: refusal for node, refusal in refusals.items() if refusal[1].code is not Code.QUEUED}
     willing = [candidate for candidate in eligible if candidate.node not in refused]
     if not all(candidate.ephemeral for candidate in willing):
         return eligible
@@ -80,8 +75,8 @@ def with_last_resort(backlog: ReplicationBacklog, record: Record, eligible: Plac
     # The stores are tried in turn. One that lacks room stays a candidate, because old saves may give way there.
     chosen = min(resorts, key=lambda each: (refused.get(each.node, NEVER_REFUSED)[0], each.ephemeral))
     until_ms, why = refused.get(chosen.node, NEVER_REFUSED)
-    is_unavailable = until_ms > backlog.ctx.now_ms and not why.limit
-    is_needless = (chosen.ephemeral or why) and (willing or pending.receipts)
+    is_unavailable = until_ms > members.ctx.now_ms and not why.limit
+    is_needless = (chosen.ephemeral or why) and (willing or receipts)
     if is_unavailable or is_needless:
         return eligible
     return PlacementCandidates(CandidateTable([*eligible, chosen]))

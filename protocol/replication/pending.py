@@ -28,7 +28,7 @@ from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, 
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
 from protocol.replication.freeing import Freeing
-from protocol.replication.only_copies import with_last_resort
+from protocol.replication.only_copies import is_last_resort, lacks_lasting_copy, with_last_resort
 from protocol.replication.part_holders import Holders, PartHolders
 from protocol.replication.save_parts import BusyPeriod, is_save_part
 from protocol.shares.records import is_shared
@@ -38,6 +38,7 @@ from protocol.values import (
     ROTATED_MARK,
     Digest,
     Holding,
+    Member,
     NodeId,
     Place,
     Record,
@@ -324,7 +325,10 @@ class ReplicationBacklog:
     def candidates_of(self, record: Record) -> PlacementCandidates:
         """Return the stores whose receipts count for a record: all eligible ones except the origin's."""
         eligible = self.members.candidates(self.origin_store(record), record.kind)
-        eligible = with_last_resort(self, record, eligible)
+        pending = self.open.get(record.key)
+        if pending is not None and pending.own and len(eligible.persistent) <= len(pending.refused):
+            receipts = self.receipts(record).values()
+            eligible = with_last_resort(self.members, record.kind, eligible, receipts, pending.refused)
         if not is_shared(record):
             return eligible
         job_nodes, copies = text_in(record.meta, JOB_NODES), self.ctx.min_copies(record)
@@ -333,6 +337,14 @@ class ReplicationBacklog:
         if candidates.has_only_hosts and self._has_others(record, job_nodes):
             return in_lane(eligible, job_nodes, lane, copies, True)
         return candidates
+
+    def is_only_copy(self, record: Record) -> bool:
+        """Whether a version has no other copy, and so may exceed the built-in disk limits."""
+        return lacks_lasting_copy(self.receipts(record).values())
+
+    def may_take(self, row: Member, record: Record) -> bool:
+        """Whether a node accepts replicas, or else is a last resort for this version."""
+        return row.accepting or (is_last_resort(self.members, row) and self.is_only_copy(record))
 
     def _has_others(self, record: Record, job_nodes: str) -> bool:
         """Whether a store outside a share's job could hold it if it were up and had space.

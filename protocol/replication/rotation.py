@@ -27,7 +27,7 @@ from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import are_kept
 from protocol.replication.freeing import FREED_MS, REPORTED_MS, STUCK_MS
 from protocol.replication.lineage import LINEAGE
-from protocol.replication.only_copies import is_at_cap, may_take
+from protocol.replication.only_copies import is_at_cap
 from protocol.replication.path_rule import is_ours
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.series import Series, series_in, series_of
@@ -133,7 +133,7 @@ class Rotation:
         """Whether a node lacks space. A node that is draining or has failed also accepts nothing, but is not full."""
         row = self.members.alive[node]
         routing = self.ctx.fleet.routing_for(node)
-        if may_take(self.backlog, row, pending.record) and (row.accepting or node not in pending.refused):
+        if self.backlog.may_take(row, pending.record) and (row.accepting or node not in pending.refused):
             _, refusal = pending.refused.get(node, (0, NO_REASON))
             return refusal.limit is Limit.DISK
         if not row.capacity_bytes:

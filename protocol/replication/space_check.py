@@ -50,7 +50,7 @@ def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Reco
     row = backlog.members.alive[node]
     routing = backlog.ctx.fleet.routing_for(node)
     room_bytes = only_copies.room_bytes(row, routing)
-    offered = (record for record in wanted if only_copies.may_take(backlog, row, record))
+    offered = (record for record in wanted if backlog.may_take(row, record))
     waiting = (backlog.open[record.key] for record in offered if record.key in backlog.open)
     never = only_copies.NEVER_REFUSED
     refusals = ((each.no_space or each.refused).get(node, never)[:2] for each in waiting)

@@ -21,7 +21,6 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Arrived, Reserved
 from protocol.gossip.members import Membership
 from protocol.names import is_composite
-from protocol.replication.only_copies import is_only_copy, may_take
 from protocol.replication.policy import Policy
 from protocol.replication.save_parts import is_save_part
 from protocol.replication.save_times import is_newest_first
@@ -220,7 +219,7 @@ class Inbound:
         if is_copying:
             return m.BUSY  # the sender offers it again, and then gets HAVE
         is_requested = record.digest in self.requested_uploads.open
-        if not (is_requested or may_take(self.policy.backlog, self.members.own, record)):
+        if not (is_requested or self.policy.backlog.may_take(self.members.own, record)):
             return f"the disk of {self.ctx.node} is at its cap"
         if not self.recording:
             return self._disk_failure()
@@ -228,7 +227,7 @@ class Inbound:
 
     def _reserve(self, incoming: Incoming, parcels: tuple[OfferItem, ...]) -> None:
         backlog = self.policy.backlog
-        only_copies = frozenset(item.record.digest for item in parcels if is_only_copy(backlog, item.record))
+        only_copies = frozenset(item.record.digest for item in parcels if backlog.is_only_copy(item.record))
         self.ctx.emit(Reserve(incoming.peer, incoming.transfer, parcels, only_copies))
 
     def _disk_failure(self) -> str:
@@ -311,7 +310,7 @@ class Inbound:
 
     def fetch_for_peer(self, record: Record) -> None:
         """Queue one attempt to download a version that lacks copies, for a peer that cannot offer it to us."""
-        may_fit = may_take(self.policy.backlog, self.members.own, record)
+        may_fit = self.policy.backlog.may_take(self.members.own, record)
         can_take = may_fit and not self.stopping and len(self.wanted) < WANTED_MAX
         is_needless = self.ctx.holds(record.digest) or self.policy.enough(record)
         if can_take and not is_needless and not self.policy.refusal(record):
@@ -374,7 +373,7 @@ class Inbound:
     def _by_batch(self, wanted: Wanted, source: NodeId) -> bool:
         """Whether to download a small artifact in a batch, because no holder can upload one to this node."""
         own = self.members.own
-        if own.address or not may_take(self.policy.backlog, own, wanted.record) or not self.members.is_hub(source):
+        if own.address or not self.policy.backlog.may_take(own, wanted.record) or not self.members.is_hub(source):
             return False
         return wanted.record.size <= SMALL_BYTES and self.ctx.now_ms >= wanted.unbatched_until_ms
 

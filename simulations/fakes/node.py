@@ -34,8 +34,9 @@ from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.names import OWN_FOLDER, private_facts, rescued_path
 from protocol.scope import GuestScope
+from protocol.shares.records import is_shared
 from protocol.swim.view import NOTHING, Base
-from protocol.values import STORE_BYTES, Batch, Digest, NodeId, Place, RecordKey
+from protocol.values import STORE_BYTES, Batch, Digest, NodeId, Place, Record, RecordKey
 from simulations.checks.rules import answers, deletions, records, traffic, writes
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.manifest import MemoryCatalog, Tables
@@ -419,14 +420,24 @@ class SimNode:
             self.later(index * 3, self.send, f.Send(peer, message))
 
     def _reserve(self, effect: f.Reserve) -> None:
-        writes.reserving(self.env.oracle, self.name, effect, self._reported_space)
-        self.later(between(self.random, 0, RESERVE_MS), self._reserved, effect)
+        only_copies = {item.record.digest for item in effect.parcels if not self._knows_lasting_copy(item.record)}
+        writes.reserving(self.env.oracle, self.name, effect, self._reported_space, only_copies)
+        self.later(between(self.random, 0, RESERVE_MS), self._reserved, effect, only_copies)
 
-    def _reserved(self, effect: f.Reserve) -> None:
+    def _knows_lasting_copy(self, record: Record) -> bool:
+        """Whether the manifest lists a copy on a connected persistent node. The oracle does not trust the effect."""
+        members = self.core.members
+        origin = members.row(record.origin)
+        holders = {(each.node, each.store) for each in self.disk.catalog.holdings(record.digest)}
+        rows = (row for node, row in members.alive.items() if node in members.sessions and (node, row.store) in holders)
+        stores = {row.store for row in rows if not (row.ephemeral or row.failed)}
+        return not is_shared(record) and bool(stores - {self.core.ctx.store, origin.store if origin else b""})
+
+    def _reserved(self, effect: f.Reserve, only_copies: set[Digest]) -> None:
         peer, transfer = effect.peer, effect.transfer
         missing, refused = self.blobstore.reserve(peer, transfer, effect.parcels, effect.only_copies)
         taken = {item.record.digest for item, why in zip(effect.parcels, refused, strict=True) if not why}
-        cap_bytes = self.blobstore.cap_bytes(is_only_copy=bool(taken & effect.only_copies))
+        cap_bytes = self.blobstore.cap_bytes(is_only_copy=bool(taken & only_copies))
         writes.reserved(self.env.oracle, self.name, self.store.used_bytes(), cap_bytes, refused)
         if taken and not self.blobstore.accepting:
             self.count_hit("only_copy_above_cap")

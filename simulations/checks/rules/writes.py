@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from protocol.effects import Publish, Reserve
 from protocol.names import is_composite
-from protocol.values import NodeId, Place, Record
+from protocol.values import Digest, NodeId, Place, Record
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import SimFile
@@ -40,13 +40,16 @@ def _may_replace(oracle: Oracle, node: NodeId, there: SimFile, record: Record) -
     return not there.users or record.deletes(there.digest) or any(version.digest == there.digest for version in given)
 
 
-def reserving(oracle: Oracle, node: NodeId, effect: Reserve, space: tuple[bool, bool] | None) -> None:
+def reserving(
+    oracle: Oracle, node: NodeId, effect: Reserve, space: tuple[bool, bool] | None, only_copies: set[Digest]
+) -> None:
     peer = effect.peer
     fetching = [r.digest for r in oracle.requests.values() if r.node == node and r.what == "get"]
     replicas = {item.record.digest for item in effect.parcels if peer != node}.difference(fetching)
     is_replication = bool(replicas)
     routing = oracle.fleet.routing_for(node)
-    exempt = effect.only_copies if routing.only_copy_cap_percent > routing.disk_cap_percent else frozenset()
+    has_built_in_cap = routing.only_copy_cap_percent > routing.disk_cap_percent
+    exempt = only_copies if has_built_in_cap else set()
     if replicas - exempt and not (space and space[0]):
         oracle.violation(f"{node} accepts data from {peer} although its disk is at its cap", Failure.HARM)
     for reason in oracle.closed.get(node, ()) if peer != node else ():
