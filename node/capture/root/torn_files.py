@@ -211,7 +211,7 @@ def copy_as_it_is(blobstore: BlobStore, path: str, spare_bytes_max: int = 0) -> 
             discard_temp_file(files, temp_file)
     finally:
         close_between_copies(fd, status)
-    meta = ((MODIFIED, status.st_mtime_ns), *umask_meta(root, root / path))
+    meta: Meta = ((MODIFIED, status.st_mtime_ns), *umask_meta(root, root / path))
     return replace(accepted, meta=meta), FileIdentity.of(status)
 
 

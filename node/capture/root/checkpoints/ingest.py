@@ -53,13 +53,13 @@ from protocol.fleet import Kind, Routing
 from protocol.names import INCOMPLETE, InvalidNameError, name_apart
 from protocol.replication.causality import extension_of
 from protocol.replication.removals import standing
-from protocol.replication.withholding import TORN_MARK
 from protocol.values import (
     EXTENDS,
     LINK_MARK,
     NO_DIGEST,
     OPEN_MARK,
     ROTATED_MARK,
+    TORN_MARK,
     Digest,
     Place,
     Record,

@@ -486,7 +486,7 @@ def test_a_log_grows_in_place_until_it_is_rotated(tmp_path, monkeypatch, rotated
     source.touch()
     copy = Replicator(LogSource(tmp_path, source.name), tmp_path)
     copy.store.store = SimpleNamespace(root=root, own=root / ".spore", shared=False, spare_notes=None)
-    copy.store.space = SimpleNamespace(can_spare=lambda size: True)
+    copy.store.space.can_spare = lambda size: True
 
     def restart_and_update(number, content):
         source.write_bytes(content)

@@ -20,8 +20,7 @@ from protocol.effects import PrivateCopy
 from protocol.errors import Code, Reason
 from protocol.fleet import Fleet, Host, Kind, Routing
 from protocol.names import folder_name
-from protocol.replication.withholding import TORN_MARK
-from protocol.values import OPEN_MARK
+from protocol.values import OPEN_MARK, TORN_MARK
 from storage.archive.tree import read_tree
 from storage.blobstore.ingest import Accepted
 from storage.errors import FileChangingError
