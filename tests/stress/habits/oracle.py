@@ -16,7 +16,7 @@ from tests.support.clusters.default_pairs import RENTAL, TORN, TRAINER, DefaultP
 class Copies:
     """The states that the trainer has of one program's directory, by where they were found."""
 
-    whole: dict[str, Files] = field(default_factory=dict)  # under the ordinary names
+    whole: dict[str, Files] = field(default_factory=dict)  # under the ordinary names, the newest first
     torn: dict[str, Files] = field(default_factory=dict)
 
 
@@ -38,9 +38,9 @@ def _missing_work(writer: Writer, copies: Copies, ending: str) -> Iterator[str]:
     if progress < writer.required_step:
         found = "no step" if progress == NOTHING else f"step {progress}"
         yield f"after the {ending}, the trainer has {found} of {writer.step}, and needs step {writer.required_step}"
-    has_whole = any(writer.program.progress(files) != NOTHING for files in copies.whole.values())
-    if writer.plan.starts_whole and not has_whole:
-        yield "the trainer has no whole copy, although the program began with one"
+    newest_whole = next(iter(copies.whole.values()), {})
+    if writer.plan.starts_whole and writer.program.progress(newest_whole) == NOTHING:
+        yield "the ordinary name no longer has a whole copy, although the program began with one"
     if writer.error:
         yield f"the program failed: {writer.error}"
 
@@ -48,8 +48,8 @@ def _missing_work(writer: Writer, copies: Copies, ending: str) -> Iterator[str]:
 def _false_names(writer: Writer, copies: Copies) -> Iterator[str]:
     program = writer.program
     for source, files in copies.whole.items():
-        if wrong := [name for name, content in files.items() if not program.is_whole(name, content)]:
-            yield f"{source} has content that the program never finished, under the ordinary names {wrong}"
+        if wrong := {name: len(content) for name, content in files.items() if not program.is_whole(name, content)}:
+            yield f"{source} has unfinished content under ordinary names, with these sizes: {wrong}"
         elif writer.plan.place == "root" and not program.is_one_moment(files):
             yield f"{source} has files of several moments"
         elif program.keeps_open and program.progress(files) > 0:

@@ -141,6 +141,11 @@ class Append(Program):
         pause()
         file.write(line[RECORD_BYTES // 2 :])
 
+    def is_whole(self, name: str, content: bytes) -> bool:
+        """The log has also ended at each line of step 0."""
+        is_early_state = content.endswith(b"\n") and self.noise.startswith(content)
+        return is_early_state or super().is_whole(name, content)
+
     def step_in(self, content: bytes) -> int:
         return self.records_in(content[len(self.noise) :]) if content.startswith(self.noise) else NOTHING
 
