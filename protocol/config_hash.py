@@ -52,7 +52,7 @@ def policy_hash(fleet: Mapping[str, Any]) -> str:
         _leave_out_defaults(kind, _LATER_OF_KINDS)
     del hashed["routing"]["stated"]
     for routing in (hashed["routing"], *(host["overrides"] for host in hashed["hosts"].values())):
-        routing.pop("ignore_files", None)  # it affects only what a node reports
+        routing.pop("ignore_files", None)  # it affects only a node's own files
         for storage in routing.get("allowed_external_storage", ()):
             _leave_out_defaults(storage, _LATER_OF_STORAGES)
     _leave_out_defaults(hashed["routing"], _LATER_OF_ROUTING)

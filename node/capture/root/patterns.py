@@ -20,6 +20,7 @@ from node.saves.frameworks import is_temp_file
 from protocol.errors import Code, SporeError
 from protocol.fleet import OTHER_FILES
 from protocol.names import INDEX_FILES, OWN_FOLDER, PEERS_FOLDER
+from protocol.verdict import ignores_file
 
 SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's auxiliary files, which are never artifacts
 _BRACKET = re.compile(r"\[(!?[^/][^\]/]*)\]")  # an unclosed bracket is a literal character
@@ -45,8 +46,10 @@ class KindPatterns:
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         replica_folders: tuple[str, ...] = (),
         with_others: bool = True,
+        ignore_files: Sequence[str] = (),
     ) -> None:
-        """Without `with_others`, the globs of `OTHER_FILES` match nothing."""
+        """The globs of `OTHER_FILES` match none of `ignore_files`, and nothing at all without `with_others`."""
+        self._ignore_files = ignore_files
         self._replica_folders = replica_folders
         self._with_others = with_others
         self._patterns, self._usual_patterns = patterns, usual  # compiling is slow, so it waits for the first use
@@ -81,7 +84,7 @@ class KindPatterns:
         if (usual := _first(self._usual, path)) or not self._with_others:
             return usual
         other = _first(self._others, path)
-        return other if other and _is_output(path) else None
+        return other if other and _is_output(path) and not ignores_file(path, self._ignore_files) else None
 
     def may_hold(self, folder: str) -> bool:
         """Return whether a file below this relative directory ("" is the root) could match."""

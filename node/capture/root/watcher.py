@@ -110,7 +110,9 @@ class Watcher:
         self._known = known
         self._callbacks = callbacks
         self._clock = clock
-        self._patterns = KindPatterns(settings.globs, settings.usual_globs, matcher.replica_folders if matcher else ())
+        replicas = matcher.replica_folders if matcher else ()
+        ignored = settings.ignore_files
+        self._patterns = KindPatterns(settings.globs, settings.usual_globs, replicas, ignore_files=ignored)
         database_globs = _globs_of(settings.snapshot_kinds, settings.globs)
         usual_globs = _globs_of(settings.snapshot_kinds, settings.usual_globs)
         self._databases = KindPatterns(database_globs, usual_globs, with_others=False)

@@ -12,6 +12,7 @@ from node.base.files import git
 from node.capture.root import symlinks, unmatched, unprotected
 from node.capture.root.unprotected import Group
 from node.config import parse_fleet
+from protocol.fleet import DEFAULT_KINDS
 from tests.support.components import watched_folders
 from tests.support.components.watched_folders import Agent, root_fixture, watching  # noqa: F401 - a fixture
 from tests.support.programs.checkouts import REMOTE, check_out, run_in
@@ -210,6 +211,16 @@ def test_a_safety_check_reads_all_behind_an_ignored_symlink(root: Path, monkeypa
     monkeypatch.setattr(unprotected, "LINKED_ENTRIES_MAX", 1)
     script = "mkdir -p ../disk/a; touch ../disk/a/x.npz; ln -s ../../disk training/run"
     assert names(surveyed(root, script, "training/*")) == ["", "training/run"]
+
+
+def test_ignore_files_keeps_the_other_files_of_models_and_games_on_their_machine(root: Path) -> None:
+    usual = {kind.name: kind.usual for kind in DEFAULT_KINDS}
+    ignored = ["models/*.txt", "models/*.pt", "games/scratch/*"]
+    watcher = watched_folders.watcher_of(root, Agent(), usual_globs=usual, ignore_files=ignored)
+    assert not watcher.watches("models/token.txt", "file")
+    assert not watcher.watches("games/scratch/a/b.dat", "game")
+    assert watcher.watches("games/a.dat", "game")
+    assert watcher.watches("models/net.pt", "model"), "a kind names it"
 
 
 def test_ignore_files_is_not_in_the_config_hash() -> None:
