@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 
+from protocol.values import Digest
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.outside import OutsideFile
@@ -17,6 +18,7 @@ from storage.snapshots.packs import Pack, PackFile
 
 MODE = 0o600
 UNCONFIRMED_MAX = 8  # parts whose record is still being written; each waits for one sync of the WAL
+LOW_DISK_PACKS = 3  # full packs that may wait in the space that is otherwise left to programs; they keep a link busy
 
 Add = Callable[[Accepted, bool], Future[None]]  # adds a part, which may be disposable, to the stream
 
@@ -34,6 +36,7 @@ class Parts:
         self._number = listing.new_number()  # of the open pack
         self._file: PackFile | None = None  # has the open pack, unless that is in memory
         self._unconfirmed: deque[Future[None]] = deque()
+        self._full_packs: deque[Digest] = deque(maxlen=LOW_DISK_PACKS)  # the last ones that were stored
 
     def is_stored(self, extents: Iterable[Extent]) -> bool:
         """Whether none of these extents is in the pack that is being filled."""
@@ -80,6 +83,16 @@ class Parts:
             raise
         self._file = file
 
+    def require_room(self) -> None:
+        """Raise NoSpaceError if the disk is low and still has the last full packs.
+
+        One pack may take the last free bytes, but the packs of a large directory would fill the disk.
+        """
+        store = self.blobstore.store
+        waiting = [digest for digest in self._full_packs if (store.root / store.private_path(digest)).exists()]
+        if len(waiting) == LOW_DISK_PACKS:
+            self.blobstore.space.require_local(self._pack.size, is_optional=True)
+
     def flush(self) -> None:
         """Store the open pack, if it has content.
 
@@ -92,6 +105,8 @@ class Parts:
         else:
             self._pack.finish()
             accepted = self.blobstore.accept_temp_file(self._file.path, MODE)
+        if self.is_full:
+            self._full_packs.append(accepted.digest)
         self._register(accepted, self._number)
         self._listing.index.packs.add(self._number)
         if self._file is None:
