@@ -1,11 +1,12 @@
 """Hosts that start with copies, or that change each other's directories, with real agents."""
 
+import os
 import shutil
 
 import pytest
 
 from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
-from tests.support.disks.folders import read_folder, write_folder
+from tests.support.disks.folders import write_folder
 
 pytestmark = [pytest.mark.processes, pytest.mark.ci]
 
@@ -15,7 +16,10 @@ NAME = "net/nets/first"
 
 
 def visible_files(fleet, node):
-    return {path for path in read_folder(fleet.nodes[node].root) if not path.startswith(".spore/")}
+    """List a root with `os.walk`, which skips a directory that the agent deletes meanwhile."""
+    root = fleet.nodes[node].root
+    paths = {os.path.relpath(f"{folder}/{name}", root) for folder, _, names in os.walk(root) for name in names}
+    return {path for path in paths if not path.startswith(".spore/")}
 
 
 def expect(fleet, node, paths):
