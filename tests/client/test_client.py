@@ -312,9 +312,11 @@ def test_games_are_counted_by_configuration_and_found_by_their_id(fleet: LocalFl
 @pytest.mark.ci
 def test_the_documented_example_runs(fleet: LocalFleet, capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / "docs/reference/python.md").read_text()
-    write_folder(Path("checkpoints/step-1000"), {"weights": b"of the page"})
-    exec(page.partition("```python\n")[2].partition("```")[0].replace("deadline=30", "deadline=1"), {})
-    assert capsys.readouterr().out.startswith("checkpoint/step-1000 [")
+    example = page.partition("```python\n")[2].partition("```")[0]
+    example = example.replace("step-1000", "step-2000")  # another test puts that name on the shared fleet
+    write_folder(Path("checkpoints/step-2000"), {"weights": b"of the page"})
+    exec(example.replace("deadline=30", "deadline=1"), {})
+    assert capsys.readouterr().out.startswith("checkpoint/step-2000 [")
     assert Path("resumed/weights").read_bytes() == b"of the page"
 
 

@@ -21,7 +21,6 @@ PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
 SOURCES = sorted([*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")])
 # Optional imports, by module: a fallback, a type-checking aid, or the framework of a hook.
 OPTIONAL = {
-    "download.py": {"blake3"},
     "aio.py": {"typing_extensions"},
     "ranks.py": {"torch"},
     "dcp.py": {"torch"},
