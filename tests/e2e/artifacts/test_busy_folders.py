@@ -7,13 +7,12 @@ import pytest
 from tests.support.clusters.agents import GENEROUS_SECONDS, running
 from tests.support.disks.folders import read_folder, write_folder
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 KINDS = {"kinds": {"set": {"folders": ["sets/*/"], "namespace": "node", "replicas": "synced"}}}
 LARGE = 32 << 20
 
 
-@pytest.mark.slow
 def test_a_directory_with_an_open_file_is_sent_periodically_and_before_the_exit() -> None:
     files = {"a.json": b"1", "rows.dat": os.urandom(LARGE)}
     with running(sections=KINDS) as fleet:
