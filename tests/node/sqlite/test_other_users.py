@@ -114,7 +114,8 @@ def test_an_attempt_that_began_before_a_log_was_closed_answers_nobody(monkeypatc
 
     async def attempts() -> list[bool]:
         loop, answered = asyncio.get_running_loop(), []
-        follower = Follower(cast(Any, SimpleNamespace(context=SimpleNamespace(loop=loop))), "log/a", "a", None)
+        shared = SimpleNamespace(context=SimpleNamespace(loop=loop), quick=None, slow=None)
+        follower = Follower(cast(Any, shared), "log/a", "a", None)
         for _ in range(2):
             await follower._attempt(loop.time())
             answered.append(not follower.requests.is_pending)

@@ -67,7 +67,8 @@ class Holder:
         self.blobstore.store.spare_notes = None
         self.blobstore.store.lock_tests = {}
         self.blobstore.store.mount = Mount()
-        self.blobstore.space = SimpleNamespace(can_spare=lambda size: True, make_room_for_file=lambda size: True)
+        self.blobstore.space.can_spare = lambda size: True
+        self.blobstore.space.make_room_for_file = lambda size: True
         self.blobstore.place_at = lambda path: None
         self.restart()
 
