@@ -7,16 +7,30 @@ disk would then pass for a missing file, which spore might replace, or leave out
 import errno
 import os
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+# A failing disk, a wrong checksum, a stale mount, an unreachable file server, and a FUSE server that has ended.
+DISK_FAULTS = (errno.EIO, errno.EBADMSG, errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.ENOTCONN)
 
 
-def exists(path: Path) -> bool:
+@contextmanager
+def raising_only_disk_faults() -> Iterator[None]:
+    """Suppress every other OSError. Use it to look for a record that may be missing, unsupported or another user's."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in DISK_FAULTS:
+            raise
+
+
+def exists(path: Path | str) -> bool:
     return _mode_of(path) != 0
 
 
-def is_visible(path: Path) -> bool:
+def is_visible(path: Path | str) -> bool:
     """Like `exists`, but a path in a directory that this user may not enter counts as missing."""
     try:
         return exists(path)
@@ -32,7 +46,7 @@ def may_exist(path: Path | str) -> bool:
         return error.errno != errno.ENAMETOOLONG
 
 
-def is_dir(path: Path) -> bool:
+def is_dir(path: Path | str) -> bool:
     return stat.S_ISDIR(_mode_of(path))
 
 

@@ -38,6 +38,7 @@ from protocol.names import called
 from protocol.streams.summary import short_name
 from protocol.values import text_in
 from protocol.verdict import ignores_directory
+from storage import presence
 from storage.mounts import all_mounts, mount_among, mount_at, network_file_system
 from storage.portable.walk import walk
 from storage.snapshots.entries import ASIDE
@@ -85,7 +86,8 @@ def _volumes(ignore: Sequence[str]) -> set[str]:
 def earlier_mirrors(ignore: Sequence[str]) -> list[str]:
     """Return the destinations of this user's mirrors that have their state on a volume. Raises OSError."""
     roots = [base / root_name() for volume in _volumes(ignore) for base in bases_of(Path(volume))]
-    return [path for root in roots for state, path in states_in(str(root)) if read_entry(state, OWNER)]
+    existing = filter(presence.is_visible, roots)
+    return [path for root in existing for state, path in states_in(str(root)) if read_entry(state, OWNER)]
 
 
 async def earlier_runs(
@@ -162,7 +164,7 @@ async def _written_here(agent: Agent, ignore: Sequence[str]) -> dict[str, str]:
             mount = mount_among(path, mounts)
             is_local = is_volume(mount) or mount.point == "/"
             may_be_here = is_local and os.path.isabs(path) and not ignores_directory(path, ignore)
-            if not (may_be_here and os.path.isdir(path) and os.access(path, os.R_OK)):
+            if not (may_be_here and _is_readable_directory(path)):
                 continue
             is_labelled = path in of_ended_nodes and Provenance.read(Path(path), agent.directory) is not None
             if may_be_predecessor or mount != own_mount or is_labelled:
@@ -170,6 +172,12 @@ async def _written_here(agent: Agent, ignore: Sequence[str]) -> dict[str, str]:
         return found
 
     return await in_thread(existing)
+
+
+def _is_readable_directory(path: str) -> bool:
+    with presence.raising_only_disk_faults():
+        return presence.is_dir(path) and os.access(path, os.R_OK)
+    return False
 
 
 def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> dict[str, str]:

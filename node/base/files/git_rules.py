@@ -15,6 +15,7 @@ from typing import NamedTuple
 from node.base.files.git import run_git
 from node.base.files.gitignore import Patterns
 from node.base.files.ignore_text import lines_of
+from storage import presence
 
 FILE_BYTES_MAX = 1 << 20  # per ignore file: 20,000 lines, each of which is tried on every name
 _NAMES_GIT = re.compile(r"(?:^!?|/)\.git(?:/| *$)")
@@ -116,7 +117,7 @@ def _git(top: str, *arguments: str) -> str:
 
 
 def read_lines(file: str) -> tuple[str, ...]:
-    if not os.path.isfile(file):
+    if not (presence.is_visible(file) and os.path.isfile(file)):
         return ()
     if os.path.getsize(file) > FILE_BYTES_MAX:
         raise OSError(f"{file} has more than {FILE_BYTES_MAX:,} bytes")

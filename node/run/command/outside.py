@@ -89,7 +89,7 @@ class Changes:
         try:
             status = path.stat()
         except OSError as error:
-            return error.errno == errno.EIO  # the search then fails on it
+            return error.errno in presence.DISK_FAULTS  # the search then fails on it
         since_ns = self._since_ns - (CLOCK_NS if status.st_ctime_ns % 10**9 else ROUNDING_NS)
         is_written = status.st_mtime_ns >= since_ns or status.st_mtime_ns in self._known_mtimes_ns
         return is_written and status.st_ctime_ns >= since_ns

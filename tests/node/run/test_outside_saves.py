@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import threading
@@ -42,10 +43,12 @@ def project(tmp_path: Path) -> Path:
     return write(tmp_path / "project/train.py").parent
 
 
-def test_a_save_that_a_disk_error_hides_ends_the_search(project: Path) -> None:
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE])
+def test_a_save_that_a_disk_error_hides_ends_the_search(project: Path, code: int) -> None:
     save = write(project.parent / "disk/best.pt")
     (project / "best.pt").symlink_to(save)
-    with failing("stat", save), failing("open", project / "best.pt"), pytest.raises(OSError, match="Input/output"):
+    raises = pytest.raises(OSError, match=os.strerror(code))
+    with failing("stat", save, code), failing("open", project / "best.pt", code), raises:
         saves_in(project)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from node.agent.safety import nodes
 from node.agent.verifier import root
+from node.base.files.git_rules import read_lines
 from node.base.files.stability import has_log
 from node.copying.mirror.endpoint.user_lists import listed
 from node.copying.mirror.outputs import outputs
@@ -62,3 +63,12 @@ def test_a_listing_leaves_out_no_directory(tmp_path: Path, list_files) -> None:
 def test_a_database_whose_log_cannot_be_examined_is_not_closed(tmp_path: Path) -> None:
     with failing("stat lstat", tmp_path / "a.db-wal"):
         assert has_log(str(tmp_path / "a.db"))
+
+
+def test_an_ignore_file_on_a_failing_disk_is_not_empty(tmp_path: Path) -> None:
+    rules = tmp_path / ".gitignore"
+    rules.write_text("private\n")
+    with failing("stat", rules, errno.EACCES):  # git's global file may be in another user's home directory
+        assert read_lines(str(rules)) == ()
+    with failing("stat", rules), pytest.raises(OSError, match="Input/output"):
+        read_lines(str(rules))

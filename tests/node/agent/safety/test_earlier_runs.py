@@ -196,14 +196,32 @@ def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> 
         assert found
 
 
-@pytest.mark.parametrize(("call", "path"), [("scandir", ""), ("stat", ".spore-aside")])
+@pytest.mark.parametrize(
+    ("calls", "path"),
+    [
+        ("scandir", ""),
+        ("getxattr", ""),
+        ("stat lstat", ".spore-aside"),
+        ("scandir", ".spore-aside"),
+        ("stat", f".spore-aside/runs.{os.geteuid()}"),
+        ("stat", "a/b/stored"),
+    ],
+)
 def test_a_disk_error_ends_the_search_and_a_refusal_does_not(
-    tmp_path: Path, volume: Path, call: str, path: str
+    tmp_path: Path, volume: Path, calls: str, path: str
 ) -> None:
-    with failing(call, volume / path, errno.EACCES):
-        assert not runs_found(tmp_path / "new")
-    with failing(call, volume / path), pytest.raises(OSError, match="Input/output"):
-        runs_found(tmp_path / "new")
+    (volume / ".spore-aside").mkdir(parents=True)
+    (volume / f".spore-aside/runs.{os.geteuid()}").touch()
+    stored = f"{volume}/a/b/stored"
+    with failing(calls, volume / path, errno.EACCES):
+        assert not runs_found(tmp_path / "new", stored=stored)
+    with failing(calls, volume / path, errno.ESTALE), pytest.raises(OSError, match="Stale"):
+        runs_found(tmp_path / "new", stored=stored)
+
+
+def test_a_disk_error_ends_the_search_for_mirrors(volume: Path) -> None:
+    with failing("stat lstat", volume / state.root_name()), pytest.raises(OSError, match="Input/output"):
+        earlier_runs.earlier_mirrors(())
 
 
 @pytest.mark.parametrize("path", ["", ".", "…/long", "{}/missing", "{}/\0"])
