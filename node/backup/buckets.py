@@ -217,8 +217,8 @@ class Buckets:
         """
 
         def give_up(uploads: Uploads) -> bool:
-            is_away = bool(uploads.trouble) and not uploads.refused
-            return time.monotonic() >= until or uploads.refuses or (is_away and not patient)
+            is_away = bool(uploads.trouble) and not uploads.availability.was_refused
+            return time.monotonic() >= until or uploads.availability.refuses or (is_away and not patient)
 
         results = await asyncio.gather(*(bring(uploads, records, give_up) for uploads, records in wanted.items()))
         return [result for some in results for result in some]

@@ -71,7 +71,8 @@ class FinalUploads:
         backlog = self._context.core.backlog
 
         def is_worth_waiting(uploads: Uploads, record: Record) -> bool:
-            return not uploads.trouble or (machine_goes and not uploads.refuses and record.key in backlog.open)
+            may_recover = not uploads.availability.refuses
+            return not uploads.trouble or (machine_goes and may_recover and record.key in backlog.open)
 
         def is_sampling() -> bool:
             return any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._samples)

@@ -14,13 +14,13 @@ from dataclasses import replace
 from itertools import batched
 from typing import TYPE_CHECKING
 
+from node.backup.availability import Availability
 from node.backup.backlog import QUEUED, Backlog, Item, QueueKey, within
 from node.backup.bucket_copy import ObjectUrl
 from node.backup.contents import NoBytesError
 from node.backup.listing import unlisted
 from node.backup.removal import ANY_KEY, erase_noncurrent, erase_versions
 from node.backup.sending import BucketIo
-from node.backup.store_limits import weaknesses
 from node.backup.streams.copier import StreamCopier
 from node.backup.streams.live import BucketStreams
 from node.backup.survey import BucketSurvey
@@ -50,55 +50,71 @@ if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import BucketStatus
     from node.context.context import AgentContext
 
-# Small uploads are bound by latency, large ones by bandwidth.
+# The keys say whether a user waits, and whether the version is large. Small uploads are bound by latency, large ones by
+# bandwidth.
 WORKERS: dict[QueueKey, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
 TICK_SECONDS = 1.0
 SOON_SECONDS = 0.2  # between checks of a version that a user waits for, and before the first check of a new one
-PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # backoff caps
-REJECTED_SECONDS, REJECTED_LARGE_SECONDS_MAX = 2.0, 3600.0  # backoff after a rejection, since each try sends the data
-PROBE_SECONDS_MAX = 30.0  # backoff cap for an unreachable bucket
+PAUSE_SECONDS_MAX = 300.0  # between attempts at one version
+AWAITED_PAUSE_SECONDS_MAX = 2.0  # the same, once its upload has been requested
+REJECTED_SECONDS = 2.0  # the first pause after the bucket has rejected a version
+REJECTED_LARGE_SECONDS_MAX = 3600.0  # the longest such pause for a large version, because each attempt sends the data
 FAILURES_MAX = 5  # for a version that no node can deliver; the next manifest scan retries it
-SCAN_SECONDS, SCAN_SECONDS_MIN = 3600.0, 60.0  # usual and minimum interval of manifest scans
+SCAN_SECONDS = 3600.0  # between scans of the manifest
+SCAN_SECONDS_MIN = 60.0  # the same, if scans are requested
 START_SECONDS = 5.0  # before the first scan, to learn which nodes are alive
-PAGE = 500
+PAGE = 500  # records that are handled before other tasks get a turn
 NAMED_MAX = 10  # failing nodes that are listed; they usually share one cause
 LATE_UPLOAD_MS = 600_000  # an erasure is repeated for this long, because an upload may have been in flight
+UPLOADING = Reason(Code.IN_PROGRESS, "it is being uploaded")
 
 
 class Uploads:
-    """The uploader of one bucket. `run` does all the work. `trouble` says why this node cannot use the bucket."""
+    """The uploader of one bucket. `run` does all the work."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, cache: VerifiedCache) -> None:
-        self.context, self.storage, self.cache = context, storage, cache
-        self.key, self.live = backup.key_of(storage), storage.schedule == LIVE
+        self.context = context
+        self.storage = storage
+        self.cache = cache
+        self.key = backup.key_of(storage)
+        self.live = storage.schedule == LIVE
         self._aside_key = f"{self.key} aside"  # a second key in the verified cache
         self.backlog = Backlog()
-        self._awaited = 0
-        self.sending = BucketIo(context, storage, lambda: self._awaited > 0)
+        self.availability = Availability(storage.url, context.report)
+        self.sending = BucketIo(context, storage, lambda: self.availability.awaited_versions > 0)
         self.uploader_set = UploaderSet(context, storage, self.sending.site)
         self.streams = BucketStreams(self)
         self.survey = BucketSurvey(context, storage, self.sending)
-        self.trouble = NO_REASON
-        self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
-        self.refused = False  # like `refuses`, but stays set until the next probe has finished
-        self.files = self.size_bytes = 0  # uploaded since startup
+        self.files = 0  # uploaded since startup
+        self.size_bytes = 0  # of those files
         self.cache_invalidations = 0  # how often the verified cache proved wrong
         self._sent_at = -PUBLISH_SECONDS
         self._in_flight: dict[str, Item] = {}  # by path; one version per path at a time
         self._behind: dict[str, float] = {}  # by path of a local open file: since when the bucket has lagged behind
-        self.usable, self._probe_requested, self._rescan_requested = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._rescan_requested = asyncio.Event()
+
+    @property
+    def trouble(self) -> Reason:
+        """Why this node cannot use the bucket, if it cannot."""
+        return self.availability.trouble
 
     async def run(self) -> None:
+        persist = self.context.persist
+        tasks = [persist(self._work, queue) for queue, count in WORKERS.items() for _ in range(count)]
+        tasks += [
+            persist(self.survey.run, self._is_surveyor),
+            persist(self.availability.probe, self.sending, self._on_usable),
+            persist(self._scan_manifest),
+            persist(self.streams.run),
+        ]
+        if self.live:
+            tasks.append(persist(self._tick))
         try:
             async with asyncio.TaskGroup() as group:
-                queues = [queue for queue, count in WORKERS.items() for _ in range(count)]
-                workers = [self.context.persist(self._work, queue) for queue in queues]
-                workers.append(self.context.persist(self.survey.run, self._is_surveyor))
-                watchers = (self._probe, self._scan_manifest, self.streams.run, *[self._tick] * self.live)
-                for work in (*workers, *map(self.context.persist, watchers)):
-                    group.create_task(work)
+                for task in tasks:
+                    group.create_task(task)
         finally:
-            self.trouble, self.refuses = Reason(Code.CANCELLED, "the bucket's configuration changed; try again"), True
+            self.availability.close()
             self.backlog.clear()
             self.sending.close()
 
@@ -108,9 +124,14 @@ class Uploads:
             return False
         if self.context.core.ctx.scope is not None:  # a guest knows only the records in its scope
             return False
-        reaching = sorted(each.node for each in self.uploader_set.able) if self.live else []
-        preferred = [node for node in eligible_nodes(self.context, self.storage) if node in reaching or not self.live]
-        return self.usable.is_set() and [*preferred, *reaching][:1] == [self.context.node]
+        candidates = [*eligible_nodes(self.context, self.storage)]
+        if self.live:
+            reaching = sorted(each.node for each in self.uploader_set.able)
+            preferred = [node for node in candidates if node in reaching]
+            candidates = preferred + reaching
+        return self.availability.usable.is_set() and candidates[:1] == [self.context.node]
+
+    # --- what the bucket stores ---
 
     def path_of(self, record: Record) -> str | None:
         """Return the version's path in the bucket, or None if this bucket does not store it.
@@ -153,7 +174,8 @@ class Uploads:
     def count(self, files: int, size_bytes: int) -> None:
         """Add finished uploads to the totals."""
         if files or size_bytes:
-            self.files, self.size_bytes = self.files + files, self.size_bytes + size_bytes
+            self.files += files
+            self.size_bytes += size_bytes
             self._sent_at = time.monotonic()
 
     def has_aside(self, record: Record) -> bool:
@@ -174,6 +196,8 @@ class Uploads:
         self.cache.forget_all(self._aside_key)
         self.streams.forget()
         self.context.post(BackupLost(self.key))
+
+    # --- erasures ---
 
     async def erase(self, record: Record) -> None:
         """Apply an erasure, unless this node has done so. Raises BucketError."""
@@ -201,6 +225,8 @@ class Uploads:
             is_expected = newest.state is State.LIVE and (self.live or self.has(newest))
             if is_expected and (item := self._item(newest)):
                 item.asked_at = item.asked_at or time.monotonic()
+
+    # --- the queue ---
 
     def rescan_soon(self) -> None:
         self._rescan_requested.set()
@@ -230,13 +256,13 @@ class Uploads:
             item.failures = 0
             self.backlog.now(item)
         if items and self.trouble:
-            self.refuses = False  # the cause may have been fixed
-            self._probe_requested.set()
-        self._awaited += urgent * len(items)
+            self.availability.probe_soon()
+        awaited_count = len(items) if urgent else 0
+        self.availability.awaited_versions += awaited_count
         try:
             yield items
         finally:
-            self._awaited -= urgent * len(items)
+            self.availability.awaited_versions -= awaited_count
             for item in items:
                 item.requests -= 1
                 item.waiters -= urgent
@@ -257,21 +283,23 @@ class Uploads:
     def why_not(self, item: Item) -> Reason:
         if item.url:
             return NO_REASON
-        text = self.trouble or self.sending.control.trouble or item.why
-        return text or (Reason(Code.IN_PROGRESS, "it is being uploaded") if item.running else QUEUED)
+        progress = UPLOADING if item.running else QUEUED
+        return self.trouble or self.sending.control.trouble or item.why or progress
 
     async def pages(self) -> AsyncIterator[list[Record]]:
         """Yield pages of versions that the bucket may lack, and purge cache rows of versions that no longer exist."""
-        after, last = RecordKey(*START), False
-        while not last:
+        after = RecordKey(*START)
+        is_last = False
+        while not is_last:
             began = time.monotonic()
-            page, last = await self.context.manifest.scan(after, PAGE)
-            until = LAST if last else page[-1][0].key
+            page, is_last = await self.context.manifest.scan(after, PAGE)
+            until = LAST if is_last else page[-1][0].key
             keys = {record.key for record, _ in page}
             known = self.cache.keep_only(self.key, after, until, keys)
             self.cache.keep_only(self._aside_key, after, until, keys)
             self.context.post(BackupVerified(self.key, tuple(sorted(known))))
-            rest_seconds, after = time.monotonic() - began, until
+            rest_seconds = time.monotonic() - began
+            after = until
             unknown = (record for record, _ in page if record.key not in known)
             yield [record for record in unknown if self.path_of(record) is not None or self._is_of_stream(record)]
             await asyncio.sleep(rest_seconds)  # use at most half of the time
@@ -282,6 +310,8 @@ class Uploads:
     def _successor_of(self, record: Record) -> Record | None:
         versions = self.context.manifest.versions(record.name)
         return versions[0] if versions and versions[0].order > record.order else None
+
+    # --- status ---
 
     def facts(self) -> BucketStatus:
         """Return the bucket's fields for `spore status`."""
@@ -302,25 +332,44 @@ class Uploads:
     def standing(self) -> Attempt:
         """Return the status to display. An unreachable bucket is a failure only if no other node reaches it."""
         items = self.backlog.items.values()
-        failed = self.trouble and not self.uploader_set.able
-        state = FAILED if failed else RUNNING if (items or self.streams.behind()) and not self.trouble else DONE
+        if self.trouble:
+            state = DONE if self.uploader_set.able else FAILED
+        elif items or self.streams.behind():
+            state = RUNNING
+        else:
+            state = DONE
         left = sum(item.failures >= FAILURES_MAX for item in items)
         return replace(self.attempt(), state=state, left=left)
 
     def attempt(self) -> Attempt:
         """Return this node's upload status for the other nodes: state, totals, and large uploads in flight."""
-        working = self._in_flight or self.streams.busy or time.monotonic() - self._sent_at < PUBLISH_SECONDS
-        state = FAILED if self.trouble else RUNNING if working else DONE
-        sending = tuple(sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large))
-        totals = self.files, self.size_bytes, 0
-        return Attempt(self.context.node, AT_ONCE, state, int(time.time()), *totals, self.trouble, sending)
+        has_just_sent = time.monotonic() - self._sent_at < PUBLISH_SECONDS
+        if self.trouble:
+            state = FAILED
+        elif self._in_flight or self.streams.busy or has_just_sent:
+            state = RUNNING
+        else:
+            state = DONE
+        marks = sorted(mark_of(item.record) for item in self._in_flight.values() if item.is_large)
+        return Attempt(
+            self.context.node,
+            occurrence=AT_ONCE,
+            state=state,
+            at=int(time.time()),
+            files=self.files,
+            size_bytes=self.size_bytes,
+            why=self.trouble,
+            sending=tuple(marks),
+        )
+
+    # --- the workers ---
 
     async def _work(self, queue: QueueKey) -> None:
         while True:
             item = await self.backlog.next(queue)
             pause_seconds: float | None = TICK_SECONDS
             try:
-                await self.usable.wait()
+                await self.availability.usable.wait()
                 pause_seconds = await self._advance(item)
             except (BucketError, StoreError, OSError) as error:
                 pause_seconds = self._failed(item, error)
@@ -334,19 +383,24 @@ class Uploads:
     async def _advance(self, item: Item) -> float | None:
         """Look for a queued version in the bucket and upload it if due. Return the retry delay, or None if done."""
         record = item.record
-        dropped = self.context.manifest.record(record.key) is None
-        if dropped or (OPEN_MARK in record.meta and not self.is_newest(record)):
+        is_open = OPEN_MARK in record.meta
+        is_dropped = self.context.manifest.record(record.key) is None
+        if is_dropped or (is_open and not self.is_newest(record)):
             await self._skip_dropped(item)
             return None
-        if OPEN_MARK in record.meta and record.origin == self.context.node:
+        if is_open and record.origin == self.context.node:
             self._behind.setdefault(item.path, item.since)
-        if self._in_flight.get(item.path, item) is not item:
+        if self._in_flight.get(item.path, item) is not item:  # another version is being uploaded to its path
             return SOON_SECONDS
+
         step = self._step(item)
         if step is Step.FORGET or (item.asked_at is None and self.has(record)):
             return None
         if step is Step.WAIT:
-            return min(max(SOON_SECONDS, (time.monotonic() - item.since) / 2), AWAITED_PAUSE_SECONDS_MAX)
+            waited_seconds = time.monotonic() - item.since
+            pause_seconds = max(SOON_SECONDS, waited_seconds / 2)
+            return min(pause_seconds, AWAITED_PAUSE_SECONDS_MAX)
+
         is_newest = self.is_newest(record)
         url = await self.sending.find(record, item.path, is_newest)
         if url is None and self.has(record):
@@ -356,6 +410,7 @@ class Uploads:
         if url is None:
             item.checks += 1
             return self._pause(item, item.checks)
+
         item.url = str(url)
         self._behind.pop(item.path, None)
         self.note_verified(record.key)
@@ -368,35 +423,47 @@ class Uploads:
 
     async def _skip_dropped(self, item: Item) -> None:
         """Skip a deleted or superseded version. Retention ignores backups, so warn if it was never uploaded."""
-        record, item.replaced = item.record, True
-        unreplicated = self.live and record.origin == self.context.node and record.state is State.LIVE
-        if unreplicated and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
+        record = item.record
+        item.replaced = True
+        is_own = record.origin == self.context.node
+        was_due = self.live and is_own and record.state is State.LIVE and OPEN_MARK not in record.meta
+        if was_due and not await self.sending.find(record, item.path, False):
             text = f"the cluster dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was uploaded to"
             self.context.report(Report("warning", "external_passed_over", f"{text} {self.storage.url}"))
 
     def _step(self, item: Item) -> Step:
-        record, node, now = item.record, self.context.node, time.monotonic()
+        """Decide what this node does next for a version, and note in `item.why` if another node uploads it."""
         if not self.live:
             return Step.FORGET if item.asked_at is None else Step.UPLOAD
-        backlog, uploaders = self.context.core.backlog, self.uploader_set.uploaders_of(record)
-        settled = record.state is not State.LIVE or backlog.enough(record, 0, 0) or not backlog.pool_of(record).enough
+        record = item.record
+        node = self.context.node
+        now = time.monotonic()
+        replication = self.context.core.backlog
+        is_settled = (
+            record.state is not State.LIVE or replication.enough(record, 0, 0) or not replication.pool_of(record).enough
+        )
         due = Due(
-            *(mark_of(record), uploaders, now - item.since, record.origin == node, settled),
+            mark=mark_of(record),
+            uploaders=self.uploader_set.uploaders_of(record),
+            waited_seconds=now - item.since,
+            own=record.origin == node,
+            settled=is_settled,
             still_open=OPEN_MARK in record.meta,
             asked_seconds=None if item.asked_at is None else now - item.asked_at,
             behind_seconds=now - self._behind.get(item.path, now),
         )
-        step = backup.step(node, due, self.uploader_set.attempts, int(time.time()))
+        attempts = self.uploader_set.attempts
+        step = backup.step(node, due, attempts, int(time.time()))
         if step is Step.LOOK:
-            sending = (each.node for each in self.uploader_set.attempts.values() if due.mark in each.sending)
-            item.why = Reason(
-                Code.BACKUP_PENDING, f"{next(sending, uploaders[0] if uploaders else node)} will upload it"
-            )
+            senders = [each.node for each in attempts.values() if due.mark in each.sending]
+            uploader, *_ = (*senders, *due.uploaders, node)
+            item.why = Reason(Code.BACKUP_PENDING, f"{uploader} will upload it")
         return step
 
     async def _send(self, item: Item, is_newest: bool) -> ObjectUrl:
         record = item.record
-        self._in_flight[item.path], item.why = item, NO_REASON
+        self._in_flight[item.path] = item
+        item.why = NO_REASON
         try:
             self._publish()
             url = await self.sending.put(record, item.path, is_newest)
@@ -414,31 +481,34 @@ class Uploads:
         return url
 
     def _failed(self, item: Item, problem: Exception) -> float | None:
-        item.failures, item.why = item.failures + 1, reason_of(problem)
-        name, url = called(item.record.name), self.storage.url
-        self.on_error(problem)
-        if isinstance(problem, NoBytesError) and not self.is_newest(item.record):
+        """Record a failed attempt. Return the retry delay, or None to give the version up."""
+        item.failures += 1
+        item.why = reason_of(problem)
+        self.availability.on_error(problem)
+        lacks_content = isinstance(problem, NoBytesError)
+        if lacks_content and not self.is_newest(item.record):
             item.replaced = True
             return None
-        if item.failures == FAILURES_MAX and not isinstance(problem, BucketUnavailableError | BucketUnusableError):
-            self.context.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
-        if isinstance(problem, BucketError) and not (self.trouble or isinstance(problem, BucketDeniedError)):
+
+        is_outage = isinstance(problem, BucketUnavailableError | BucketUnusableError)
+        if item.failures == FAILURES_MAX and not is_outage:
+            text = f"{called(item.record.name)} is not in {self.storage.url}: {problem}"
+            self.context.report(Report("error", "external_failed", text))
+
+        concerns_bucket = self.trouble or isinstance(problem, BucketDeniedError)
+        if isinstance(problem, BucketError) and not concerns_bucket:  # the bucket has rejected this version
             cap_seconds = REJECTED_LARGE_SECONDS_MAX if item.is_large else PAUSE_SECONDS_MAX
             return backoff(REJECTED_SECONDS, cap_seconds, item.failures)
-        given_up = isinstance(problem, NoBytesError) and item.failures >= FAILURES_MAX and not item.waiters
-        return None if given_up else self._pause(item, item.failures + 1)
-
-    def on_error(self, problem: Exception) -> None:
-        """Have the bucket probed after a failed request, and suspend uploads if it is unusable."""
-        if isinstance(problem, BucketUnavailableError | BucketUnusableError):
-            self._mark_unusable(problem)
-        if isinstance(problem, BucketError):
-            self._probe_requested.set()
+        if lacks_content and item.failures >= FAILURES_MAX and not item.waiters:
+            return None
+        return self._pause(item, item.failures + 1)
 
     def _pause(self, item: Item, count: int) -> float:
         """Return the backoff delay. It starts shorter if this node created the version or its upload was requested."""
-        first = SOON_SECONDS if item.asked_at or item.record.origin == self.context.node else 2 * TICK_SECONDS
-        return backoff(first, AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX, count)
+        if item.asked_at:
+            return backoff(SOON_SECONDS, AWAITED_PAUSE_SECONDS_MAX, count)
+        first_seconds = SOON_SECONDS if item.record.origin == self.context.node else 2 * TICK_SECONDS
+        return backoff(first_seconds, PAUSE_SECONDS_MAX, count)
 
     def _invalidate_cache(self, record: Record) -> None:
         """Clear the cache and rescan: a verified object is missing, so others may be too."""
@@ -448,58 +518,31 @@ class Uploads:
         text = f"{called(record.name)} has disappeared from {self.storage.url} or is archived; all are rechecked"
         self.context.report(Report("warning", "external_missing", text))
 
-    async def _probe(self) -> None:
-        """Probe the bucket after each failed request, to distinguish an outage from a problem with one version."""
-        pause_seconds, warned = TICK_SECONDS, False
-        while True:
-            try:
-                features = await self.sending.probe()
-                for report in () if warned else weaknesses(self.storage.url, features):
-                    self.context.report(report)
-                warned = True
-                self._mark_usable()
-                pause_seconds = TICK_SECONDS
-            except BucketError as error:
-                self._mark_unusable(error)
-                self.refuses = self.refused = isinstance(error, BucketDeniedError | BucketUnusableError)
-                cap_seconds = AWAITED_PAUSE_SECONDS_MAX if self._awaited else PROBE_SECONDS_MAX
-                pause_seconds = min(2 * pause_seconds, cap_seconds)
-            self._probe_requested.clear()
-            await asyncio.sleep(TICK_SECONDS)
-            await within(self._probe_requested, None if self.usable.is_set() else pause_seconds)
+    # --- background tasks ---
 
-    def _mark_unusable(self, problem: Exception) -> None:
-        if not self.trouble:
-            self.context.report(Report("error", "external_failed", f"{problem}; spore keeps retrying"))
-        self.trouble = reason_of(problem)
-        self.usable.clear()
-
-    def _mark_usable(self) -> None:
-        if self.trouble:
-            self.context.report(Report("info", "external_back", f"{self.storage.url} can be used again"))
-            self.trouble, self.refuses, self.refused = NO_REASON, False, False
+    def _on_usable(self, has_recovered: bool) -> None:
+        if has_recovered:
             self.backlog.wake()
             self._rescan_requested.set()
-        self.usable.set()
         self.uploader_set.refresh(reaches=True)
 
     async def _tick(self) -> None:
         while True:
-            if self.uploader_set.refresh(self.usable.is_set()):
+            if self.uploader_set.refresh(self.availability.usable.is_set()):
                 self.backlog.wake()
                 self._rescan_requested.set()
             self._publish()
             await asyncio.sleep(TICK_SECONDS)
 
     def _publish(self) -> None:
-        if self.live and (self.trouble or self.usable.is_set()):
+        if self.live and (self.trouble or self.availability.usable.is_set()):
             self.uploader_set.publish(self.attempt())
 
     async def _scan_manifest(self) -> None:
         """Periodically queue missed versions: from before startup, a full queue, or a node that dropped out."""
         await asyncio.sleep(START_SECONDS)
         while True:
-            await self.usable.wait()
+            await self.availability.usable.wait()
             self._rescan_requested.clear()
             async for page in self.pages():
                 while self.backlog.is_full:  # noqa: ASYNC110 - no event signals free space

@@ -164,7 +164,7 @@ class FinalFlush:
 
     def _has_takers(self) -> bool:
         buckets = self._agent.external.buckets.each.values()
-        return self._agent.core.members.has_contact() or any(not uploads.refuses for uploads in buckets)
+        return self._agent.core.members.has_contact() or any(not uploads.availability.refuses for uploads in buckets)
 
     def _backlog_seconds(self) -> float:
         """Estimate how many seconds it takes to upload the under-replicated data."""

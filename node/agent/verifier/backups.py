@@ -84,7 +84,7 @@ def _unconfirmed(
 
     The exception is a bucket that refuses access: it may have been deleted, so its objects count as missing too.
     """
-    refusing = {uploads.storage.url for uploads in uploaders if uploads.refuses or uploads.refused}
+    refusing = {each.storage.url for each in uploaders if each.availability.refuses or each.availability.was_refused}
     missing = [result for result in uploaded if not result.url]
     unanswered = []
     for result in rechecked:

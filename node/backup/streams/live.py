@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from node.backup.availability import Availability
 from node.backup.backlog import Backlog, Item, within
 from node.backup.sending import BucketIo
 from node.backup.streams import downloads, plain_files, planning
@@ -75,7 +76,7 @@ class BucketState(Protocol):
     storage: ExternalStorage
     key: str
     live: bool
-    usable: asyncio.Event
+    availability: Availability
     cache: VerifiedCache
     backlog: Backlog
     sending: BucketIo
@@ -90,8 +91,6 @@ class BucketState(Protocol):
     def note_lost(self, key: RecordKey) -> None: ...
 
     def on_record(self, record: Record) -> None: ...
-
-    def on_error(self, problem: Exception) -> None: ...
 
 
 class IncompleteStreamError(SporeError):
@@ -229,7 +228,7 @@ class BucketStreams:
     async def _follow(self, tracked: Tracked) -> None:
         failures = 0
         while tracked.changed:
-            await self._uploads.usable.wait()
+            await self._uploads.availability.usable.wait()
             step = await self._turn(tracked)
             if step is Step.FORGET:
                 tracked.changed, tracked.retirements, tracked.controls = None, set(), set()
@@ -313,7 +312,7 @@ class BucketStreams:
             tracked.failure = why
         for item in tracked.asked.values():
             item.failures, item.why = item.failures + 1, why
-        self._uploads.on_error(error)
+        self._uploads.availability.on_error(error)
         if failures == FAILURES_REPORTED:
             text = f"{tracked.name} is not up to date in {self._uploads.storage.url}: {error}"
             self._context.report(Report("error", "external_failed", text))
@@ -446,7 +445,7 @@ class BucketStreams:
     async def _follow_plain_files(self) -> None:
         while True:
             await asyncio.sleep(PLAIN_POLL_SECONDS)
-            await self._uploads.usable.wait()
+            await self._uploads.availability.usable.wait()
             for tracked in [each for each in self._streams.values() if each.plain.seconds_left() == 0]:
                 tracked.plain.clear()
                 if why := await self.store_plain_file(tracked.name):
@@ -468,7 +467,7 @@ class BucketStreams:
                         await sending.run(plain.read_with, partial(copy.put, plain.record, path, True))
                     uploads.count(1, plain.record.size)
             except (SporeError, OSError) as error:
-                uploads.on_error(error)
+                uploads.availability.on_error(error)
                 return reason_of(error)
         return NO_REASON
 

@@ -29,7 +29,8 @@ def printed(number: int) -> Record:
 def passes_after(records: list[Record], copier: AsyncMock) -> list[int]:
     """Note each record in turn, and return the number of uploads that have begun soon after each."""
     uploads = Mock(
-        usable=AsyncMock(), **{"backlog.items": {}, "context.core.backlog.is_stream_awaited": lambda _: False}
+        availability=Mock(usable=AsyncMock()),
+        **{"backlog.items": {}, "context.core.backlog.is_stream_awaited": lambda _: False},
     )
     streams = live.BucketStreams(uploads)
     streams._step = lambda tracked: Step.UPLOAD

@@ -80,7 +80,8 @@ class Buckets:
     """One bucket, which is believed to have everything. It fails requests for `lost`, and lacks `absent`."""
 
     def __init__(self, lost=(), absent=(), refuses=False):
-        self.uploads = Mock(cache_invalidations=0, refuses=refuses, refused=False, storage=Mock(url="bucket"))
+        self.uploads = Mock(cache_invalidations=0, storage=Mock(url="bucket"))
+        self.uploads.availability = Mock(refuses=refuses, was_refused=False)
         self.uploads.is_newest = lambda record: record != PART
         self.each = {"bucket": self.uploads}
         self.lost = lost
