@@ -1,7 +1,12 @@
-"""Joins the two halves of a save: new numbered files or a step's directory, and files that each save overwrites.
+"""Joins the two halves of a save, so that a snapshot never has one step's model with another step's optimizer.
 
-The numbered half is beside the overwritten one, or in the only subdirectory that has numbered saves. Several such
-subdirectories are independent trainings. A wrong match returns to the save before, and keeps `NAME~incomplete`.
+    out/model-200.pt   a *step*: a new numbered file or directory at each save
+    out/optimizer.pt   a *state*: a file that each save overwrites
+
+The steps are beside the state, in its *home* directory, or in the only subdirectory that has steps. Several such
+subdirectories are independent trainings. *Listed* files are those of the last snapshot. They show whether the program
+writes both halves at each save, and in which order. A wrong match returns to the save before, and keeps
+`NAME~incomplete`.
 """
 
 from __future__ import annotations
@@ -9,7 +14,8 @@ from __future__ import annotations
 import math
 from bisect import insort
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from operator import attrgetter
 
@@ -21,6 +27,22 @@ from node.saves.unclosed import PAUSE_SECONDS
 from protocol.steps import step_of
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing, joined
+
+_BY_TIME = attrgetter("mtime_ns")
+
+
+@dataclass(frozen=True, slots=True)
+class _LastPair:
+    """The newest listed step and state, which the program wrote in one save."""
+
+    step: Entry
+    state: Entry
+    needs_both: bool  # False for two whole models, such as `checkpoint.pth` and its copy of every tenth epoch
+
+    @property
+    def state_delay_ns(self) -> int:
+        """Negative if the program writes the state first, and 0 if the times do not show the order."""
+        return self.state.mtime_ns - self.step.mtime_ns
 
 
 class MixedSaves:
@@ -49,17 +71,20 @@ class MixedSaves:
     def joined(self) -> list[Save]:
         """Return the saves, in which each pair of halves is one save, and a single half knows what it lacks."""
         changed = (save.folder for save in self._saves.values() if not save.is_new_directory)
-        homes: dict[str, str] = {}
+        homes: dict[str, str] = {}  # by the directory of their steps
         for home in sorted({*changed, *self._numbered, *map(parent_of, self._numbered)}):  # a parent comes first
             homes.setdefault(self._series_folder(home), home)
         for folder, home in homes.items():
             overwritten = self._overwritten_in(home)
-            if steps := self._match(overwritten, folder):
-                whole = Save(home, steps[-1].number, members=(*steps, overwritten))
-                for member in whole.members:
-                    self._saves.pop((member.folder, member.number), None)
-                    whole.files |= member.files
-                self._saves[home, ()] = whole
+            steps = self._match(overwritten, folder)
+            if not steps:
+                continue
+            whole = Save(home, steps[-1].number, members=(*steps, overwritten))
+            for member in whole.members:
+                self._saves.pop((member.folder, member.number), None)
+                whole.files |= member.files
+            self._saves[home, ()] = whole
+        # The saves with a step come first.
         return sorted(self._saves.values(), key=lambda save: not (save.number or save.is_new_directory))
 
     def _overwritten_in(self, folder: str) -> Save:
@@ -70,19 +95,22 @@ class MixedSaves:
         """Whether a directory has one step, and no optimizer or other state of its own that would make it whole."""
         if step_of(final_name(folder)) is None:
             return False
-        below = (
-            entry.path for each in self._finder.predecessors(folder)[:1] for entry in self._listing.below(each.path)
-        )
-        return not any(map(names_a_half, (*files, *islice(below, FILES_MAX))))
+        paths = [*files]
+        for earlier in self._finder.predecessors(folder)[:1]:  # its files show what this directory will get
+            paths += [entry.path for entry in islice(self._listing.below(earlier.path), FILES_MAX)]
+        return not any(map(names_a_half, paths))
 
     def _series_folder(self, home: str) -> str:
         """Return the directory whose numbered saves may belong to the overwritten files of `home`."""
         if not self._has_state(home) or self._has_series(home):
             return home
-        below = self._listing.folders.keys() & {joined(home, name) for name in self._listing.folders.get(home, ())}
-        below |= {folder for folder in self._numbered if parent_of(folder) == home}
-        found = list(islice(filter(self._has_series, below), 2))
-        return found[0] if len(found) == 1 and not self._has_state(found[0]) else home
+        children = {joined(home, name) for name in self._listing.folders.get(home, ())}
+        listed = children & self._listing.folders.keys()
+        new = {folder for folder in self._numbered if parent_of(folder) == home}
+        found = list(islice(filter(self._has_series, listed | new), 2))
+        if len(found) == 1 and not self._has_state(found[0]):
+            return found[0]
+        return home
 
     def _has_state(self, folder: str) -> bool:
         """Whether a directory has a file such as `optimizer.pt`. No other name is matched across directories."""
@@ -91,9 +119,9 @@ class MixedSaves:
         return any(may_be_half(path) and step_of(name_of(path)) is None for path in files)
 
     def _has_series(self, folder: str) -> bool:
-        return folder in self._numbered or bool(
-            self._listed_steps(folder, self._overwritten_in(folder), has_state=True)
-        )
+        if folder in self._numbered:
+            return True
+        return self._listed_steps(folder, self._overwritten_in(folder), has_state=True) != []
 
     def _match(self, overwritten: Save, folder: str) -> list[Save]:
         """Return the numbered saves that enter a snapshot only with the overwritten files, and note missing halves.
@@ -104,42 +132,44 @@ class MixedSaves:
         if not (states or folder in self._numbered):
             return []
         has_state = self._has_state(overwritten.folder)
-        numbered = self._new_steps(folder, overwritten, has_state)
-        if not (states or numbered):
+        steps = self._new_steps(folder, overwritten, has_state)
+        if not (states or steps):
             return []
-        next_save = numbered[0] if numbered else overwritten
-        old_steps = self._listed_steps(folder, overwritten, has_state)
-        old_states = list(self._listed_states(overwritten))
-        by_time = attrgetter("mtime_ns")
-        old_numbered = max(old_steps, key=by_time, default=None)
-        old_state = max(old_states, key=by_time, default=None)
-        if not (old_numbered and old_state and _were_one_save(old_numbered, old_state, next_save)):
-            return numbered if states else []
+        last = self._last_pair(folder, overwritten, has_state, next_save=steps[0] if steps else overwritten)
+        if last is None:
+            return steps if states else []
+
         state_at = max((overwritten.files[path].st_mtime for path in states), default=-math.inf)
-        members = [save for save in numbered if save.mtime <= state_at]
-        later = numbered[len(members) :]
-        state_delay_ns = old_state.mtime_ns - old_numbered.mtime_ns
-        is_state_ahead = bool(states) and state_delay_ns <= 0
-        if members and is_state_ahead:  # equal times do not show the order, so the distance decides
-            interval_seconds = (state_at - old_state.mtime_ns / 1e9) / len(members)
-            is_state_ahead = INTERVAL_FACTOR * (state_at - members[-1].mtime) > interval_seconds
-        # Two models, such as `checkpoint.pth` and its copy of every tenth epoch, are each whole without the other.
-        named = (entry for entry in (*old_steps, *old_states) if names_a_half(entry.path))
-        needs_both = any(_were_one_save(entry, old_numbered, next_save) for entry in named)
-        if is_state_ahead and later:
-            members.append(later.pop(0))
-        elif is_state_ahead and needs_both and not all(map(is_report, states)):  # a document may change at every step
-            overwritten.missing_half = pattern_of(old_numbered.path)
-        if later and needs_both and state_delay_ns >= 0:
-            later[-1].missing_half = old_state.path
-            self._saves[later[-1].folder, later[-1].number] = later[-1]
-        return members
+        matched = [step for step in steps if step.mtime <= state_at]
+        later = steps[len(matched) :]
+        if states and _is_state_ahead(last, state_at, matched):
+            if later:
+                matched.append(later.pop(0))
+            elif last.needs_both and not all(map(is_report, states)):  # a document may change at every step
+                overwritten.missing_half = pattern_of(last.step.path)
+        if later and last.needs_both and last.state_delay_ns >= 0:  # the program has yet to write this step's state
+            newest = later[-1]
+            newest.missing_half = last.state.path
+            self._saves[newest.folder, newest.number] = newest
+        return matched
+
+    def _last_pair(self, folder: str, overwritten: Save, has_state: bool, next_save: Save) -> _LastPair | None:
+        """Return None if the last snapshot does not show that a step and a state belong together."""
+        steps = self._listed_steps(folder, overwritten, has_state)
+        states = self._listed_states(overwritten)
+        step = max(steps, key=_BY_TIME, default=None)
+        state = max(states, key=_BY_TIME, default=None)
+        if not (step and state and _were_one_save(step, state, next_save)):
+            return None
+        named = [entry for entry in (*steps, *states) if names_a_half(entry.path)]
+        needs_both = any(_were_one_save(entry, step, next_save) for entry in named)
+        return _LastPair(step, state, needs_both)
 
     def _new_steps(self, folder: str, overwritten: Save, has_state: bool) -> list[Save]:
         """Return the new numbered saves, without torn ones that the command has left behind."""
         numbered = [save for save in self._numbered.get(folder, ()) if save.number or has_state]
-        since = max((save.mtime for save in (*numbered, overwritten) if save.files), default=0) - PAUSE_SECONDS
-        current = [save for save in numbered[-1:] if save.mtime > since]
+        last_write_at = max((save.mtime for save in (*numbered, overwritten) if save.files), default=0)
+        current = [save for save in numbered[-1:] if save.mtime > last_write_at - PAUSE_SECONDS]
         return [save for save in numbered if save in current or self._torn.isdisjoint(save.files)]
 
     def _is_overwritten_half(self, path: str) -> bool:
@@ -151,21 +181,35 @@ class MixedSaves:
         entries: list[Entry] = []
         for path in self._finder.one_per_series(folder):
             if path not in self._listing.folders:
-                entries += (
-                    self._finder.last_in_series(path) if may_be_half(path) and _is_numbered(path, overwritten) else ()
-                )
-            elif has_state and self._is_stateless_step(last := self._finder.last_in_series(path)[0].path):
-                entries += islice(self._listing.below(last), FILES_MAX)
+                if may_be_half(path) and _is_numbered(path, overwritten):
+                    entries += self._finder.last_in_series(path)
+            elif has_state:
+                last = self._finder.last_in_series(path)[0].path
+                if self._is_stateless_step(last):
+                    entries += islice(self._listing.below(last), FILES_MAX)
         return list(filter(self._is_listed_half, entries))
 
-    def _listed_states(self, overwritten: Save) -> Iterable[Entry]:
-        paths = (
-            path for path in self._finder.one_per_series(overwritten.folder) if not _is_numbered(path, overwritten)
-        )
-        return filter(self._is_listed_half, (entry for path in paths for entry in self._finder.last_in_series(path)))
+    def _listed_states(self, overwritten: Save) -> list[Entry]:
+        entries: list[Entry] = []
+        for path in self._finder.one_per_series(overwritten.folder):
+            if not _is_numbered(path, overwritten):
+                entries += filter(self._is_listed_half, self._finder.last_in_series(path))
+        return entries
 
     def _is_listed_half(self, entry: Entry) -> bool:
         return may_be_half(entry.path) and self._finder.may_be_saved(entry) and NEVER_FINISHED not in entry.path
+
+
+def _is_state_ahead(last: _LastPair, state_at: float, matched: Sequence[Save]) -> bool:
+    """Whether the state from the time `state_at` belongs to the step after the `matched` ones, which are older."""
+    if last.state_delay_ns > 0:  # the program writes the step first
+        return False
+    if not matched:
+        return True
+    # Equal times do not show the order, so the distance decides.
+    interval_seconds = (state_at - last.state.mtime_ns / 1e9) / len(matched)
+    gap_seconds = state_at - matched[-1].mtime
+    return INTERVAL_FACTOR * gap_seconds > interval_seconds
 
 
 def _is_numbered(path: str, overwritten: Save) -> bool:
@@ -173,5 +217,5 @@ def _is_numbered(path: str, overwritten: Save) -> bool:
 
 
 def _were_one_save(one: Entry, other: Entry, next_save: Save) -> bool:
-    first, second = sorted((one, other), key=attrgetter("mtime_ns"))
+    first, second = sorted((one, other), key=_BY_TIME)
     return is_near(second, first, next_save)
