@@ -35,7 +35,7 @@ from node.run.preparation import Preparation
 from node.run.resources import Resources
 from node.run.restoring.finished import why_not_skipped
 from node.run.restoring.resume import KnownRun, Resumption
-from node.run.restoring.training import with_training
+from node.run.restoring.training import require_same_command, with_training
 from node.run.writer import directories
 from protocol import shell
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
@@ -164,7 +164,7 @@ class _Attempt:
         elif awaits_upload and not options.again:
             say(f"another command of {options.name} has succeeded in this directory, and is not safe yet")
             held.agent.keep_uploading()
-            with_training(options, held.agent, resumption, has_finished=True)  # raises if the command has changed
+            require_same_command(options, held.agent, resumption)
 
         preparation = Preparation(options, held, resumption, known, starts_again)
         try:

@@ -22,7 +22,7 @@ from node.run.resources import Resources
 from node.run.restoring.inputs import visible_directories
 from node.run.restoring.resume import KnownRun, Resumption
 from node.run.restoring.tidying import tidy_run_directory
-from node.run.restoring.training import is_finished_result, with_training
+from node.run.restoring.training import is_finished_result, require_same_command
 from node.run.writer.directories import possible_watch_names
 from node.run.writer.lease import Lease
 from node.run.writer.other_runs import RunFiles
@@ -122,7 +122,7 @@ class Preparation:
         options = self._options
         lease = self._held.ownership.acquire(options.name, options)
         if is_finished_result(self._resumption, lease.protections):  # only a lease's holder learns of these
-            with_training(options, self._held.agent, self._resumption, True)  # raises if the command has changed
+            require_same_command(options, self._held.agent, self._resumption)
         if options.fresh and not self._resumption.exists():
             self._held.agent.ask("run_fresh", run=lease.run, token=lease.token)
         return lease

@@ -70,8 +70,8 @@ class Results:
         label = AttemptLabel.read(options.folder, self._data, options.name)
         is_last = all(row["watch"] == label.watch or row["generation"] <= label.generation for row in snapshots[:1])
         is_unended = (bucket.state if bucket else state) in UNENDED
-        has_succeeded = self._record.succeeded.startswith(f"{options.name} ")
-        return has_succeeded and is_last and is_unended and options.launch.hosts == 1
+        has_any_succeeded = self._record.succeeded.startswith(f"{options.name} ")  # also another command
+        return has_any_succeeded and is_last and is_unended and options.launch.hosts == 1
 
     def begin(self, host: int) -> None:
         """Note that the command starts next. The search also covers an earlier attempt that did not search."""

@@ -54,6 +54,11 @@ def with_training(options: Options, agent: AgentLink, resumption: Resumption, ha
     return replace(options, line=replace(line, training=stored.training, was_fresh=has_acted), fresh=False)
 
 
+def require_same_command(options: Options, agent: AgentLink, resumption: Resumption) -> None:
+    """Raise CommandError if a changed command would resume from the run's result, and end without any training."""
+    with_training(options, agent, resumption, has_finished=True)
+
+
 def is_finished_result(resumption: Resumption, protections: Sequence[Mapping[str, Any]]) -> bool:
     """Whether no attempt has saved a checkpoint since the run had finished, although its state is another by now."""
     rows = resumption.snapshots()
