@@ -81,7 +81,7 @@ class ApiServer:
             if (found.st_dev, found.st_ino) == self._identity:
                 self._path.unlink()
 
-    # `asyncio.Server` is not used: in CPython 3.11 it leaks connections accepted in the iteration in which it closes.
+    # `asyncio.Server` is not used: it leaks the connections that it accepts in the iteration in which it closes.
 
     def _accept_from(self, listening: socket.socket) -> None:
         if listening is self._listening:
