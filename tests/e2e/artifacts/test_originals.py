@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 
 import pytest
 
+from storage.blobstore.originals import LEAVING
 from tests.support.clusters.agents import (
     GENEROUS_SECONDS,
     copies_below,
@@ -34,7 +35,12 @@ KINDS = {"kinds": {"play": PLAY}}
 
 
 def wait_until_deleted(fleet, *files):
-    fleet.until(lambda: not any(file.exists() for file in files), "the originals are deleted", GENEROUS_SECONDS)
+    def are_deleted():
+        """A file that awaits its second check in `leaving` would return after a kill."""
+        leaving = (file for node in fleet.nodes.values() for file in node.root.glob(f".spore/{LEAVING}/*"))
+        return not any(file.exists() for file in files) and not any(leaving)
+
+    fleet.until(are_deleted, "the originals are deleted", GENEROUS_SECONDS)
 
 
 def delivered(fleet, node):
