@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from ipaddress import IPv6Address, ip_address
 from typing import Any
 
+from node.base.ipc.requests import are_strings
 from protocol.fleet import PORT_DEFAULT
 
 NO_ADDRESS = "none"  # as the value of `--address`: the node only dials out
@@ -34,7 +35,7 @@ class Whereabouts:
 def whereabouts_of(fields: Mapping[str, Any], seen_as: str) -> Whereabouts:
     """Read these fields of a join request. Raises KeyError, TypeError or ValueError."""
     address, source, limit, ports = (fields[name] for name in ("address", "source", "limit", "ports"))
-    if not (isinstance(address, str) and isinstance(source, str) and isinstance(limit, str)):
+    if not are_strings((address, source, limit)):
         raise TypeError("address, source or limit")
     if not isinstance(ports, list) or not all(type(port) is int and 1 <= port <= 65535 for port in ports):
         raise ValueError("ports")

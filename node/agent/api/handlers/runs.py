@@ -15,6 +15,7 @@ from node.agent.api.stream_rows import StreamRows
 from node.agent.health.run_fit import fit_of
 from node.agent.preemption import system
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.requests import are_strings
 from node.base.ipc.routes import PUT_BYTES_MAX, Seconds, command
 from node.base.ipc.runs import (
     DIRECTORY,
@@ -179,7 +180,7 @@ class RunsHandler:
         if name.partition("/")[0] != run.partition(SEAT)[0] or len(program.encode()) > COMMAND_BYTES_MAX:
             raise ApiError("run_attempt needs a watch of this run, and a short program", EXIT_USAGE)
         globs = tuple(checkpoints or ())
-        if any(type(glob) is not str for glob in globs):
+        if not are_strings(globs):
             raise ApiError("run_attempt: 'checkpoints' must be a list of strings", EXIT_USAGE)
         self.agent.runs.require_lease(run, token)
         terms = AttemptTerms(name, program, tenure.term if tenure else 0, globs)

@@ -21,6 +21,7 @@ from node.agent.api.saves import all_files, file_rows, find_save
 from node.agent.api.stream_rows import StreamRows
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.base.ipc.interface import JsonObject, PutRequest
+from node.base.ipc.requests import are_strings
 from node.base.ipc.routes import command
 from node.capture.watch.shares.registry import Shared
 from node.streams.eligibility import needs_one_piece
@@ -93,7 +94,7 @@ class ShareHandler:
 
         With `as_is`, the share is the whole directory, whatever its framework would require.
         """
-        if not path.startswith("/") or "\0" in path or not all(type(each) is str for each in files or ()):
+        if not path.startswith("/") or "\0" in path or not are_strings(files or ()):
             raise ApiError("share: 'path' must be absolute, and 'files' a list of relative paths", EXIT_USAGE)
         name = called(name)
         with _as_api_error(path):
