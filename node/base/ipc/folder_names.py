@@ -27,15 +27,16 @@ def record_names(manifest: Manifest, name: str) -> list[str]:
     is, and that of a watched directory without its slash.
     """
     plain = name.rstrip("/")
-    folder = _newest(manifest, folder_name(plain))
-    file = None if folder is not None and name.endswith("/") else _newest(manifest, plain)
+    folder = current_record(manifest, folder_name(plain))
+    file = None if folder is not None and name.endswith("/") else current_record(manifest, plain)
     found = [record for record in (file, folder) if record is not None]
     live = [record for record in found if record.state is State.LIVE]
     names = [record.name for record in sorted(live or found, key=lambda record: record.order, reverse=True)]
     return names or [plain if name.startswith(f"{WATCH_KIND}/") and name.count("/") > 1 else name]
 
 
-def _newest(manifest: Manifest, name: str) -> Record | None:
+def current_record(manifest: Manifest, name: str) -> Record | None:
+    """Return the newest committed record of an internal name, which may be a tombstone."""
     return next(iter(manifest.versions(name)), None)
 
 

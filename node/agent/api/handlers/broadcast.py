@@ -11,6 +11,7 @@ from node.agent.api.handlers.policy import PolicyHandler
 from node.agent.api.lookup import ask_core, newest_file
 from node.agent.api.snapshots import described, holdings_of, split_holders
 from node.base.ipc.errors import ApiError
+from node.base.ipc.folder_names import current_record
 from node.base.ipc.routes import Selector, command
 from node.replicas.live import marks
 from protocol import events as e
@@ -120,7 +121,7 @@ class BroadcastHandler:
 
     def _began_ms(self, record: Record, kind: Kind) -> int:
         """Return when the broadcast was requested, or when the version was created if its kind always broadcasts."""
-        declared = next(iter(self.agent.manifest.versions(broadcast_name(artifact_name(record.name)))), None)
+        declared = current_record(self.agent.manifest, broadcast_name(artifact_name(record.name)))
         asked = declared is not None and (marks.is_paged(record) or dict(declared.meta) == dict(version_meta(record)))
         stamp = declared.hlc if declared is not None and asked and kind.strategy != "broadcast" else record.hlc
         return stamp_ms(stamp)

@@ -18,6 +18,7 @@ from node.agent.api.responses import version_of
 from node.agent.api.snapshots import described, stream_names
 from node.base.files.stability import has_log, probe_file
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
+from node.base.ipc.folder_names import current_record
 from node.base.ipc.interface import JsonObject
 from node.base.ipc.routes import Selector, command
 from node.replicas.directories.marks import original_of
@@ -156,7 +157,7 @@ class ConflictHandler:
                 code=Code.FILE_IN_USE,
             )
         apart = name_apart(record.name, self.agent.core.ctx.writer(self.agent.node))
-        kept = next(iter(self.agent.manifest.versions(apart)), None)  # may be a tombstone
+        kept = current_record(self.agent.manifest, apart)  # may be a tombstone
         known = place if place is not None and not folder and matches_status(place, status) else None
         if known is not None and kept is not None and kept.digest == known.digest:
             return apart
