@@ -100,11 +100,9 @@ class ConflictHandler:
         path = policy.restored_path(record)
         if marks.is_paged(record) or (path is None and policy.is_assembled(record)):
             return await self._follow_stream(name, record)
-        if path is None or self.agent.core.ctx.excluded:
-            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
+        path = self._require_path(name, path)
         aside = await self._set_aside(record, path)
-        if not self.agent.core.ctx.holds(record.digest):
-            await ask_core(self.agent, lambda number: e.Want(number, record))
+        await self._fetch(record)
         await self.agent.in_thread(self.agent.blobstore.revalidator.links.allow, path, record.digest)
         await ask_core(self.agent, lambda number: e.Follow(number, name))
         return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
@@ -112,17 +110,16 @@ class ConflictHandler:
     async def _follow_stream(self, name: str, index: Record) -> r.Here:
         """Pin a database or a large log here, and wait until its plain file is at its normal path."""
         agent, replicas = self.agent, self.agent.live.replicas
-        path, aside = replicas.normal_path(index), ""
-        if path is None or agent.core.ctx.excluded:
-            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
+        path = self._require_path(name, replicas.normal_path(index))
+        aside = ""
         await ask_core(agent, lambda number: e.Declare(number, pin_name(agent.node, name), (("pinned", 1),)))
         # Both ways fail, before the user's file is touched, if the content cannot be fetched.
         if marks.is_paged(index):
             segments = Segments(agent, index)
             await segments.open()
             segments.close()
-        elif not agent.core.ctx.holds(index.digest):
-            await ask_core(agent, lambda number: e.Want(number, index))
+        else:
+            await self._fetch(index)
         await asyncio.to_thread(replicas.files.recognizes, path)
         status = await asyncio.to_thread(_status, agent.store.root / path)
         if status is not None and replicas.state_of(name).path != path:
@@ -131,6 +128,17 @@ class ConflictHandler:
         with as_api_error(StoreError):
             await replicas.place_at(name, path)
         return {**described(agent, index), "path": str(agent.store.root / path), "set_aside": aside}
+
+    def _require_path(self, name: str, path: str | None) -> str:
+        """Return a name's path in the root. Raises ApiError if it has none, or if this node stores no replicas."""
+        if path is None or self.agent.core.ctx.excluded:
+            raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
+        return path
+
+    async def _fetch(self, record: Record) -> None:
+        """Download a version's content, unless this node holds it."""
+        if not self.agent.core.ctx.holds(record.digest):
+            await ask_core(self.agent, lambda number: e.Want(number, record))
 
     async def _remove_saved(self, path: str, aside: str, status: os.stat_result) -> None:
         """Delete a user's file whose content the agent has stored as the artifact `aside`."""
