@@ -8,7 +8,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -94,13 +94,15 @@ class ShareHandler:
 
         With `as_is`, the share is the whole directory, whatever its framework would require.
         """
+        from node.capture.watch.threads import in_thread
+
         if not path.startswith("/") or "\0" in path or not are_strings(files or ()):
             raise ApiError("share: 'path' must be absolute, and 'files' a list of relative paths", EXIT_USAGE)
         name = called(name)
         with _as_api_error(path):
             parsed = Job.parse(job)
             terms = (name, path, inode, parsed, save, files, keep_last, user, as_is)
-            real, mark = await _in_thread(lambda: self._from_directory(*terms))
+            real, mark = await in_thread(self._from_directory, *terms)
         return self._rows.save(await self._added(real, Shared(name, parsed.epoch(save), mark), parsed))
 
     def _from_directory(
@@ -142,6 +144,7 @@ class ShareHandler:
     async def put_share(self, request: PutRequest, content: bytes | Content) -> JsonObject:
         """Store this host's share from a tar archive."""
         from node.capture.watch.shares.writing import ShareUpload
+        from node.capture.watch.threads import in_thread
 
         name = f"{request.kind}/{request.name}"
         stream = io.BytesIO(content) if isinstance(content, bytes) else io.BufferedReader(_Blocks(content))
@@ -155,7 +158,7 @@ class ShareHandler:
 
         with _as_api_error(name):
             job, save, keep_last = _terms(request.share)
-            await _in_thread(store)
+            await in_thread(store)
         added = await self._added("", Shared(name, job.epoch(save)), job)
         return {"name": name, "digest": added.digest.hex(), "size": added.size, "kind": request.kind, "copies": 1}
 
@@ -220,12 +223,6 @@ def _as_api_error(what: str) -> Iterator[None]:
             raise ApiError(reason_of(error), EXIT_USAGE) from error
         prefix = f"{what} is incomplete: " * (error.code is Code.CHECKPOINT_INCOMPLETE)
         raise ApiError(f"{prefix}{error}", code=error.code) from error
-
-
-async def _in_thread(work: Callable[[], Any]) -> Any:
-    from node.capture.watch.threads import in_thread
-
-    return await in_thread(work)
 
 
 class _Blocks(io.RawIOBase):
