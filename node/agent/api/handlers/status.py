@@ -33,7 +33,7 @@ from protocol.gossip.capabilities import too_old_reason
 from protocol.maintenance.recommendations import members_summary
 from protocol.placement.roles import role_notice, scope_notice
 from protocol.swim.claims import Standing
-from protocol.values import Member, size_of_all
+from protocol.values import Member, size_of_all, text_in
 from storage.blobstore.disk_space import DiskState
 from storage.blobstore.lock_scope import lock_scope
 from storage.snapshots.index import UNREADABLE_MAX
@@ -241,7 +241,7 @@ class StatusHandler:
     async def peers(self) -> list[r.Peer]:
         agent = self.agent
         members = agent.core.members
-        ways = {str(way["peer"]): str(way["why"]) for way in agent.breakers.facts()}
+        ways = {way["peer"]: str(way["why"]) for way in agent.breakers.facts()}
         missing = agent.health.missing()
         rows: list[r.Peer] = []
         players = {player["node"]: player for player in await agent.health.player_rows()}
@@ -284,7 +284,7 @@ class StatusHandler:
     def _authorities_of(self, node: str) -> str:
         """Return the certificate authorities that a node reported at its last renewal, or "" if it reported none."""
         said = self.agent.core.ctx.current(renewed_name(node))
-        return str(dict(said.meta).get("authorities", "")) if said is not None else ""
+        return text_in(said.meta, "authorities") if said is not None else ""
 
     @command  # Lists recent events.
     def events(
