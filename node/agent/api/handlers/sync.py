@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -54,7 +55,7 @@ class SyncHandler:
     ) -> AsyncIterator[r.Step | r.SyncResult]:
         """Yield progress rows, then one result."""
         self._check(to, priority)
-        until = time.monotonic() + timeout_seconds if timeout_seconds else float("inf")
+        until = time.monotonic() + (timeout_seconds or math.inf)
         behind = await self._catch_up(timeout_seconds) if to in ("", self.agent.node) else NO_REASON
         total, total_bytes = await self._count(glob)
         if glob and not total:
@@ -99,7 +100,7 @@ class SyncHandler:
             total_bytes += sum(each.size for listed in page for each in records_of(self.agent, listed.record))
         return total, total_bytes
 
-    async def _pages(self, glob: str | None) -> AsyncIterator[list[Record]]:
+    async def _pages(self, glob: str | None) -> AsyncIterator[tuple[Record, ...]]:
         """Yield the newest version of each matching name, as of the time at which its page is read.
 
         A snapshot is replaced by its parts, followed by its index.
@@ -107,15 +108,15 @@ class SyncHandler:
         async for page in visible_artifacts(self.agent, glob, ITEMS_MAX):
             records = [each for listed in page for each in records_of(self.agent, listed.record)]
             for batch in batched(records, ITEMS_MAX, strict=False):
-                yield list(batch)
+                yield batch
 
-    async def _page(self, records: list[Record], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
+    async def _page(self, records: tuple[Record, ...], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
         is_local = to in ("", self.agent.node)
         files = {called(each.name): each for each in records if is_local and not each.name.startswith(f"{PART_KIND}/")}
         await self._gaps(files, list(files))  # reports unnoticed deletions, so that the event covers them
         number, future = self.agent.request()
         future.cancel()  # the core sends no answer; the loop below polls its state
-        self.agent.post(e.Sync(number, tuple(records), to))
+        self.agent.post(e.Sync(number, records, to))
         try:
             sync = self.agent.core.sync_requests.requests[number]
             stale = await self._gaps(files, list(files))  # after the event, which makes deleted replicas wanted again
