@@ -21,7 +21,18 @@ from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.shares.records import is_shared
 from protocol.streams.order import snapshots_of
 from protocol.streams.output import is_output
-from protocol.values import JOB_NODES, Digest, Holding, NodeId, Record, State, number_in, stores_of, text_in
+from protocol.values import (
+    JOB_NODES,
+    Digest,
+    Holding,
+    NodeId,
+    Record,
+    State,
+    number_in,
+    size_of_all,
+    stores_of,
+    text_in,
+)
 from storage.manifest.queries import Listed, check_glob
 
 if TYPE_CHECKING:
@@ -135,7 +146,7 @@ def described(agent: Agent, record: Record) -> r.Version:
     if (save := agent.core.streams.save_of(record)) is not None:
         size = save.size
     if size is None:
-        size = sum(each.size for each in records_of(agent, record))
+        size = size_of_all(records_of(agent, record))
     return {"name": artifact_name(record.name), "digest": record.digest.hex(), "size": size}
 
 

@@ -18,6 +18,7 @@ from node.agent.agent import Agent
 from node.agent.api import responses as r
 from node.agent.api.put_source import source_meta
 from node.agent.api.snapshots import is_folder_snapshot, is_plain, newest_record, newest_snapshot, stream_names
+from node.base.files.paths import with_parents
 from node.base.ipc.folder_names import record_name
 from node.base.ipc.routes import Selector, command
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
@@ -122,7 +123,7 @@ class ResolveHandler:
         return expected if is_new or expected in known else ""
 
     def _is_in_folder(self, name: str) -> bool:
-        above = (name[:at] for at, character in enumerate(name) if character == "/")
+        above = with_parents(name)[:-1]
         return any(newest_record(self.agent, folder_name(each)) for each in above)
 
     # --- suffixes and suggestions ---
