@@ -19,6 +19,7 @@ from protocol.composites import INHERITED_MARK
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.multimap import grouped
 from protocol.names import PART_KIND, called, folder_name, is_composite, is_held
 from protocol.replication.pending import ONLY_HERE, PendingReplication
 from protocol.retention.survivors import is_covered
@@ -95,10 +96,8 @@ class RiskHandler:
 
     def _by_stream(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
         """Merge the rows of each stream's parts into that of its most endangered part, with the size of all."""
-        parts: dict[str, list[r.RiskRow]] = {}
-        for row in rows:
-            if is_composite(row["name"]):
-                parts.setdefault(called(row["name"]), []).append(row)
+        of_streams = [row for row in rows if is_composite(row["name"])]
+        parts = grouped(of_streams, lambda row: called(row["name"]))
         merged: list[r.RiskRow] = []
         for row in rows:
             if not is_composite(row["name"]):
