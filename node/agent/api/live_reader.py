@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from node.agent.agent import Agent
 from node.agent.api.lookup import kept_versions, require_readable
 from node.agent.api.reader import open_blob, release_blob
-from node.agent.api.snapshots import nodes_holding, pieces_of
+from node.agent.api.snapshots import has_live_source, pieces_of
 from node.base.ipc.errors import ApiError
 from node.base.render.text import moment
 from protocol.clock import modified_ns, stamp_ms
@@ -44,7 +44,7 @@ def is_reachable(agent: Agent, record: Record) -> bool:
     view, is_alive = agent.core.streams, agent.core.members.is_alive
     if is_composite(record.name):
         return view.is_available(record) or (is_alive(record.origin) and view.whole(record) is not None)
-    return any(map(is_alive, (record.origin, *nodes_holding(agent, record.digest))))
+    return has_live_source(agent, record)
 
 
 def versions_to_try(agent: Agent, records: list[Record]) -> list[Record]:

@@ -14,13 +14,13 @@ from node.agent.api.resumable import DIRECTORY, FILE, NEVER, SHARD, ceiling, ste
 from node.agent.api.snapshots import (
     as_file,
     described,
+    has_live_source,
     in_one_piece,
     is_folder_snapshot,
     is_plain,
     is_replaced,
     listed_streams,
     newest_record,
-    nodes_holding,
     reads_as_directory,
     stream_names,
 )
@@ -273,7 +273,7 @@ def is_within_reach(agent: Agent, record: Record) -> bool:
         return any(map(agent.core.streams.is_available, agent.core.streams.snapshots(called(record.name))))
     if is_composite(record.name):
         return agent.core.streams.is_available(record)
-    return any(map(agent.core.members.is_alive, (record.origin, *nodes_holding(agent, record.digest))))
+    return has_live_source(agent, record)
 
 
 def _rank(

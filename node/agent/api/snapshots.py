@@ -160,6 +160,12 @@ def nodes_holding(agent: Agent, digest: Digest) -> set[NodeId]:
     return {held.node for held in agent.manifest.holdings(digest)}
 
 
+def has_live_source(agent: Agent, record: Record) -> bool:
+    """Whether a plain version's origin or one of its holders is alive."""
+    sources = (record.origin, *nodes_holding(agent, record.digest))
+    return any(map(agent.core.members.is_alive, sources))
+
+
 def copies_of(agent: Agent, record: Record) -> int:
     """Count the stores that have a version. A snapshot has as many copies as its rarest part."""
     return min(len(stores_of(holdings)) for holdings in holdings_of(agent, record))
