@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from protocol.composites import count_artifacts
@@ -61,6 +61,11 @@ class NameReason(TypedDict):
 class NodeReason(TypedDict):
     node: str
     why: Reason
+
+
+def node_reasons(reasons: Mapping[str, Reason]) -> list[NodeReason]:
+    """Return a row for each node, in the order of their names."""
+    return [{"node": node, "why": why} for node, why in sorted(reasons.items())]
 
 
 class Obstacle(NameReason):

@@ -98,7 +98,7 @@ class FindHandler:
             "unsearched": sums.unsearched,
             "unsearched_count": sums.unsearched_count,
             "skipped_count": sums.skipped_count,
-            "not_asked": [{"node": node, "why": why} for node, why in sorted(search.not_asked.items())],
+            "not_asked": r.node_reasons(search.not_asked),
             "complete": not sums.unsearched_count,
         }
 

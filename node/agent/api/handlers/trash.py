@@ -304,7 +304,7 @@ async def verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGenera
 
 
 def _result(not_asked: dict[NodeId, Reason]) -> r.TrashResult:
-    return {"result": True, "not_asked": [{"node": node, "why": why} for node, why in sorted(not_asked.items())]}
+    return {"result": True, "not_asked": r.node_reasons(not_asked)}
 
 
 def _nothing_found(pattern: str, version: str, not_asked: dict[NodeId, Reason]) -> str:
