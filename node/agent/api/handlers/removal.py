@@ -233,8 +233,10 @@ class RemovalHandler:
         older_seconds: Seconds | None = None,
     ) -> AsyncIterator[r.MatchRow]:
         if older_seconds is not None:
-            async for record in self._older(pattern, self.agent.now_ms() - int(older_seconds * 1000)):
-                yield self._row(record, "newest" if self._outlives_expiry(record) else "glob")
+            before_ms = self.agent.now_ms() - int(older_seconds * 1000)
+            async for record in self._listed(pattern):
+                if is_written_by(record, before_ms):
+                    yield self._row(record, "newest" if self._outlives_expiry(record) else "glob")
             return
         manifest = self.agent.manifest
         named = [record for name in record_names(manifest, pattern) for record in manifest.versions(name)[:1]]
@@ -274,9 +276,6 @@ class RemovalHandler:
             for each in page:
                 if glob_matches(glob or "*", each.record.name):
                     yield each.record
-
-    def _older(self, glob: str, before_ms: int) -> AsyncIterator[Record]:
-        return (record async for record in self._listed(glob) if is_written_by(record, before_ms))
 
     async def _remove_all(self, listed: list[tuple[str, str]], before_ms: int = 0) -> r.RemovedMany:
         """Delete the listed names. A run's hosts and saves share the outcome of their run, if that is listed too."""
