@@ -111,7 +111,7 @@ class Health(Readings):
         found += islice(self._play.problems(), FOUND_MAX)
         now_ms = agent.now_ms()
         self._since_ms = {problem.code: self._since_ms.get(problem.code, now_ms) for problem in found}
-        lasting = [each for each in found if self._has_lasted(each.code, GRACE_MS.get(each.code, 0))]
+        lasting = [each for each in found if abs(now_ms - self._since_ms[each.code]) >= GRACE_MS.get(each.code, 0)]
         self.inputs.own = sorted(map(_with_node, lasting), key=Problem.rank)
 
     def conclude(self, verdict: Verdict) -> None:
@@ -121,9 +121,6 @@ class Health(Readings):
             self.inputs.own = [_with_node(unsent), *(self.inputs.own or ())] if unsent else []
             self._has_concluded = True
             self._report_due = -math.inf
-
-    def _has_lasted(self, code: Event, duration_ms: int) -> bool:
-        return abs(self._agent.now_ms() - self._since_ms[code]) >= duration_ms
 
     async def _read_files(self) -> None:
         watcher = self._agent.ingestor.watcher
