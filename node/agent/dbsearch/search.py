@@ -16,6 +16,7 @@ from itertools import batched
 from typing import TYPE_CHECKING
 
 from node.agent.dbsearch.queries import DIGESTS_MAX, QueryFailedError, ask
+from node.base.render.text import abridged
 from node.sqlite.copies import TIME_IS_UP, Copies, QueryResult, RowQuery
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.names import called, is_composite
@@ -155,9 +156,9 @@ class Search:
 
     def _why(self, database: Database) -> Reason:
         reasons = [f"{node}: {why}" for node, why in database.tried.items() if why != TIME_IS_UP]
-        more = [f"and {len(reasons) - REASONS_MAX} more"] if len(reasons) > REASONS_MAX else []
+        shown = abridged(reasons, "and {} more", REASONS_MAX)
         late = [TIME_IS_UP] if self._seconds <= 0 or len(reasons) < len(database.tried) else []
-        return Reason(Code.TIMEOUT if late else Code.UNAVAILABLE, "; ".join([*late, *reasons[:REASONS_MAX], *more]))
+        return Reason(Code.TIMEOUT if late else Code.UNAVAILABLE, "; ".join([*late, *shown]))
 
     def _go_back(self, database: Database) -> bool:
         """Switch to the previous version, if any. A dead node may have replicated all versions except its last."""
