@@ -45,9 +45,10 @@ class Evidence:
 
     def update_status(self, status: JsonObject) -> bool:
         """Store a node status and drop an outdated safety check. Return whether the check's inputs changed."""
-        changed = bool(self.status) and check_inputs(status) != check_inputs(self.status)
+        inputs = check_inputs(status)
+        changed = bool(self.status) and inputs != check_inputs(self.status)
         self.status = status
-        if self.check is not None and self.check.check_inputs != check_inputs(status):
+        if self.check is not None and self.check.check_inputs != inputs:
             self.check = None
         return changed
 
