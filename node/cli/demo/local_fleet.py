@@ -37,6 +37,7 @@ PAUSE_FACTOR = 5  # the pause after a poll, as a multiple of the time that the p
 PORTS = range(10_000, 30_000)  # below Linux's ephemeral ports, which start at 32,768
 PORTS_APART = 1_009  # offset between the ports of consecutive PIDs; more than one process needs
 CLUSTER = "demo"
+PACKAGE_ROOT = Path(__file__).parents[3]  # `python -m node.cli` finds this copy of spore there
 FOREIGN = ("SPORE_", "RUNPOD_", "VAST_", "SLURM_", "KUBERNETES_")  # host variables that agents must not see
 
 # Explicit limits, so that the state of the host's disk does not affect a demo or a test.
@@ -153,7 +154,7 @@ class LocalFleet:
                 stderr=log,
                 env={**env, **self.env},
                 start_new_session=True,
-                cwd=Path(__file__).parents[3],
+                cwd=PACKAGE_ROOT,
             )
 
     def _answers(self, name: str) -> bool:
@@ -219,7 +220,7 @@ class LocalFleet:
         with TemporaryFile("w+") as given, TemporaryFile("w+") as out, TemporaryFile("w+") as errors:
             given.write(stdin)
             given.seek(0)
-            process = cls.popen(command, stdin=given, stdout=out, stderr=errors, cwd=Path(__file__).parents[3])
+            process = cls.popen(command, stdin=given, stdout=out, stderr=errors, cwd=PACKAGE_ROOT)
             try:
                 code = process.wait(COMMAND_SECONDS_MAX)
             except subprocess.TimeoutExpired:

@@ -41,7 +41,7 @@ def save_checkpoint(folder: Path, weights: bytes | None = None) -> dict[str, byt
 
 def read_checkpoint(folder: Path) -> dict[str, bytes]:
     """Return the files of a checkpoint directory, or an empty dict if it does not exist."""
-    return {path.name: path.read_bytes() for path in folder.iterdir()} if presence.is_dir(folder) else {}
+    return {path.name: path.read_bytes() for path in presence.entries(folder)}
 
 
 def weights_after(steps: int, weights: bytes = bytes(STATE_BYTES)) -> bytes:

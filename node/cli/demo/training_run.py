@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.cli.demo import trainer
-from node.cli.demo.local_fleet import COMMAND_SECONDS_MAX, LocalFleet, LocalFleetError
+from node.cli.demo.local_fleet import COMMAND_SECONDS_MAX, PACKAGE_ROOT, LocalFleet, LocalFleetError
 from node.run import EXIT_PREEMPTED
 
 NAME = "run7"
@@ -35,7 +35,7 @@ class TrainingRun:
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
-                cwd=Path(__file__).parents[3],
+                cwd=PACKAGE_ROOT,
             )
         try:
             self.fleet.until(lambda: "saved 20" in log.read_text() or process.poll() is not None, "the trainer saves")
