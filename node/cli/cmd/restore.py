@@ -36,6 +36,7 @@ from protocol.errors import Code
 
 if TYPE_CHECKING:
     from node.commands.restore import Restored
+    from node.commands.restore.selection import Selection
     from node.commands.without_agent.view import StoreView
 
 NAMED_MAX = 3
@@ -183,6 +184,13 @@ class _Request:
     only: tuple[str, ...]
     as_json: bool
 
+    @property
+    def selection(self) -> Selection | None:
+        """The paths that --only selects, or None for all."""
+        from node.commands.restore.selection import Selection
+
+        return Selection(self.only) if self.only else None
+
 
 def _check_choice(
     path: Path | None, choice: Choice, rollback: str | None, hold: str | None, release: str | None
@@ -261,17 +269,15 @@ def _roll_back(request: _Request, to: str | None, snapshot: str, restores: bool)
 
 
 def _restore(data: Path, request: _Request) -> None:
-    from node.commands.restore.selection import Selection
     from node.run.hosts.restored_saves import RunSaves
 
     saves = RunSaves(data, request.name, request.directory)
-    selection = Selection(request.only) if request.only else None
+    selection = request.selection
     _report(saves.restore(request.target, *request.choice, request.keep_extra, print_warning, selection), request)
 
 
 def _follow(request: _Request, to: str | None, has_path: bool) -> None:
     from node.commands.restore.following import Follower, is_glob
-    from node.commands.restore.selection import Selection
     from node.run.agent.bucket_reading import following
     from node.run.hosts.restored_saves import RunSaves
     from protocol.streams.summary import short_name
@@ -280,7 +286,7 @@ def _follow(request: _Request, to: str | None, has_path: bool) -> None:
     pattern = short_name(request.name)
     if not has_path and is_glob(pattern):
         raise CommandError("name the PATH that gets a subdirectory for each match", EXIT_USAGE)
-    selection = Selection(request.only) if request.only else None
+    selection = request.selection
     say = lru_cache(WARNINGS_MAX)(print_note)
     warn = lru_cache(WARNINGS_MAX)(print_warning)
 
