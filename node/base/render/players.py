@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from node.base.render.text import in_bytes, in_time, plain, print_table
+from node.base.render.text import in_bytes, in_time, print_plain, print_table
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import PlayerModel, PlayerRow
@@ -27,7 +27,7 @@ def print_players(players: Iterable[PlayerRow]) -> None:
     print_table(headings, [_cells(player) for player in ranked], right=["newest game", "games/min", "unsent"])
     for player in ranked:
         for problem in player["problems"]:
-            print(plain(problem["message"]))
+            print_plain(problem["message"])
 
 
 def _cells(player: PlayerRow) -> list[str | None]:

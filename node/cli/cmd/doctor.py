@@ -37,10 +37,11 @@ def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory
     from node.commands.workflows.doctor.examination import examine
     from node.commands.workflows.doctor.features import check_features, check_locks
 
+    place = folder or directory
     if test_alert:
-        findings = [("alerts", send_test(folder or directory))]
+        findings = [("alerts", send_test(place))]
     else:
-        found = examine(folder or directory)
+        found = examine(place)
         findings = [*diagnose(found), *(("alerts", finding) for finding in check_alerts(found))]
         findings += [("shared_root", finding) for finding in check_locks(found)]
         findings += [("features", finding) for finding in check_features(found, volume)]

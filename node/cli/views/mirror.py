@@ -16,9 +16,10 @@ def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
         rows = [row | {"state": "behind"} if row["changes"] else row for row in rows]
     if as_json:
         print_json({"equal": all(row["state"] == "equal" for row in rows), "dry_run": dry, "destinations": rows})
-    for row in () if as_json else rows:
-        if len(rows) > 1 or row["state"] in ("equal", "behind"):
-            _print_result(row, dry)
+    else:
+        for row in rows:
+            if len(rows) > 1 or row["state"] in ("equal", "behind"):
+                _print_result(row, dry)
     if failed:
         others = f" (and {counted(len(failed) - 1, 'other destination')})" * (len(failed) > 1)
         exit_code = EXIT_USAGE if all(row["state"] == "refused" for row in rows) else EXIT_NOT_ACHIEVED
