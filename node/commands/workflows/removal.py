@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from glob import escape
+from itertools import batched
 
 from node.base.ipc.address import LINE_BYTES_MAX
 from node.base.ipc.client import Client
@@ -72,8 +73,8 @@ def purge(client: Client, live: list[Fields], names: list[str], inputs: bool) ->
     refused = {row["name"] for row in facts["refused"]}
     purged = [name for name in names if name not in refused]
     remaining: Fields = {}
-    for first in range(0, len(purged), ERASED_AT_ONCE):
-        remaining |= {row["name"]: row for row in client.ask("erase", names=purged[first : first + ERASED_AT_ONCE])}
+    for batch in batched(purged, ERASED_AT_ONCE, strict=False):
+        remaining |= {row["name"]: row for row in client.ask("erase", names=batch)}
     return facts | {"purged": purged, "remaining": list(remaining.values())}
 
 
