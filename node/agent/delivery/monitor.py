@@ -271,7 +271,7 @@ class DeliveryMonitor:
             late = {*due, *self._take_unapplied()}
             changed = self._changed
             self._changed = {}
-            names = list(late.union(changed))
+            names = late.union(changed)
             for batch in batched(names, PAGE, strict=False):
                 page = list(batch)
                 if len(changed) > PAGE:  # checking all would take minutes, so the sweep checks the published files

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
 from itertools import batched
 from typing import NamedTuple
@@ -113,30 +113,31 @@ class SyncHandler:
     async def _page(self, records: tuple[Record, ...], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
         is_local = to in ("", self.agent.node)
         files = {called(each.name): each for each in records if is_local and not each.name.startswith(f"{PART_KIND}/")}
-        await self._gaps(files, list(files))  # reports unnoticed deletions, so that the event covers them
+        names = list(files)
+        await self._gaps(files, names)  # reports unnoticed deletions, so that the event covers them
         number, future = self.agent.request()
         future.cancel()  # the core sends no answer; the loop below polls its state
         self.agent.post(e.Sync(number, records, to))
         try:
             sync = self.agent.core.sync_requests.requests[number]
-            stale = await self._gaps(files, list(files))  # after the event, which makes deleted replicas wanted again
+            stale = await self._gaps(files, names)  # after the event, which makes deleted replicas wanted again
             while self._is_moving(sync, is_local) and time.monotonic() < until:
                 yield tally.row(sync)
                 await asyncio.sleep(PROGRESS_SECONDS)
             size_bytes = sum(size_of(files[name]) or files[name].size for name in stale)
             until = min(until, time.monotonic() + WRITING_SECONDS + size_bytes / WRITING_BYTES_PER_SECOND)
-            gaps = await self._gaps(files, list(stale))
+            gaps = await self._gaps(files, stale)
             while any(map(_may_close, gaps.values())) and time.monotonic() < until:
                 yield tally.row(sync)
                 await asyncio.sleep(PROGRESS_SECONDS)
-                gaps = await self._gaps(files, list(gaps))
+                gaps = await self._gaps(files, gaps)
             tally.take(sync, stale, gaps)
             yield tally.row(None)
         finally:
             self.agent.answers.pop(number, None)
             self.agent.post(e.Cancel(number))
 
-    async def _gaps(self, files: dict[str, Record], names: list[str]) -> dict[str, Gap]:
+    async def _gaps(self, files: dict[str, Record], names: Iterable[str]) -> dict[str, Gap]:
         """Check these names in the root. A file needs only its version in `files`, or a busy one would never pass."""
         found: dict[str, Gap] = {}
         for batch in batched(names, PAGE, strict=False):
