@@ -56,7 +56,8 @@ def restore_version(store: StoreView, served: Path, name: str, version: str, tar
         raise CommandError(f"{name} has no version {version[:40]!r}; --list shows all", code=Code.NOT_FOUND)
     if os.path.lexists(target):
         raise CommandError(f"{target} exists; name a new path", EXIT_USAGE, code=Code.CONFLICT)
-    record = next(each for each in store.versions(name) if _id_of(each) == version)
+    versions = store.versions(name)
+    record = next(each for each in versions if _id_of(each) == version)
     row = rows[version]
     missing: dict[str, str] = {}
     with usage_errors(writing=target):
@@ -64,7 +65,7 @@ def restore_version(store: StoreView, served: Path, name: str, version: str, tar
         try:
             files = _save(store, served, record, target, missing)
         except (SporeError, FileError) as error:
-            older = [each for each in store.versions(name) if each.order < record.order and store.may_be_whole(each)]
+            older = [each for each in versions if each.order < record.order and store.may_be_whole(each)]
             advice = advice_on_damage(list(map(_id_of, older)))
             raise CommandError(f"{name} cannot be restored: {error}; {advice}", code=code_of(error)) from error
     return Restored(
