@@ -16,8 +16,6 @@ import sys
 import time
 from pathlib import Path
 
-from storage import presence
-
 WEIGHT_BYTES = 4 << 20
 SAVE_STEPS, KEPT = 10, 2
 STATE_BYTES = 32  # the weights of the program are one SHA-256 digest
@@ -41,7 +39,7 @@ def save_checkpoint(folder: Path, weights: bytes | None = None) -> dict[str, byt
 
 def read_checkpoint(folder: Path) -> dict[str, bytes]:
     """Return the files of a checkpoint directory, or an empty dict if it does not exist."""
-    return {path.name: path.read_bytes() for path in presence.entries(folder)}
+    return {path.name: path.read_bytes() for path in folder.glob("*")}
 
 
 def weights_after(steps: int, weights: bytes = bytes(STATE_BYTES)) -> bytes:
