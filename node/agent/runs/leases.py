@@ -140,8 +140,10 @@ class RunLeases:
         A further directory gets a lease that only states this result. Raises ApiError.
         """
         lease = self.lease(run)
-        if lease is not None and lease.origin == self._context.node and ("state", RUNNING) in lease.meta:
-            self.tenures.setdefault(run, Tenure(text_in(lease.meta, "token"), 0))  # the agent may have restarted
+        # After a restart, the agent has no tenure, and may have ended the lease before the attempt has renewed it.
+        is_unended = lease is not None and text_in(lease.meta, "state") in (RUNNING, INTERRUPTED)
+        if lease is not None and is_unended and lease.origin == self._context.node:
+            self.tenures.setdefault(run, Tenure(text_in(lease.meta, "token"), 0))
         own = self.tenures.get(run)
         if own is not None and not await self.renew(run, own.token, stopping=True):
             own.is_reverted = True

@@ -123,8 +123,9 @@ def test_only_a_command_that_starts_over_is_stopped_although_the_agent_restarts(
         (project / "back").touch()
         assert machine.wait() == (1 if is_stopped else 3), machine.said()
         assert ("started over" in machine.said()) is is_stopped
-        rules = {row["snapshot"]: row["rule"] for row in set_up.snapshots(machine, name)}
-        assert (next(iter(rules)) == first) is is_stopped
+        rows = set_up.snapshots(machine, name)
+        rules = {row["snapshot"]: row["rule"] for row in rows}
+        assert (rows[0]["snapshot"] == first) is is_stopped, f"{first}\n{rows}\n{machine.said()}"
         assert is_stopped or rules[first] == "protected"  # the read was not observed
 
 

@@ -10,18 +10,28 @@ from protocol.errors import NO_REASON
 from tests.support.core.cores import record
 
 
-@pytest.mark.parametrize(("is_reverted", "results"), [(False, ["final"]), (True, ["start", None])])
-def test_a_flush_that_ends_after_the_stop_sets_no_result(monkeypatch, is_reverted: bool, results: list) -> None:
-    lease = record("spore/runs/watch/run", 0, "alpha", meta=(("state", "running"), ("token", "t")))
-    context = MagicMock(node="alpha")
-    context.core.ctx.current.return_value = lease
+@pytest.fixture
+def written(monkeypatch) -> MagicMock:
+    """Records the writes of leases. The last argument of each is the result."""
     written = MagicMock()
     monkeypatch.setattr("protocol.streams.lease_record.written", written)
     monkeypatch.setattr("protocol.streams.order.result_for", lambda view, name, index, term: index)
     monkeypatch.setattr("protocol.leases.tenure.is_claimed", lambda *_: False)
     monkeypatch.setattr("node.context.procedures.execute", AsyncMock(return_value=NO_REASON))
     monkeypatch.setattr("node.context.procedures.declare", AsyncMock())
-    leases = RunLeases(context)
+    return written
+
+
+def leases_with(state: str) -> RunLeases:
+    lease = record("spore/runs/watch/run", 0, "alpha", meta=(("state", state), ("token", "t")))
+    context = MagicMock(node="alpha")
+    context.core.ctx.current.return_value = lease
+    return RunLeases(context)
+
+
+@pytest.mark.parametrize(("is_reverted", "results"), [(False, ["final"]), (True, ["start", None])])
+def test_a_flush_that_ends_after_the_stop_sets_no_result(written, is_reverted: bool, results: list) -> None:
+    leases = leases_with("running")
     leases.tenures["run"] = Tenure("t", 1)
 
     async def attempt() -> None:
@@ -32,3 +42,9 @@ def test_a_flush_that_ends_after_the_stop_sets_no_result(monkeypatch, is_reverte
 
     asyncio.run(attempt())
     assert [call.args[-1] for call in written.call_args_list] == results  # None keeps the lease's last result
+
+
+@pytest.mark.parametrize(("state", "is_reverted"), [("running", True), ("interrupted", True), ("finished", False)])
+def test_a_restarted_agent_reverts_an_attempt_that_has_not_renewed_its_lease(written, state, is_reverted) -> None:
+    asyncio.run(leases_with(state).revert("run", "run", "start"))
+    assert ("start" in [call.args[-1] for call in written.call_args_list]) is is_reverted
