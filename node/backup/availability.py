@@ -15,9 +15,9 @@ from protocol.errors import NO_REASON, Code, Reason, reason_of
 if TYPE_CHECKING:
     from node.backup.sending import BucketIo
 
-PAUSE_SECONDS_MIN = 1.0  # between probes, however many requests fail
-PAUSE_SECONDS_MAX = 30.0  # between the probes of an unreachable bucket
-AWAITED_PAUSE_SECONDS_MAX = 2.0  # the same, while a user waits
+PROBE_SECONDS_MIN = 1.0  # between probes, however many requests fail
+PROBE_SECONDS_MAX = 30.0  # between the probes of an unreachable bucket
+AWAITED_PROBE_SECONDS_MAX = 2.0  # the same, while a user waits
 
 
 class Availability:
@@ -38,7 +38,7 @@ class Availability:
 
         `on_usable` is called after each successful probe, with whether it has ended an outage.
         """
-        pause_seconds = PAUSE_SECONDS_MIN
+        pause_seconds = PROBE_SECONDS_MIN
         has_warned = False
         while True:
             try:
@@ -47,16 +47,17 @@ class Availability:
                     for warning in weaknesses(self._url, features):
                         self._report(warning)
                 has_warned = True
-                on_usable(self._mark_usable())
-                pause_seconds = PAUSE_SECONDS_MIN
+                has_recovered = self._mark_usable()
+                on_usable(has_recovered)
+                pause_seconds = PROBE_SECONDS_MIN
             except BucketError as error:
                 self._mark_unusable(error)
                 self.was_refused = isinstance(error, BucketDeniedError | BucketUnusableError)
                 self.refuses = self.was_refused
-                cap_seconds = AWAITED_PAUSE_SECONDS_MAX if self.awaited_versions else PAUSE_SECONDS_MAX
+                cap_seconds = AWAITED_PROBE_SECONDS_MAX if self.awaited_versions else PROBE_SECONDS_MAX
                 pause_seconds = min(2 * pause_seconds, cap_seconds)
             self._probe_requested.clear()
-            await asyncio.sleep(PAUSE_SECONDS_MIN)
+            await asyncio.sleep(PROBE_SECONDS_MIN)
             await within(self._probe_requested, None if self.usable.is_set() else pause_seconds)
 
     def on_error(self, problem: Exception) -> None:
@@ -72,7 +73,7 @@ class Availability:
         self._probe_requested.set()
 
     def close(self) -> None:
-        """End the waits of all callers."""
+        """Mark the bucket as refusing, so that the callers that poll its state give up."""
         self.trouble = Reason(Code.CANCELLED, "the bucket's configuration changed; try again")
         self.refuses = True
 

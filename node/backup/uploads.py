@@ -405,6 +405,7 @@ class Uploads:
         url = await self.sending.find(record, item.path, is_newest)
         if url is None and self.has(record):
             self._invalidate_cache(record)
+        # The step, and which version is the newest, may change during each request.
         if url is None and self._step(item) is Step.UPLOAD and item.path not in self._in_flight:
             url = await self._send(item, is_newest)
         if url is None:
@@ -440,7 +441,7 @@ class Uploads:
         now = time.monotonic()
         replication = self.context.core.backlog
         is_settled = (
-            record.state is not State.LIVE or replication.enough(record, 0, 0) or not replication.pool_of(record).enough
+            record.state is not State.LIVE or replication.enough(record) or not replication.pool_of(record).enough
         )
         due = Due(
             mark=mark_of(record),
@@ -456,8 +457,8 @@ class Uploads:
         step = backup.step(node, due, attempts, int(time.time()))
         if step is Step.LOOK:
             senders = [each.node for each in attempts.values() if due.mark in each.sending]
-            uploader, *_ = (*senders, *due.uploaders, node)
-            item.why = Reason(Code.BACKUP_PENDING, f"{uploader} will upload it")
+            candidates = [*senders, *due.uploaders, node]
+            item.why = Reason(Code.BACKUP_PENDING, f"{candidates[0]} will upload it")
         return step
 
     async def _send(self, item: Item, is_newest: bool) -> ObjectUrl:

@@ -5,8 +5,8 @@
 
 The steps are beside the state, in its *home* directory, or in the only subdirectory that has steps. Several such
 subdirectories are independent trainings. *Listed* files are those of the last snapshot. They show whether the program
-writes both halves at each save, and in which order. A wrong match returns to the save before, and keeps
-`NAME~incomplete`.
+writes both halves at each save, and in which order. If spore wrongly awaits a half, the snapshot has the save before,
+and the new files as `NAME~incomplete`.
 """
 
 from __future__ import annotations
@@ -147,7 +147,8 @@ class MixedSaves:
                 matched.append(later.pop(0))
             elif last.needs_both and not all(map(is_report, states)):  # a document may change at every step
                 overwritten.missing_half = pattern_of(last.step.path)
-        if later and last.needs_both and last.state_delay_ns >= 0:  # the program has yet to write this step's state
+        # The program has yet to write this step's state. With a delay of 0, either half may come first.
+        if later and last.needs_both and last.state_delay_ns >= 0:
             newest = later[-1]
             newest.missing_half = last.state.path
             self._saves[newest.folder, newest.number] = newest
@@ -206,7 +207,7 @@ def _is_state_ahead(last: _LastPair, state_at: float, matched: Sequence[Save]) -
         return False
     if not matched:
         return True
-    # Equal times do not show the order, so the distance decides.
+    # A state that follows the last step closely is that step's. One that is much later has begun the next save.
     interval_seconds = (state_at - last.state.mtime_ns / 1e9) / len(matched)
     gap_seconds = state_at - matched[-1].mtime
     return INTERVAL_FACTOR * gap_seconds > interval_seconds
