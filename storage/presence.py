@@ -7,23 +7,13 @@ disk would then pass for a missing file, which spore might replace, or leave out
 import errno
 import os
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-# A failing disk, a wrong checksum, a stale mount, an unreachable file server, and a FUSE server that has ended.
-DISK_FAULTS = (errno.EIO, errno.EBADMSG, errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.ENOTCONN)
-
-
-@contextmanager
-def raising_only_disk_faults() -> Iterator[None]:
-    """Suppress every other OSError. Use it to look for a record that may be missing, unsupported or another user's."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in DISK_FAULTS:
-            raise
+EUCLEAN = 117  # Linux's file systems report corruption with it; `errno` lacks it on macOS
+# For calls that fail in many harmless ways. These errors mean a failing disk, a wrong checksum, corruption, a stale
+# mount, an unreachable file server, or a FUSE server that has ended.
+DISK_FAULTS = (errno.EIO, errno.EBADMSG, EUCLEAN, errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.ENOTCONN)
 
 
 def exists(path: Path | str) -> bool:

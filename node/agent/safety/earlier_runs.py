@@ -164,7 +164,7 @@ async def _written_here(agent: Agent, ignore: Sequence[str]) -> dict[str, str]:
             mount = mount_among(path, mounts)
             is_local = is_volume(mount) or mount.point == "/"
             may_be_here = is_local and os.path.isabs(path) and not ignores_directory(path, ignore)
-            if not (may_be_here and _is_readable_directory(path)):
+            if not (may_be_here and _may_be_readable_directory(path)):
                 continue
             is_labelled = path in of_ended_nodes and Provenance.read(Path(path), agent.directory) is not None
             if may_be_predecessor or mount != own_mount or is_labelled:
@@ -174,10 +174,12 @@ async def _written_here(agent: Agent, ignore: Sequence[str]) -> dict[str, str]:
     return await in_thread(existing)
 
 
-def _is_readable_directory(path: str) -> bool:
-    with presence.raising_only_disk_faults():
+def _may_be_readable_directory(path: str) -> bool:
+    """True after a disk fault, so that the check of the directory reports it by its path."""
+    try:
         return presence.is_dir(path) and os.access(path, os.R_OK)
-    return False
+    except OSError as error:
+        return error.errno in presence.DISK_FAULTS
 
 
 def _runs_near(projects: Collection[str], own: Collection[str], data: Path) -> dict[str, str]:

@@ -103,18 +103,26 @@ def listed_on(volume: Path) -> set[Path]:
     """Return the directories that this user has listed on a volume, or for root those of all users. Raises OSError."""
     folders: set[Path] = set()
     for base in bases_of(volume):
-        with presence.raising_only_disk_faults():
-            if os.getxattr(base, PLACE_ATTRIBUTE) and os.access(base, os.W_OK):
-                folders.add(base.resolve())
+        if _has_attribute(base) and os.access(base, os.W_OK):
+            folders.add(base.resolve())
         for file in _lists_in(base):
             paths = ((base / path).resolve() for path in listed(file.name, str(file.parent)))
             folders.update(path for path in paths if path.is_relative_to(base))
     return folders
 
 
+def _has_attribute(folder: Path) -> bool:
+    try:
+        return os.getxattr(folder, PLACE_ATTRIBUTE) != b""
+    except OSError as error:
+        if error.errno in presence.DISK_FAULTS:
+            raise
+        return False
+
+
 def _lists_in(base: Path) -> list[Path]:
     pattern = f"{LIST_PREFIX}{os.geteuid() or '*'}"
-    with presence.raising_only_disk_faults():
-        if is_trusted(base / ASIDE, base):
+    with suppress(*OUT_OF_REACH):
+        if presence.exists(base / ASIDE) and is_trusted(base / ASIDE, base):
             return [file for file in (base / ASIDE).iterdir() if file.match(pattern) and presence.is_file(file)]
     return []

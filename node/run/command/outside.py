@@ -107,7 +107,7 @@ class Changes:
 
     def _matters(self, path: str, entry: os.DirEntry[str]) -> bool:
         with suppress(OSError):  # a symlink may form a loop
-            return entry.is_dir() or self.has(entry)
+            return self.has(entry) or entry.is_dir()  # in this order, because `is_dir` raises after a disk fault
         return False
 
     def _has_new_weights(self, folder: Path) -> bool:

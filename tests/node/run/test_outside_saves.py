@@ -52,6 +52,15 @@ def test_a_save_that_a_disk_error_hides_ends_the_search(project: Path, code: int
         saves_in(project)
 
 
+def test_a_symlink_whose_target_really_fails_ends_the_search(project: Path, monkeypatch) -> None:
+    """`failing` does not reach the methods of a directory entry, so a name that is too long plays the disk fault."""
+    (project / "out").symlink_to(project.parent / ("x" * 300))
+    assert saves_in(project) == {}
+    monkeypatch.setattr("storage.presence.DISK_FAULTS", (errno.ENAMETOOLONG,))
+    with pytest.raises(OSError, match="too long"):
+        saves_in(project)
+
+
 def test_a_save_comes_with_the_files_of_its_directory(project: Path) -> None:
     saves = {"runs/detect/train/weights/best.pt", "step-5/model.pt", "step-5/notes.json", "wandb/run-1/files/last.ckpt"}
     for path in (*saves, "slurm-7.out", "hf_token.txt", "wandb/debug.log", "step-5/.env", "runs/detect/results.csv"):

@@ -18,6 +18,7 @@ from node.saves.provenance import Provenance
 from protocol.composites import Position, index_name
 from protocol.streams.summary import Summary
 from storage import mounts
+from storage.presence import EUCLEAN
 from tests.support.core.cores import record
 from tests.support.disks.failing_calls import failing
 from tests.support.known_faults import known_fault
@@ -204,7 +205,6 @@ def test_a_directory_that_no_list_has_is_found(tmp_path: Path, volume: Path) -> 
         ("stat lstat", ".spore-aside"),
         ("scandir", ".spore-aside"),
         ("stat", f".spore-aside/runs.{os.geteuid()}"),
-        ("stat", "a/b/stored"),
     ],
 )
 def test_a_disk_error_ends_the_search_and_a_refusal_does_not(
@@ -212,11 +212,18 @@ def test_a_disk_error_ends_the_search_and_a_refusal_does_not(
 ) -> None:
     (volume / ".spore-aside").mkdir(parents=True)
     (volume / f".spore-aside/runs.{os.geteuid()}").touch()
-    stored = f"{volume}/a/b/stored"
     with failing(calls, volume / path, errno.EACCES):
-        assert not runs_found(tmp_path / "new", stored=stored)
-    with failing(calls, volume / path, errno.ESTALE), pytest.raises(OSError, match="Stale"):
-        runs_found(tmp_path / "new", stored=stored)
+        assert not runs_found(tmp_path / "new")
+    for code in (errno.EIO, errno.ESTALE, EUCLEAN):
+        with failing(calls, volume / path, code), pytest.raises(OSError, match=os.strerror(code)):
+            runs_found(tmp_path / "new")
+
+
+@pytest.mark.parametrize(("code", "is_found"), [(errno.ESTALE, True), (errno.EACCES, False)])
+def test_a_snapshots_path_on_a_failing_disk_is_checked(tmp_path: Path, volume: Path, code: int, is_found: bool) -> None:
+    stored = volume / "a/b/stored"
+    with failing("stat", stored, code):
+        assert (str(stored) in runs_found(tmp_path / "new", stored=str(stored))) is is_found
 
 
 def test_a_disk_error_ends_the_search_for_mirrors(volume: Path) -> None:
