@@ -46,6 +46,7 @@ CLOSED = {
 }
 _MOTO = """
 import logging, os, sys, threading
+from moto.s3.models import FakeKey
 from moto.s3.responses import S3Response
 from moto.server import create_backend_app
 from werkzeug.serving import WSGIRequestHandler, make_server
@@ -58,6 +59,12 @@ def put_atomically(response):
     with writing:
         return put_object(response)
 S3Response.put_object = put_atomically
+# moto computes an ETag at its first use, from a buffer whose position all threads share, and keeps a wrong one forever.
+compute_etag = FakeKey.etag.fget
+def etag_under_lock(key):
+    with key.lock:
+        return compute_etag(key)
+FakeKey.etag = property(etag_under_lock)
 server = make_server("127.0.0.1", 0, create_backend_app("s3"), threaded=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 print(f"listens on http://127.0.0.1:{server.port}", flush=True)
