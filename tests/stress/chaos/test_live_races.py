@@ -71,7 +71,7 @@ def test_every_snapshot_of_a_watched_database_is_a_recent_commit(tmp_path, style
 
 
 WORKER = """
-import random, sqlite3, sys, time
+import os, random, sqlite3, sys, time
 random.seed(sys.argv[2])
 while True:
     row = random.randint(1, 1000)
@@ -81,6 +81,10 @@ while True:
             PRAGMA synchronous={random.choice(("OFF", "FULL", "FULL"))}; PRAGMA wal_autocheckpoint=20; BEGIN IMMEDIATE;
             UPDATE cells SET value = value + {step} WHERE rowid = {row};
             INSERT INTO moves VALUES (x'{random.randbytes(40).hex()}', {row}, {step}); COMMIT''')
+        # On a slow machine, the file would grow until the paused reader could never finish a snapshot.
+        if os.stat(sys.argv[1]).st_size > 2 << 20:
+            is_undone = f"(SELECT sum(step) FROM moves WHERE cell = {row}) = 0"
+            database.execute(f"DELETE FROM moves WHERE cell = {row} AND {is_undone}")
         if random.random() < 0.05:
             database.executescript("PRAGMA busy_timeout=0; PRAGMA wal_checkpoint(TRUNCATE)" * (sys.argv[3] == "WAL"))
         database.close()
