@@ -25,6 +25,7 @@ class StoredPage(NamedTuple):
 
     rows: list[tuple[Digest, NodeId, str, Holders]]  # sorted
     last: Digest | None  # where the next page begins; None at the end
+    inherited: set[Digest]  # those that an inherited part has
 
 
 class Dated(NamedTuple):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from itertools import batched
 
+from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.gossip.members import Membership
-from protocol.messages import Confirm, Confirmed
-from protocol.values import Digest, NodeId
+from protocol.gossip.rumors import PAGE_ROWS
+from protocol.messages import Confirm, Confirmed, RowsMessage
+from protocol.values import Digest, NodeId, Rows
 
 BATCH_MAX = 1_000  # digests in one question: the limit of the wire format
 IN_FLIGHT_MAX = 4  # unanswered questions per peer: enough to keep it busy, too few to fill the session's queue
@@ -28,6 +31,7 @@ class Confirmations:
 
     def __init__(self, ctx: Context, members: Membership, number: int, ending: tuple[NodeId, ...]) -> None:
         self.ctx, self.members, self.number, self.ending = ctx, members, number, ending
+        self.inherited: set[Digest] = set()  # the digests that an inherited part has
         self._peers: dict[NodeId, _Peer] = {}
 
     def ask(self, node: NodeId, *digests: Digest) -> None:
@@ -42,7 +46,20 @@ class Confirmations:
             while peer.queued and len(peer.in_flight) < IN_FLIGHT_MAX and self.members.connect(node):
                 batch = tuple([peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued)))])
                 peer.in_flight.append(batch)
+                self._send_inherited_parts(node, batch)
                 self.ctx.send(node, Confirm(batch, self.number, self.ending))
+
+    def _send_inherited_parts(self, node: NodeId, digests: tuple[Digest, ...]) -> None:
+        """Send the records that make a holder keep these digests after it has confirmed them.
+
+        It may know only the part that they were inherited from, which the writer retires once others have the new one.
+        """
+        parts = []
+        for digest in digests:
+            if digest in self.inherited:
+                parts += [record for record in self.ctx.catalog.sharers(digest) if INHERITED_MARK in record.meta]
+        for page in batched(parts, PAGE_ROWS, strict=False):
+            self.ctx.send(node, RowsMessage(Rows(page)))
 
     def accept(self, node: NodeId, answer: Confirmed) -> bool:
         """Match a peer's answer to an open request; False if none matches."""

@@ -15,6 +15,7 @@ from itertools import chain
 
 from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, StoredPage
 from protocol.clock import written_ms
+from protocol.composites import INHERITED_MARK
 from protocol.messages import Prints
 from protocol.sketch.cells import places_of, seed_of, tag_of
 from protocol.sketch.fingerprints import PREFIX_BYTES, PREFIXES
@@ -177,9 +178,10 @@ class MemoryCatalog:
     def stored(self, after: Digest, limit: int) -> StoredPage:
         digests = sorted({place.digest for place in self._tables.places.values() if place.digest > after})[:limit]
         holders = {digest: tuple(sorted((h.node, h.store) for h in self._present(digest))) for digest in digests}
-        records = (self._tables.records[key] for digest in digests for key in self._tables.sharers.get(digest, ()))
+        records = [self._tables.records[key] for digest in digests for key in self._tables.sharers.get(digest, ())]
         rows = sorted({(r.digest, r.origin, r.kind, holders[r.digest]) for r in records})
-        return StoredPage(rows, digests[-1] if len(digests) == limit else None)
+        inherited = {record.digest for record in records if INHERITED_MARK in record.meta}
+        return StoredPage(rows, digests[-1] if len(digests) == limit else None, inherited)
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
         return sorted({digest for digest in digests if any(h.store == store for h in self._present(digest))})

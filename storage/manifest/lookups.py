@@ -25,6 +25,7 @@ from typing import Any
 from protocol.caching import BoundedCache
 from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, StoredPage
 from protocol.chunks import packed_leaves, split_leaves
+from protocol.composites import INHERITED_MARK
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND
 from protocol.values import (
     DIGEST_BYTES,
@@ -51,6 +52,7 @@ from storage.manifest.rows import (
     holders_of,
     holding_of,
     member_of,
+    meta_has,
     place_of,
     record_of,
     same_digest,
@@ -136,7 +138,7 @@ _STORED_END = (
 # The rows of that page: the digest, a live record's origin and kind, and the holders.
 _STORED = (
     f"SELECT DISTINCT p.digest, r.origin, substr({_VISIBLE_NAME}, 1, instr({_VISIBLE_NAME} || '/', '/') - 1), "
-    f"(SELECT {HOLDERS} FROM holdings WHERE digest = p.digest AND present = 1) "
+    f"(SELECT {HOLDERS} FROM holdings WHERE digest = p.digest AND present = 1), {meta_has(INHERITED_MARK)} > 0 "
     "FROM (SELECT DISTINCT digest FROM places WHERE digest > ? AND digest <= ?) AS p "
     f"CROSS JOIN records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0"
 )
@@ -268,8 +270,9 @@ class ManifestReader:
         count, last = self._rows(_STORED_END, after, limit)[0]
         next_after = last if count == limit else None  # a short page is the last one
         found = self._rows(_STORED, after, last or b"")
-        rows = [(digest, origin, kind, holders_of(held)) for digest, origin, kind, held in found]
-        return StoredPage(sorted(rows), next_after)
+        rows = {(digest, origin, kind, holders_of(held)) for digest, origin, kind, held, _ in found}
+        inherited = {digest for digest, *_, is_inherited in found if is_inherited}
+        return StoredPage(sorted(rows), next_after, inherited)
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
         statement = _HELD_IN.format(store.hex())
