@@ -43,7 +43,7 @@ ROUTINE = (
     r"\S+ (is restored to|resumed from) .*",
     r"\S+ finds .* in its directory",
     r"passing .* to the trainer of .*",
-    r"if the script has drawn any unseeded random numbers, they repeat those of the first attempt; .*",
+    r"if the script has drawn any unseeded random numbers, they repeat those of the first attempt",
     r"the agent goes on counting from step .*",
     r".*; the command has \d+ s to exit",
     r"the command is saving, so the signal waits .*",
