@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import NamedTuple, Protocol
 
 from protocol.sketch.sketch import Sketch
-from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
+from protocol.values import Digest, Hlc, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
 
 VERSIONS_MAX = 256  # versions of one name per lookup; retention keeps far fewer
 SHARERS_MAX = 256  # records with the same digest per lookup
@@ -18,6 +18,7 @@ MANY_ROWS_MAX = 20_000  # rows per multi-key lookup: 100 ms of work; a message n
 STATEMENTS_MAX = 256  # of one digest per lookup; thousands of former rentals may have held one model
 
 Holders = tuple[tuple[NodeId, StoreId], ...]  # from present holdings, sorted
+DigestAndKey = tuple[Digest, str, Hlc, NodeId]  # of a record
 
 
 class StoredPage(NamedTuple):
@@ -25,7 +26,6 @@ class StoredPage(NamedTuple):
 
     rows: list[tuple[Digest, NodeId, str, Holders]]  # sorted
     last: Digest | None  # where the next page begins; None at the end
-    inherited: set[Digest]  # those that an inherited part has
 
 
 class Dated(NamedTuple):
@@ -82,6 +82,13 @@ class Catalog(Protocol):
 
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         """The live records with each digest, as from `sharers`, or None if that exceeds `MANY_ROWS_MAX` rows."""
+        ...
+
+    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
+        """The digest and key of each live record with one of these digests, or None above `MANY_ROWS_MAX` rows.
+
+        The rows are in any order. This is faster than `sharers_among`, because it decodes no record.
+        """
         ...
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:

@@ -20,7 +20,7 @@ from itertools import filterfalse
 from typing import Any
 
 from protocol.caching import BoundedCache
-from protocol.catalog import STATEMENTS_MAX, Catalog, Dated, StoredPage
+from protocol.catalog import STATEMENTS_MAX, Catalog, Dated, DigestAndKey, StoredPage
 from protocol.sketch.sketch import Sketch
 from protocol.values import (
     Batch,
@@ -203,6 +203,9 @@ class CatalogCache:
 
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         return self._catalog.sharers_among(digests)
+
+    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
+        return self._catalog.keys_among(digests)
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         return self._catalog.statements_of(digests)

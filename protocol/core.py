@@ -47,6 +47,7 @@ from protocol.maintenance.window_upkeep import WindowUpkeep
 from protocol.replication import cleanups
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.control_records import ControlRecords, pin_name
+from protocol.replication.copy_questions import answer_after_commit
 from protocol.replication.inheritance import resume_found_parts, suspend_lost_parts
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.policy import Policy
@@ -808,9 +809,9 @@ class NodeCore:
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
         if message.audit:
             self.releases.on_audit_question(message.digests)
-            self.audits.on_confirm(peer, message)
+            answer_after_commit(self.rumors, peer, message, self.audits.on_confirm)
         else:
-            self.eviction.on_confirm(peer, message)
+            answer_after_commit(self.rumors, peer, message, self.eviction.on_confirm)
 
     def _on_held_checked(self, event: e.HeldChecked) -> None:
         if event.audit:

@@ -224,12 +224,14 @@ class Confirm:
     """Asks whether the receiver holds these digests.
 
     It is sent before an eviction, and the receiver then keeps its copies for a while. With an `audit` number, it is
-    sent before the nodes in `ending` are destroyed (see shutdown/audit.py).
+    sent before the nodes in `ending` are destroyed (see shutdown/audit.py). `checksums` identify the sender's record of
+    each digest (see replication/copy_questions.py).
     """
 
     digests: tuple[Digest, ...]
     audit: int = 0
     ending: tuple[NodeId, ...] = ()
+    checksums: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,13 +239,15 @@ class Confirmed:
     """Confirms that the sender has just checked its copies in `held`, and keeps them for at least two minutes.
 
     `spared` lists older checkpoints for which the sender makes no new copy while one exists. The answer to an `audit`
-    (`spore safe`) repeats its number, and promises only that the files were there.
+    (`spore safe`) repeats its number, and promises only that the files were there. If the sender lacks the records of
+    the copies in `unrecorded`, it confirms nothing, and the receiver repeats its question with those records.
     """
 
     asked: tuple[Digest, ...]
     held: tuple[Digest, ...]
     spared: tuple[Digest, ...] = ()
     audit: int = 0
+    unrecorded: tuple[Digest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

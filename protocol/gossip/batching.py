@@ -15,10 +15,12 @@ and a receipt contains the holding.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from protocol.context import Context
 from protocol.effects import SetTimer
 from protocol.gossip.members import Membership
-from protocol.values import Holding, HoldingKey, NodeId, Record, RecordKey, Rows, newer
+from protocol.values import Digest, Holding, HoldingKey, NodeId, Record, RecordKey, Rows, newer
 
 FORWARD = "batch"  # the token of the timer that ends the pause between two messages
 BURST_MAX = 12  # arrivals of routine rows that are forwarded at once after a pause: about those of one artifact
@@ -118,6 +120,10 @@ class Batches:
         for holding in rows.holdings:
             if newer(self._holdings.get(holding.key), holding):
                 self._holdings[holding.key] = holding
+
+    def has_record_among(self, digests: Iterable[Digest]) -> bool:
+        """Whether a deferred record has one of these digests."""
+        return not {record.digest for record in self._records.values()}.isdisjoint(digests)
 
     def is_commit_due(self) -> bool:
         if self.has_follower or len(self._records) + len(self._holdings) >= DEFERRED_ROWS_MAX:

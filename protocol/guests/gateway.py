@@ -339,8 +339,11 @@ class Gateway:
     def _on_confirm(self, guest: Guest, message: m.Confirm) -> None:
         """Answer an audit, whose result `screen` filters. An eviction makes us keep copies, so it must be in scope."""
         access = self._access(guest)
-        if message.audit or all(self._may_know(access, digest) for digest in message.digests):
-            self._confirm(guest.node, m.Confirm(message.digests, message.audit))
+        in_scope = [self._may_know(access, digest) for digest in message.digests]
+        if message.audit or all(in_scope):
+            # A request for the record of other content would reveal that we hold it.
+            checksums = [stated if is_in else 0 for stated, is_in in zip(message.checksums, in_scope, strict=False)]
+            self._confirm(guest.node, m.Confirm(message.digests, message.audit, checksums=tuple(checksums)))
 
     def _on_farewell(self, guest: Guest, message: m.Farewell) -> None:
         if guest.farewell is None:

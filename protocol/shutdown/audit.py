@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from protocol.catalog import Holders
-from protocol.composites import INHERITED_MARK
 from protocol.errors import Code, Reason
 from protocol.events import Audit
 from protocol.fleet import RESERVED_KIND, ExternalStorage, matches_any
@@ -131,7 +130,6 @@ class AuditRun:
         page = self.ctx.catalog.stored(self._listed_upto, PAGE)
         self.listed = page.last is None
         self._listed_upto = page.last or b""
-        self.questions.inherited |= page.inherited
         rows_per_digest = Counter(row[0] for row in page.rows)
         groups: dict[tuple[bool, str, Holders], list[Digest]] = {}
         individual: dict[Digest, None] = {}  # the digests that cannot take the fast path
@@ -174,8 +172,6 @@ class AuditRun:
             return
         if self._trash.hides(record):
             return  # the copies of a deleted run need no confirmation
-        if INHERITED_MARK in record.meta:
-            self.questions.inherited.add(record.digest)
         is_own = self.ctx.accepted_here(record)
         is_own_pending = is_own and record.key in self.backlog.open
         has_local_holding = self.ctx.has_copy_among(holdings)

@@ -13,6 +13,7 @@ from protocol.effects import Answer, CheckHeld, SetTimer
 from protocol.errors import Code, Reason
 from protocol.events import Audit, CheckHolders, HeldChecked
 from protocol.messages import Confirm, Confirmed
+from protocol.replication.copy_questions import unrecorded_among
 from protocol.replication.policy import Policy
 from protocol.retention.versions.rules import Retention
 from protocol.shutdown.audit import AuditRun
@@ -145,7 +146,10 @@ class Audits:
         """Check our files for a peer's audit, and stop relying on the nodes that the peer says may be destroyed."""
         self.members.mark_audited(message.ending)
         held = self.ctx.held_among(message.digests) if self._is_reliable() else ()
-        self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
+        if unrecorded := unrecorded_among(self.ctx, held, message):
+            self.ctx.send(peer, Confirmed(message.digests, (), audit=message.audit, unrecorded=unrecorded))
+        else:
+            self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
 
     def on_held_checked(self, event: HeldChecked) -> None:
         if self.members.is_connected(event.peer):

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from itertools import batched
 
-from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.gossip.members import Membership
-from protocol.gossip.rumors import PAGE_ROWS
-from protocol.messages import Confirm, Confirmed, RowsMessage
-from protocol.values import Digest, NodeId, Rows
+from protocol.messages import Confirm, Confirmed
+from protocol.replication.copy_questions import state_records
+from protocol.values import Digest, NodeId
 
 BATCH_MAX = 1_000  # digests in one question: the limit of the wire format
 IN_FLIGHT_MAX = 4  # unanswered questions per peer: enough to keep it busy, too few to fill the session's queue
@@ -23,6 +21,7 @@ UNCONNECTED_MS = 2_000  # the same for a peer without a session: a dial and a ha
 class _Peer:
     queued: deque[Digest] = field(default_factory=deque)
     in_flight: list[tuple[Digest, ...]] = field(default_factory=list)
+    unrecorded: set[Digest] = field(default_factory=set)  # it lacked their records
     waiting_since_ms: int = 0  # 0 while no answer is outstanding
 
 
@@ -31,7 +30,6 @@ class Confirmations:
 
     def __init__(self, ctx: Context, members: Membership, number: int, ending: tuple[NodeId, ...]) -> None:
         self.ctx, self.members, self.number, self.ending = ctx, members, number, ending
-        self.inherited: set[Digest] = set()  # the digests that an inherited part has
         self._peers: dict[NodeId, _Peer] = {}
 
     def ask(self, node: NodeId, *digests: Digest) -> None:
@@ -46,29 +44,20 @@ class Confirmations:
             while peer.queued and len(peer.in_flight) < IN_FLIGHT_MAX and self.members.connect(node):
                 batch = tuple([peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued)))])
                 peer.in_flight.append(batch)
-                self._send_inherited_parts(node, batch)
-                self.ctx.send(node, Confirm(batch, self.number, self.ending))
-
-    def _send_inherited_parts(self, node: NodeId, digests: tuple[Digest, ...]) -> None:
-        """Send the records that make a holder keep these digests after it has confirmed them.
-
-        It may know only the part that they were inherited from, which the writer retires once others have the new one.
-        """
-        parts = []
-        for digest in digests:
-            if digest in self.inherited:
-                parts += [record for record in self.ctx.catalog.sharers(digest) if INHERITED_MARK in record.meta]
-        for page in batched(parts, PAGE_ROWS, strict=False):
-            self.ctx.send(node, RowsMessage(Rows(page)))
+                checksums = state_records(self.ctx, node, batch, peer.unrecorded)
+                self.ctx.send(node, Confirm(batch, self.number, self.ending, tuple(checksums)))
 
     def accept(self, node: NodeId, answer: Confirmed) -> bool:
-        """Match a peer's answer to an open request; False if none matches."""
+        """Match a peer's answer to an open request. False if none matches, or if the question must be repeated."""
         peer = self._peers.get(node)
         if peer is None or answer.audit != self.number or answer.asked not in peer.in_flight:
             return False
         peer.in_flight.remove(answer.asked)
+        if answer.unrecorded:
+            peer.unrecorded.update(answer.unrecorded)
+            peer.queued.extend(answer.asked)
         peer.waiting_since_ms = self.ctx.now_ms if peer.queued or peer.in_flight else 0
-        return True
+        return not answer.unrecorded
 
     def session_down(self, node: NodeId) -> None:
         """Queue the unanswered questions again, for the next session."""

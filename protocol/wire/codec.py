@@ -229,25 +229,28 @@ def _unpack_scope_wanted(f: Packed) -> m.ScopeWanted:
 
 
 def _pack_confirm(x: m.Confirm) -> Packed:
-    return [x.digests, *([x.audit, x.ending] if x.audit or x.ending else [])]
+    return [x.digests, *([x.audit, x.ending, x.checksums] if x.audit or x.ending else [])]
 
 
 def _unpack_confirm(f: Packed) -> m.Confirm:
     if not _has_list(f, 2):
         return m.Confirm(_digests(f[0]))
     ending = as_tuple(f[2], OFFER_ITEMS_MAX, "ending nodes", as_node)
-    return m.Confirm(_digests(f[0]), as_int(f[1], SEQ_MAX, "audit"), ending)
+    stated = f[3] if _has_list(f, 3) else []
+    checksums = as_tuple(stated, OFFER_ITEMS_MAX, "checksums", lambda each: as_int(each, SEQ_MAX, "checksum"))
+    return m.Confirm(_digests(f[0]), as_int(f[1], SEQ_MAX, "audit"), ending, checksums)
 
 
 def _pack_confirmed(x: m.Confirmed) -> Packed:
-    later = [x.spared, x.audit] if x.audit else [x.spared] if x.spared else []
+    later = [x.spared, x.audit, x.unrecorded] if x.audit else [x.spared] if x.spared else []
     return [x.asked, x.held, *later]
 
 
 def _unpack_confirmed(f: Packed) -> m.Confirmed:
     spared = _digests(f[2]) if _has_list(f, 2) else ()
     audit = as_int(f[3], SEQ_MAX, "audit") if len(f) > 3 and type(f[3]) is int else 0
-    return m.Confirmed(_digests(f[0]), _digests(f[1]), spared, audit)
+    unrecorded = _digests(f[4]) if _has_list(f, 4) else ()
+    return m.Confirmed(_digests(f[0]), _digests(f[1]), spared, audit, unrecorded)
 
 
 def _pack_farewell(x: m.Farewell) -> Packed:

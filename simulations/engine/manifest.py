@@ -13,9 +13,8 @@ from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from itertools import chain
 
-from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, StoredPage
+from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, DigestAndKey, StoredPage
 from protocol.clock import written_ms
-from protocol.composites import INHERITED_MARK
 from protocol.messages import Prints
 from protocol.sketch.cells import places_of, seed_of, tag_of
 from protocol.sketch.fingerprints import PREFIX_BYTES, PREFIXES
@@ -169,6 +168,10 @@ class MemoryCatalog:
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         return _bounded({digest: self.sharers(digest) for digest in digests})
 
+    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
+        rows = sorted({(digest, *key) for digest in digests for key in self._tables.sharers.get(digest, ())})
+        return rows if len(rows) <= MANY_ROWS_MAX else None
+
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         return _bounded({digest: self.statements(digest) for digest in digests})
 
@@ -178,10 +181,9 @@ class MemoryCatalog:
     def stored(self, after: Digest, limit: int) -> StoredPage:
         digests = sorted({place.digest for place in self._tables.places.values() if place.digest > after})[:limit]
         holders = {digest: tuple(sorted((h.node, h.store) for h in self._present(digest))) for digest in digests}
-        records = [self._tables.records[key] for digest in digests for key in self._tables.sharers.get(digest, ())]
+        records = (self._tables.records[key] for digest in digests for key in self._tables.sharers.get(digest, ()))
         rows = sorted({(r.digest, r.origin, r.kind, holders[r.digest]) for r in records})
-        inherited = {record.digest for record in records if INHERITED_MARK in record.meta}
-        return StoredPage(rows, digests[-1] if len(digests) == limit else None, inherited)
+        return StoredPage(rows, digests[-1] if len(digests) == limit else None)
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
         return sorted({digest for digest in digests if any(h.store == store for h in self._present(digest))})

@@ -23,9 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from protocol.caching import BoundedCache
-from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, StoredPage
+from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, DigestAndKey, StoredPage
 from protocol.chunks import packed_leaves, split_leaves
-from protocol.composites import INHERITED_MARK
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND
 from protocol.values import (
     DIGEST_BYTES,
@@ -52,7 +51,6 @@ from storage.manifest.rows import (
     holders_of,
     holding_of,
     member_of,
-    meta_has,
     place_of,
     record_of,
     same_digest,
@@ -79,6 +77,10 @@ _SHARERS_AMONG = (
     f"SELECT {RECORD_COLUMNS} FROM (VALUES %s) AS asked CROSS JOIN records WHERE records.rowid IN "
     f"(SELECT r.rowid FROM records AS r WHERE {same_digest('r.digest', 'asked.column1')} AND r.state = 0 "
     f"ORDER BY r.rowid LIMIT {SHARERS_MAX}) ORDER BY name, hlc, origin LIMIT %d"
+)
+_KEYS_AMONG = (
+    "SELECT digest, name, hlc, origin FROM (VALUES %s) AS asked CROSS JOIN records "
+    f"WHERE {same_digest('digest', 'asked.column1')} AND state = 0 LIMIT %d"
 )
 # Continues after the position (time ?2, rowid ?3), and ends before the time ?4.
 _OLDEST = (
@@ -138,7 +140,7 @@ _STORED_END = (
 # The rows of that page: the digest, a live record's origin and kind, and the holders.
 _STORED = (
     f"SELECT DISTINCT p.digest, r.origin, substr({_VISIBLE_NAME}, 1, instr({_VISIBLE_NAME} || '/', '/') - 1), "
-    f"(SELECT {HOLDERS} FROM holdings WHERE digest = p.digest AND present = 1), {meta_has(INHERITED_MARK)} > 0 "
+    f"(SELECT {HOLDERS} FROM holdings WHERE digest = p.digest AND present = 1) "
     "FROM (SELECT DISTINCT digest FROM places WHERE digest > ? AND digest <= ?) AS p "
     f"CROSS JOIN records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0"
 )
@@ -255,6 +257,10 @@ class ManifestReader:
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         return self._values_by_key(_SHARERS_AMONG, digests, record_of, lambda record: record.digest, SHARERS_MAX)
 
+    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
+        rows = [*self._rows_for_keys(_KEYS_AMONG, {*digests})]
+        return rows if len(rows) <= MANY_ROWS_MAX else None
+
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         if not self._any_between(_DIGESTS_BETWEEN, digests):
             return dict.fromkeys(digests, ())
@@ -270,9 +276,8 @@ class ManifestReader:
         count, last = self._rows(_STORED_END, after, limit)[0]
         next_after = last if count == limit else None  # a short page is the last one
         found = self._rows(_STORED, after, last or b"")
-        rows = {(digest, origin, kind, holders_of(held)) for digest, origin, kind, held, _ in found}
-        inherited = {digest for digest, *_, is_inherited in found if is_inherited}
-        return StoredPage(sorted(rows), next_after, inherited)
+        rows = [(digest, origin, kind, holders_of(held)) for digest, origin, kind, held in found]
+        return StoredPage(sorted(rows), next_after)
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
         statement = _HELD_IN.format(store.hex())

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from protocol.messages import Confirm
 from protocol.wire.codec import decode, encode
 from tests.support.clusters import released
 from tests.support.core.wire_messages import MESSAGES
@@ -33,6 +34,13 @@ def echoed(code: Path, frames: list[str]) -> list[str]:
 def test_the_release_reads_every_message_of_this_tree(released_code: Path) -> None:
     frames = [encode(message).hex() for message in MESSAGES.values()]
     assert [encode(decode(bytes.fromhex(frame))).hex() for frame in echoed(released_code, frames)] == frames
+
+
+@pytest.mark.ci
+def test_the_release_reads_an_audit_that_states_checksums(released_code: Path) -> None:
+    question = Confirm((bytes(32),), 7, ("alpha",), checksums=(5,))
+    (frame,) = echoed(released_code, [encode(question).hex()])
+    assert decode(bytes.fromhex(frame)).digests == question.digests
 
 
 @pytest.mark.ci

@@ -263,7 +263,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "evicts a copy based on the manifest alone, without asking the holders",
         "protocol/retention/space/eviction.py",
-        "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
+        "        for node in sorted(questions):\n"
+        "            ask_with_records(self.ctx, node, tuple(questions[node]))\n",
         "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
         "tests/protocol/retention/space/test_eviction.py",
     ),

@@ -5,7 +5,7 @@ that newer ones have displaced (see replication/windows.py) is evicted at once, 
 A player keeps the models that it plays with even in an emergency: those that `newest: 1` would leave at their paths.
 
 1. The sweep finds a candidate: a replica that is not pinned or pending here, and that no shared-root peer also holds.
-2. This node sends `Confirm` to one node of every other store that holds it.
+2. This node sends its records and `Confirm` to one node of every other store that holds it.
 3. Each checks its file, promises to keep it for a while, and answers `Confirmed`.
 4. If the confirmed copies alone are durable, this node commits and announces a retraction, then deletes its files.
 
@@ -39,6 +39,7 @@ from protocol.messages import Confirm, Confirmed
 from protocol.names import is_composite
 from protocol.placement.ranking import PlacementCandidate, candidate_of, pool, targets
 from protocol.placement.roles import played_kinds
+from protocol.replication.copy_questions import ask_with_records
 from protocol.replication.pending import ReplicationBacklog
 from protocol.retention.files.deleted_replicas import DeletedReplicas
 from protocol.retention.files.originals import Originals
@@ -352,7 +353,7 @@ class Eviction:
                 candidate.record, until_ms, asked, spared, is_own=candidate.is_own, is_original=candidate.is_original
             )
         for node in sorted(questions):
-            self.ctx.send(node, Confirm(tuple(questions[node])))
+            ask_with_records(self.ctx, node, tuple(questions[node]))
 
     def _other_holders(self, digest: Digest) -> list[NodeId]:
         """Return one live node for each other store that holds a digest."""

@@ -21,9 +21,10 @@ from itertools import islice
 from protocol.context import Context
 from protocol.errors import NO_REASON, Limit
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
-from protocol.messages import Confirm, Confirmed
+from protocol.messages import Confirmed
 from protocol.names import called
 from protocol.replication.acceptance import Acceptance
+from protocol.replication.copy_questions import ask_with_records
 from protocol.replication.freeing import FREED_MS, REPORTED_MS, STUCK_MS
 from protocol.replication.only_copies import is_at_cap
 from protocol.replication.path_rule import is_ours
@@ -204,7 +205,7 @@ class Rotation:
                 asked = (node, pending.record.digest)
                 if row.store in receipts and asked not in self._confirming and self.members.connect(node):
                     self._confirming[asked] = self.ctx.now_ms + CONFIRM_MS
-                    self.ctx.send(node, Confirm((pending.record.digest,)))
+                    ask_with_records(self.ctx, node, (pending.record.digest,))
         else:
             self._delete(pending.record, "before it was replicated, to leave the room to newer checkpoints")
 

@@ -9,13 +9,12 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.composites import INHERITED_MARK, Position, part_name
 from protocol.fleet import ExternalStorage, Fleet, Host, Routing
 from protocol.gossip.members import AUDITED_MS
 from protocol.gossip.own_row import STORE_FAILED_MS
 from protocol.shutdown.audits import AUDIT
 from protocol.transfers.outbound import SMALL_BYTES
-from protocol.values import FAILED_STORE, Rows
+from protocol.values import FAILED_STORE
 from tests.support.core.cores import (
     Bench,
     digest,
@@ -99,22 +98,6 @@ def test_one_confirmation_proves_a_copy_that_is_held_for_another_node():
     report = Auditing(alpha, having=["beta", "gamma"]).run()
     assert (reasons(report), report.confirmed, report.ephemeral_only) == ([], 1, 0)
     assert len(sent(alpha.effects, m.Confirm)) == 1
-
-
-@pytest.mark.parametrize("knows_source", [False, True])
-@pytest.mark.parametrize("is_audit_of_run", [False, True])
-def test_a_holder_gets_an_inherited_part_before_it_confirms_the_content(knows_source, is_audit_of_run):
-    """With only the source's record, it would delete its confirmed copy when the writer retires that record."""
-    source = record(part_name("file/games.db", Position("a" * 16, 0)), 1, "gamma")
-    inherited = record(part_name("file/games.db", Position("b" * 16, 0)), 1, "beta", meta=(INHERITED_MARK,))
-    rows = [inherited, holding("alpha", 1), holding("beta", 1)] + [source] * knows_source
-    alpha = Bench(of=THREE).has(*rows, places=[private(1)]).boot()
-    alpha.connect("beta")
-    question = {"represented": (digest(1),), "only_represented": True} if is_audit_of_run else {}
-    assert reasons(Auditing(alpha, having=["beta"], **question).run()) == []
-    messages = [each.message for each in alpha.effects if isinstance(each, f.Send) and each.peer == "beta"]
-    asked_at = next(at for at, message in enumerate(messages) if isinstance(message, m.Confirm))
-    assert messages[asked_at - 1] == m.RowsMessage(Rows((inherited,)))
 
 
 @pytest.mark.parametrize("silent", [(), ("beta", "gamma")], ids=["deny", "silent"])

@@ -12,7 +12,6 @@ import pytest
 
 from protocol.catalog import SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated
 from protocol.catalog_cache import CatalogCache
-from protocol.composites import INHERITED_MARK
 from protocol.sketch.fingerprints import PREFIXES
 from protocol.values import (
     NO_DIGEST,
@@ -86,17 +85,6 @@ def tell(request: pytest.FixtureRequest) -> Tell:
             await body(actor)
 
     return lambda body: asyncio.run(run(body))
-
-
-def test_a_page_of_the_store_names_the_digests_of_inherited_parts(tell: Tell) -> None:
-    async def body(actor: Actor) -> None:
-        inherited = record("model/b", meta=(INHERITED_MARK, ("rank", "model/b")))
-        await actor.apply(put(record("model/a"), inherited, record("model/c", digest=D2), place("a"), place("c", D2)))
-        page = actor.catalog.stored(b"", 10)
-        assert [row[0] for row in page.rows] == [D1, D2]
-        assert page.inherited == {D1}
-
-    tell(body)
 
 
 def test_an_empty_catalog_returns_nothing_for_every_lookup(tell: Tell) -> None:

@@ -1,0 +1,148 @@
+"""A holder confirms a copy only once it has committed the records for which the asking node needs that copy."""
+
+from dataclasses import replace
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.catalog import MANY_ROWS_MAX
+from protocol.composites import INHERITED_MARK, Position, Retirement, part_name, retirement_name
+from protocol.shutdown.audits import AUDIT
+from protocol.values import NO_DIGEST, Rows, State
+from tests.support.core.cores import NOW, Bench, digest, holding, only, private, record, sent
+from tests.support.core.eviction import FULL, swept, unlinked
+
+STREAM = "file/games.db"
+SOURCE = record(part_name(STREAM, Position("a" * 16, 0)), 1, "gamma", NOW - 2)
+INHERITED = record(part_name(STREAM, Position("b" * 16, 0)), 1, "gamma", NOW - 1, meta=(INHERITED_MARK,))
+RETIREMENT = replace(
+    record(retirement_name(STREAM, "a" * 16), 0, "gamma", meta=Retirement(below=1).meta()),
+    digest=NO_DIGEST,
+    blake3=NO_DIGEST,
+    size=0,
+)
+# A holder defers the rows of games.
+OLD_NAME = record("game/gamma/a.npz", 1, "gamma", NOW - 2)
+NEW_NAME = record("game/gamma/b.npz", 1, "gamma", NOW - 2)
+TOMBSTONE = replace(record(OLD_NAME.name, 0, "gamma", state=State.DELETED), digest=NO_DIGEST, blake3=NO_DIGEST, size=0)
+HISTORIES = {"inherited": (SOURCE, INHERITED, RETIREMENT), "renamed": (OLD_NAME, NEW_NAME, TOMBSTONE)}
+NODES = ("alpha", "beta", "gamma", "delta")
+
+
+def holder(node, *records):
+    holdings = [holding(each, 1) for each in ("alpha", "beta", "delta")]
+    bench = Bench(node).has(*records, *holdings, places=[private(1)]).boot()
+    return bench.connect(*(other for other in NODES if other != node))
+
+
+def exchange(alpha, beta, effects):
+    """Deliver alpha's messages and beta's answers until none is left. Return all of alpha's effects."""
+    waiting = list(effects)
+    seen = []
+    while waiting:
+        seen += waiting
+        out = []
+        for peer, message in sent(waiting, m.Confirm | m.RowsMessage):
+            if peer == "beta":
+                out += beta.hears("alpha", message)
+        out += beta.settle()
+        for check in only(out, f.CheckHeld):
+            out += beta.done(e.HeldChecked(check.peer, check.asked, check.stays, check.audit))
+        waiting = [each for _, answer in sent(out, m.Confirmed) for each in alpha.done(e.Received("beta", answer))]
+    return seen
+
+
+def audit(alpha, _=None, **question):
+    return alpha.done(e.Audit(7, NOW + 20_000, **question)) + alpha.done(e.Timer(AUDIT))
+
+
+def audit_of_run(alpha, _):
+    return audit(alpha, represented=(digest(1),), only_represented=True)
+
+
+def wait(alpha, needed):
+    return alpha.done(e.CheckHolders(7, (needed,), copies=2, domains=0, deadline_ms=0))
+
+
+def eviction(alpha, _):
+    return swept(alpha, FULL)
+
+
+def deleted_after(bench, ending):
+    return unlinked(bench.told("gamma", ending) + bench.tick() + bench.tick(30_000))
+
+
+@pytest.mark.parametrize("history", HISTORIES)
+def test_a_holder_that_nobody_has_asked_deletes_its_copy_with_the_only_record_that_it_knew(history):
+    old, _, ending = HISTORIES[history]
+    assert deleted_after(holder("beta", old), ending) == [private(1).path]
+
+
+@pytest.mark.parametrize("ask", [audit, audit_of_run, wait, eviction])
+@pytest.mark.parametrize("knows_old", [False, True])
+@pytest.mark.parametrize("history", HISTORIES)
+def test_a_confirmed_copy_outlives_the_only_record_that_its_holder_knew(history, knows_old, ask):
+    old, new, ending = HISTORIES[history]
+    alpha = holder("alpha", new, *[old] * knows_old)
+    beta = holder("beta", old)
+    exchange(alpha, beta, ask(alpha, new))
+    assert [answer.held for _, answer in sent(beta.effects, m.Confirmed)][-1] == (digest(1),)
+    assert beta.catalog.record(new.key) == new
+    assert deleted_after(beta, ending) == []
+
+
+def test_an_audit_sends_no_record_that_the_holder_has():
+    alpha = holder("alpha", INHERITED)
+    effects = exchange(alpha, holder("beta", SOURCE, INHERITED), audit(alpha))
+    assert [message for _, message in sent(effects, m.RowsMessage) if message.rows.records] == []
+    assert len(sent(effects, m.Confirm)) == 1
+    assert only(effects, f.Answer)[0].durable
+
+
+def test_an_audit_is_safe_without_a_pause_after_it_has_sent_the_missing_record():
+    alpha = holder("alpha", INHERITED)
+    effects = exchange(alpha, holder("beta", SOURCE), audit(alpha))
+    assert [peer for peer, _ in sent(effects, m.Confirm)] == ["beta", "beta"]
+    assert only(effects, f.Answer)[0].durable
+
+
+def test_a_stopping_holder_asks_for_no_record():
+    """All nodes may get a notice together, and then need their uplinks for data."""
+    alpha = holder("alpha", INHERITED)
+    beta = holder("beta", SOURCE)
+    beta.core.inbound.stopping = True
+    exchange(alpha, beta, audit(alpha))
+    assert {(answer.held, answer.unrecorded) for _, answer in sent(beta.effects, m.Confirmed)} == {((), ())}
+
+
+def test_content_with_too_many_records_for_one_lookup_is_confirmed():
+    names = [record(f"model/{number}.pt", 1, "gamma") for number in range(MANY_ROWS_MAX + 1)]
+    alpha = holder("alpha", names[0])
+    assert only(exchange(alpha, holder("beta", *names), audit(alpha)), f.Answer)[0].durable
+
+
+@pytest.mark.parametrize("number", [0, 7], ids=["eviction", "audit"])
+@pytest.mark.parametrize("history", HISTORIES)
+def test_a_holder_checks_its_files_only_after_the_commit(history, number):
+    old, new, _ = HISTORIES[history]
+    beta = holder("beta", old)
+    beta.hears("alpha", m.RowsMessage(Rows((new,))))
+    assert only(beta.hears("alpha", m.Confirm((digest(1),), number)), f.CheckHeld) == []
+    assert [check.stays for check in only(beta.settle(), f.CheckHeld)] == [(digest(1),)]
+
+
+@pytest.mark.parametrize("number", [0, 7], ids=["eviction", "audit"])
+@pytest.mark.parametrize("failing", ["both commits", "the record's commit"])
+def test_a_holder_that_cannot_commit_the_record_confirms_nothing(failing, number):
+    beta = holder("beta", SOURCE)
+    (commit,) = only(beta.hears("alpha", m.RowsMessage(Rows((INHERITED,)))), f.Commit)
+    (barrier,) = only(beta.hears("alpha", m.Confirm((digest(1),), number)), f.Commit)
+    if failing == "both commits":
+        out = beta.fail()
+    else:
+        out = beta.handle(e.DurableFailed(commit.seq, commit.seq, "no space left on device"))
+        out += beta.handle(e.Durable(barrier.seq))
+    assert only(out, f.CheckHeld) == []
+    assert sent(out, m.Confirmed) == [("alpha", m.Confirmed((digest(1),), (), audit=number))]
