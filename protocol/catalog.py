@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import NamedTuple, Protocol
 
 from protocol.sketch.sketch import Sketch
-from protocol.values import Digest, Hlc, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
+from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
 
 VERSIONS_MAX = 256  # versions of one name per lookup; retention keeps far fewer
 SHARERS_MAX = 256  # records with the same digest per lookup
@@ -18,7 +18,6 @@ MANY_ROWS_MAX = 20_000  # rows per multi-key lookup: 100 ms of work; a message n
 STATEMENTS_MAX = 256  # of one digest per lookup; thousands of former rentals may have held one model
 
 Holders = tuple[tuple[NodeId, StoreId], ...]  # from present holdings, sorted
-DigestAndKey = tuple[Digest, str, Hlc, NodeId]  # of a record
 
 
 class StoredPage(NamedTuple):
@@ -84,11 +83,8 @@ class Catalog(Protocol):
         """The live records with each digest, as from `sharers`, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
-    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
-        """The digest and key of each live record with one of these digests, or None above `MANY_ROWS_MAX` rows.
-
-        The rows are in any order. This is faster than `sharers_among`, because it decodes no record.
-        """
+    def checksums_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        """For each digest, the sum of the CRC-32s of the keys of its `sharers`, whose fields are joined by NUL."""
         ...
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:

@@ -20,7 +20,7 @@ from itertools import filterfalse
 from typing import Any
 
 from protocol.caching import BoundedCache
-from protocol.catalog import STATEMENTS_MAX, Catalog, Dated, DigestAndKey, StoredPage
+from protocol.catalog import STATEMENTS_MAX, Catalog, Dated, StoredPage
 from protocol.sketch.sketch import Sketch
 from protocol.values import (
     Batch,
@@ -204,8 +204,8 @@ class CatalogCache:
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         return self._catalog.sharers_among(digests)
 
-    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
-        return self._catalog.keys_among(digests)
+    def checksums_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        return self._catalog.checksums_of(digests)
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         return self._catalog.statements_of(digests)

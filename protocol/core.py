@@ -808,6 +808,7 @@ class NodeCore:
 
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
         if message.audit:
+            self.members.mark_audited(message.ending)
             self.releases.on_audit_question(message.digests)
             answer_after_commit(self.rumors, peer, message, self.audits.on_confirm)
         else:

@@ -224,8 +224,8 @@ class Confirm:
     """Asks whether the receiver holds these digests.
 
     It is sent before an eviction, and the receiver then keeps its copies for a while. With an `audit` number, it is
-    sent before the nodes in `ending` are destroyed (see shutdown/audit.py). `checksums` identify the sender's record of
-    each digest (see replication/copy_questions.py).
+    sent before the nodes in `ending` are destroyed (see shutdown/audit.py). `checksums` identify the sender's records
+    of each digest (see replication/copy_questions.py).
     """
 
     digests: tuple[Digest, ...]
@@ -239,15 +239,15 @@ class Confirmed:
     """Confirms that the sender has just checked its copies in `held`, and keeps them for at least two minutes.
 
     `spared` lists older checkpoints for which the sender makes no new copy while one exists. The answer to an `audit`
-    (`spore safe`) repeats its number, and promises only that the files were there. If the sender lacks the records of
-    the copies in `unrecorded`, it confirms nothing, and the receiver repeats its question with those records.
+    (`spore safe`) repeats its number, and promises only that the files were there. If the sender has other records of
+    the copies in `differing`, it confirms nothing, and the receiver repeats its question with those records.
     """
 
     asked: tuple[Digest, ...]
     held: tuple[Digest, ...]
     spared: tuple[Digest, ...] = ()
     audit: int = 0
-    unrecorded: tuple[Digest, ...] = ()
+    differing: tuple[Digest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,7 @@ from protocol.guests.quotas import Quotas
 from protocol.links.tables import forget_oldest
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.replication.causality import is_shared
+from protocol.replication.copy_questions import UNCHECKED
 from protocol.retention.versions.removals import names_removed
 from protocol.run_states import SEAT
 from protocol.scope import FEATURE_FOLDERS, GUEST_ROLE, Access, GuestScope, guest_store, is_guest, owner_of, token_of
@@ -341,8 +342,9 @@ class Gateway:
         access = self._access(guest)
         in_scope = [self._may_know(access, digest) for digest in message.digests]
         if message.audit or all(in_scope):
-            # A request for the record of other content would reveal that we hold it.
-            checksums = [stated if is_in else 0 for stated, is_in in zip(message.checksums, in_scope, strict=False)]
+            # A request for the records of content outside the scope would reveal that we hold it.
+            stated = zip(message.checksums, in_scope, strict=False)
+            checksums = [checksum if is_in_scope else UNCHECKED for checksum, is_in_scope in stated]
             self._confirm(guest.node, m.Confirm(message.digests, message.audit, checksums=tuple(checksums)))
 
     def _on_farewell(self, guest: Guest, message: m.Farewell) -> None:

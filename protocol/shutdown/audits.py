@@ -13,7 +13,7 @@ from protocol.effects import Answer, CheckHeld, SetTimer
 from protocol.errors import Code, Reason
 from protocol.events import Audit, CheckHolders, HeldChecked
 from protocol.messages import Confirm, Confirmed
-from protocol.replication.copy_questions import unrecorded_among
+from protocol.replication.copy_questions import differing_among
 from protocol.replication.policy import Policy
 from protocol.retention.versions.rules import Retention
 from protocol.shutdown.audit import AuditRun
@@ -143,11 +143,10 @@ class Audits:
         self.ctx.emit(Answer(request, durable=report.complete and not report.shortfalls, audit=report))
 
     def on_confirm(self, peer: NodeId, message: Confirm) -> None:
-        """Check our files for a peer's audit, and stop relying on the nodes that the peer says may be destroyed."""
-        self.members.mark_audited(message.ending)
+        """Check our files for a peer's audit, or ask for its records first."""
         held = self.ctx.held_among(message.digests) if self._is_reliable() else ()
-        if unrecorded := unrecorded_among(self.ctx, held, message):
-            self.ctx.send(peer, Confirmed(message.digests, (), audit=message.audit, unrecorded=unrecorded))
+        if differing := differing_among(self.ctx, held, message):
+            self.ctx.send(peer, Confirmed(message.digests, (), audit=message.audit, differing=differing))
         else:
             self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
 

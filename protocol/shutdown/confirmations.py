@@ -21,7 +21,7 @@ UNCONNECTED_MS = 2_000  # the same for a peer without a session: a dial and a ha
 class _Peer:
     queued: deque[Digest] = field(default_factory=deque)
     in_flight: list[tuple[Digest, ...]] = field(default_factory=list)
-    unrecorded: set[Digest] = field(default_factory=set)  # it lacked their records
+    differing: set[Digest] = field(default_factory=set)  # it had other records of these, so it gets ours
     waiting_since_ms: int = 0  # 0 while no answer is outstanding
 
 
@@ -44,20 +44,20 @@ class Confirmations:
             while peer.queued and len(peer.in_flight) < IN_FLIGHT_MAX and self.members.connect(node):
                 batch = tuple([peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued)))])
                 peer.in_flight.append(batch)
-                checksums = state_records(self.ctx, node, batch, peer.unrecorded)
+                checksums = state_records(self.ctx, node, batch, peer.differing)
                 self.ctx.send(node, Confirm(batch, self.number, self.ending, tuple(checksums)))
 
     def accept(self, node: NodeId, answer: Confirmed) -> bool:
-        """Match a peer's answer to an open request. False if none matches, or if the question must be repeated."""
+        """Return whether an answer settles an open question. One that asks for records queues the question again."""
         peer = self._peers.get(node)
         if peer is None or answer.audit != self.number or answer.asked not in peer.in_flight:
             return False
         peer.in_flight.remove(answer.asked)
-        if answer.unrecorded:
-            peer.unrecorded.update(answer.unrecorded)
+        if answer.differing:
+            peer.differing.update(answer.differing)
             peer.queued.extend(answer.asked)
         peer.waiting_since_ms = self.ctx.now_ms if peer.queued or peer.in_flight else 0
-        return not answer.unrecorded
+        return not answer.differing
 
     def session_down(self, node: NodeId) -> None:
         """Queue the unanswered questions again, for the next session."""

@@ -242,15 +242,15 @@ def _unpack_confirm(f: Packed) -> m.Confirm:
 
 
 def _pack_confirmed(x: m.Confirmed) -> Packed:
-    later = [x.spared, x.audit, x.unrecorded] if x.audit else [x.spared] if x.spared else []
+    later = [x.spared, x.audit, x.differing] if x.audit else [x.spared] if x.spared else []
     return [x.asked, x.held, *later]
 
 
 def _unpack_confirmed(f: Packed) -> m.Confirmed:
     spared = _digests(f[2]) if _has_list(f, 2) else ()
     audit = as_int(f[3], SEQ_MAX, "audit") if len(f) > 3 and type(f[3]) is int else 0
-    unrecorded = _digests(f[4]) if _has_list(f, 4) else ()
-    return m.Confirmed(_digests(f[0]), _digests(f[1]), spared, audit, unrecorded)
+    differing = _digests(f[4]) if _has_list(f, 4) else ()
+    return m.Confirmed(_digests(f[0]), _digests(f[1]), spared, audit, differing)
 
 
 def _pack_farewell(x: m.Farewell) -> Packed:

@@ -12,8 +12,9 @@ from copy import copy
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from itertools import chain
+from zlib import crc32
 
-from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, DigestAndKey, StoredPage
+from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, StoredPage
 from protocol.clock import written_ms
 from protocol.messages import Prints
 from protocol.sketch.cells import places_of, seed_of, tag_of
@@ -168,9 +169,9 @@ class MemoryCatalog:
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         return _bounded({digest: self.sharers(digest) for digest in digests})
 
-    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
-        rows = sorted({(digest, *key) for digest in digests for key in self._tables.sharers.get(digest, ())})
-        return rows if len(rows) <= MANY_ROWS_MAX else None
+    def checksums_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        keys = {digest: ["\0".join(map(str, record.key)) for record in self.sharers(digest)] for digest in digests}
+        return {digest: sum(crc32(key.encode()) for key in keys[digest]) for digest in digests}
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         return _bounded({digest: self.statements(digest) for digest in digests})

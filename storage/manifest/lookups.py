@@ -21,9 +21,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 from protocol.caching import BoundedCache
-from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, DigestAndKey, StoredPage
+from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX, STATEMENTS_MAX, VERSIONS_MAX, Dated, StoredPage
 from protocol.chunks import packed_leaves, split_leaves
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND
 from protocol.values import (
@@ -78,9 +79,11 @@ _SHARERS_AMONG = (
     f"(SELECT r.rowid FROM records AS r WHERE {same_digest('r.digest', 'asked.column1')} AND r.state = 0 "
     f"ORDER BY r.rowid LIMIT {SHARERS_MAX}) ORDER BY name, hlc, origin LIMIT %d"
 )
-_KEYS_AMONG = (
-    "SELECT digest, name, hlc, origin FROM (VALUES %s) AS asked CROSS JOIN records "
-    f"WHERE {same_digest('digest', 'asked.column1')} AND state = 0 LIMIT %d"
+# The innermost query selects the records of `_SHARERS`.
+_CHECKSUMS_OF = (
+    "SELECT column1, (SELECT coalesce(sum(crc32(CAST(name || char(0) || hlc || char(0) || origin AS BLOB))), 0) FROM "
+    f"(SELECT name, hlc, origin FROM records WHERE {same_digest('digest', 'asked.column1')} AND state = 0 "
+    f"ORDER BY rowid LIMIT {SHARERS_MAX})) FROM (VALUES %s) AS asked LIMIT %d"
 )
 # Continues after the position (time ?2, rowid ?3), and ends before the time ?4.
 _OLDEST = (
@@ -195,6 +198,7 @@ class ManifestReader:
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
+        connection.create_function("crc32", 1, crc32, deterministic=True)
 
     def _rows(self, statement: str, *parameters: object) -> list[Row]:
         try:
@@ -257,9 +261,8 @@ class ManifestReader:
     def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
         return self._values_by_key(_SHARERS_AMONG, digests, record_of, lambda record: record.digest, SHARERS_MAX)
 
-    def keys_among(self, digests: Collection[Digest]) -> list[DigestAndKey] | None:
-        rows = [*self._rows_for_keys(_KEYS_AMONG, {*digests})]
-        return rows if len(rows) <= MANY_ROWS_MAX else None
+    def checksums_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        return dict(self._rows_for_keys(_CHECKSUMS_OF, digests))
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         if not self._any_between(_DIGESTS_BETWEEN, digests):

@@ -449,7 +449,7 @@ class Eviction:
     def _stays(self, peer: NodeId, digest: Digest) -> bool:
         if self.inbound.stopping or self.members.was_audited(self.ctx.node) or len(self._promised) >= PROMISES_MAX:
             return False
-        if not self.ctx.has_stated(digest):
+        if not (self.inbound.recording and self.ctx.has_stated(digest)):
             return False
         if digest in self._asking:
             if self.ctx.node < peer:

@@ -160,7 +160,7 @@ MESSAGES: dict[type, list[Attempt]] = {
         (
             lambda w: m.Confirm((w.model.digest, w.secret.digest), 1, checksums=(2, 2)),  # of no record
             m.Confirmed,
-            lambda heard, w: heard[-1].unrecorded == (w.model.digest,),
+            lambda heard, w: heard[-1].differing == (w.model.digest,),
         ),
         (lambda w: m.Confirm((w.model.digest,)), m.Confirmed, lambda heard, w: heard[-1].held == (w.model.digest,)),
         *ignored(lambda w: m.Confirm((w.secret.digest,))),

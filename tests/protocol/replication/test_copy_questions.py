@@ -7,7 +7,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.catalog import MANY_ROWS_MAX
+from protocol.catalog import SHARERS_MAX
 from protocol.composites import INHERITED_MARK, Position, Retirement, part_name, retirement_name
 from protocol.shutdown.audits import AUDIT
 from protocol.values import NO_DIGEST, Rows, State
@@ -93,9 +93,10 @@ def test_a_confirmed_copy_outlives_the_only_record_that_its_holder_knew(history,
     assert deleted_after(beta, ending) == []
 
 
-def test_an_audit_sends_no_record_that_the_holder_has():
-    alpha = holder("alpha", INHERITED)
-    effects = exchange(alpha, holder("beta", SOURCE, INHERITED), audit(alpha))
+@pytest.mark.parametrize("known", [(INHERITED,), (SOURCE, INHERITED)])
+def test_an_audit_sends_no_records_to_a_holder_that_has_the_same(known):
+    alpha = holder("alpha", *known)
+    effects = exchange(alpha, holder("beta", *known), audit(alpha))
     assert [message for _, message in sent(effects, m.RowsMessage) if message.rows.records] == []
     assert len(sent(effects, m.Confirm)) == 1
     assert only(effects, f.Answer)[0].durable
@@ -114,11 +115,11 @@ def test_a_stopping_holder_asks_for_no_record():
     beta = holder("beta", SOURCE)
     beta.core.inbound.stopping = True
     exchange(alpha, beta, audit(alpha))
-    assert {(answer.held, answer.unrecorded) for _, answer in sent(beta.effects, m.Confirmed)} == {((), ())}
+    assert {(answer.held, answer.differing) for _, answer in sent(beta.effects, m.Confirmed)} == {((), ())}
 
 
 def test_content_with_too_many_records_for_one_lookup_is_confirmed():
-    names = [record(f"model/{number}.pt", 1, "gamma") for number in range(MANY_ROWS_MAX + 1)]
+    names = [record(f"model/{number}.pt", 1, "gamma") for number in range(SHARERS_MAX + 1)]
     alpha = holder("alpha", names[0])
     assert only(exchange(alpha, holder("beta", *names), audit(alpha)), f.Answer)[0].durable
 
@@ -146,3 +147,18 @@ def test_a_holder_that_cannot_commit_the_record_confirms_nothing(failing, number
         out += beta.handle(e.Durable(barrier.seq))
     assert only(out, f.CheckHeld) == []
     assert sent(out, m.Confirmed) == [("alpha", m.Confirmed((digest(1),), (), audit=number))]
+
+
+@pytest.mark.parametrize("number", [0, 7], ids=["eviction", "audit"])
+def test_a_holder_confirms_nothing_if_the_commit_has_failed_before_the_question(number):
+    beta = holder("beta", SOURCE)
+    beta.hears("alpha", m.RowsMessage(Rows((INHERITED,))))
+    beta.fail()
+    assert [check.stays for check in only(beta.hears("alpha", m.Confirm((digest(1),), number)), f.CheckHeld)] == [()]
+
+
+def test_a_holder_stops_relying_on_an_ending_node_before_its_commit():
+    beta = holder("beta", SOURCE)
+    beta.hears("alpha", m.RowsMessage(Rows((INHERITED,))))
+    beta.hears("alpha", m.Confirm((digest(1),), 7, ending=("alpha",)))
+    assert beta.core.members.was_audited("alpha")

@@ -179,7 +179,7 @@ messages = st.one_of(
     st.builds(m.Receipt, numbers, few(holdings), few(st.tuples(digests, sentences))),
     st.builds(m.UploadRequest, numbers, few(digests)),
     st.builds(m.Unreachable, numbers),
-    st.builds(m.Confirm, few(digests), st.integers(1, wire.SEQ_MAX), few(nodes), few(st.integers(0, (1 << 32) - 1))),
+    st.builds(m.Confirm, few(digests), st.integers(1, wire.SEQ_MAX), few(nodes), few(numbers)),
     st.builds(m.Confirmed, few(digests), few(digests), few(digests), st.integers(1, wire.SEQ_MAX), few(digests)),
     st.builds(m.IndirectQuery, nodes, nodes, few(records.map(lambda r: r.key)), st.booleans()),
     st.builds(

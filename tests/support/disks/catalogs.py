@@ -175,7 +175,7 @@ def answers(catalog: Catalog) -> list[object]:
     found += [catalog.versions(name) for name in all_names]
     found += [catalog.versions_of(all_names), catalog.statements_of([D1, D2, D3]), catalog.places_at(["a", "b"])]
     found += [catalog.places_among([D1, D2, D3]), catalog.sharers_among([D1, D2, D3])]
-    found += [sorted(catalog.keys_among([D1, D2, D3, D1]))]
+    found += [catalog.checksums_of([D1, D2, D3, D1])]
     found += [catalog.stored(after, limit) for after in (b"", D1) for limit in (1, 100)]
     stores = sorted({holding.store for digest in (D1, D2, D3) for holding in catalog.statements(digest)})
     found += [catalog.held_in(store, [D1, D2, D3]) for store in stores]
