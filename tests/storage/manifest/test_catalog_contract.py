@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from zlib import crc32
 
 import pytest
 
@@ -85,6 +86,18 @@ def tell(request: pytest.FixtureRequest) -> Tell:
             await body(actor)
 
     return lambda body: asyncio.run(run(body))
+
+
+def test_a_checksum_covers_the_keys_of_all_live_records_of_a_digest(tell: Tell) -> None:
+    """Peers compare it, so its value is part of the wire format."""
+
+    async def body(actor: Actor) -> None:
+        records = [record("model/a"), record("model/ü")]
+        await actor.apply(put(*records, record("model/c", state=State.DELETED)))
+        expected = sum(crc32(f"{each.name}\0{each.hlc}\0{each.origin}".encode()) for each in records)
+        assert actor.catalog.checksums_of([D1, D2]) == {D1: expected, D2: 0}
+
+    tell(body)
 
 
 def test_an_empty_catalog_returns_nothing_for_every_lookup(tell: Tell) -> None:
