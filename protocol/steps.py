@@ -79,6 +79,10 @@ def step_of(path: str) -> int | None:
 
 
 @lru_cache(maxsize=4096)
+def are_one_series(path: str, other: str) -> bool:
+    return series_key(path) == series_key(other)
+
+
 def series_key(path: str) -> str:
     """Return what the paths of one series have in common.
 
@@ -96,13 +100,13 @@ def is_behind(path: str, other: str) -> bool:
     from zero in each attempt, so `epoch1_batch100.pt` may precede or follow `epoch0_batch900.pt`.
     """
     ours, theirs = counts_in(path), counts_in(other)
-    is_comparable = len(ours) == len(theirs) and series_key(path) == series_key(other)
+    is_comparable = len(ours) == len(theirs) and are_one_series(path, other)
     return is_comparable and ours != theirs and all(map(operator.le, ours, theirs, strict=True))
 
 
 def has_advanced(path: str, save_path: str) -> bool:
     """Whether a later attempt's plain checkpoint replaces a save, provided that it is no copy of that save."""
-    return series_key(path) == series_key(save_path) and not is_behind(path, save_path)
+    return are_one_series(path, save_path) and not is_behind(path, save_path)
 
 
 def is_same_step(path: str, other: str) -> bool:

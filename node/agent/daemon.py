@@ -33,6 +33,7 @@ from node.agent.lifecycle.worker_notice import WorkerNotice
 from node.agent.recovery.recloning import awaited_checkout
 from node.agent.safety import group
 from node.agent.safety.repair import confirm_late
+from node.base.host.deadlines import seconds_until
 from node.base.host.log_file import rotate_log
 from node.base.host.priority import raise_priority
 from node.base.host.restart import Restarts
@@ -377,7 +378,7 @@ class _Process:
         raise_priority(supervisor.is_supervised(os.environ))
         self.budget_seconds = self.preemption.budget_seconds()
         if self.restarts.over_at:
-            self.budget_seconds = max(0.0, min(self.budget_seconds, self.restarts.over_at - time.monotonic()))
+            self.budget_seconds = min(self.budget_seconds, seconds_until(self.restarts.over_at))
         self.over_at = time.monotonic() + self.budget_seconds
         reserve = min(END_SECONDS_MAX, max(END_SECONDS_MIN, self.budget_seconds * END_SHARE))
         end = threading.Timer(max(END_SECONDS_MIN, self.budget_seconds - reserve), self._time_is_over)
@@ -436,7 +437,7 @@ class _Process:
         self.notifier.extend_timeout(self.budget_seconds + 5)
         self.report(Report("info", "leaving", f"uploading the data at risk for at most {self.budget_seconds:g} s"))
         machine_goes = await self.preemption.machine_goes()
-        result = await self.last.leave(max(0.0, self.over_at - time.monotonic()), machine_goes)
+        result = await self.last.leave(seconds_until(self.over_at), machine_goes)
         verdict = self.last.verdict()
         self._tell(result, verdict)
         return 0 if verdict.safe else EXIT_UNSAFE

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from node.backup.buckets import Buckets, bring
 from node.backup.ssh_copy import Item, Outcome, SshBackup
 from node.backup.uploaders import eligible_nodes, last_attempt, price_of
+from node.base.host.unix_time import unix_seconds
 from node.config.cron import last_due, next_due
 from node.context.polling import next_poll
 from node.peers.content.client import Job
@@ -92,7 +93,7 @@ class BackupScheduler:
         eligible = self.eligible(storage)
         uploads = self.buckets.each.get(storage)
         prices = {node: price_of(self.context, node, uploads.sending.site) for node in eligible} if uploads else {}
-        return runner(key_of(storage), occurrence, int(time.time()), eligible, self.attempts(storage), prices)
+        return runner(key_of(storage), occurrence, unix_seconds(), eligible, self.attempts(storage), prices)
 
     def eligible(self, storage: ExternalStorage) -> list[NodeId]:
         return eligible_nodes(self.context, storage)
@@ -336,7 +337,7 @@ class BackupScheduler:
 
     async def _publish(self, storage: ExternalStorage, occurrence: int, state: str, outcome: Outcome) -> None:
         totals = outcome.files, outcome.size_bytes, outcome.left
-        attempt = Attempt(self.context.node, occurrence, state, int(time.time()), *totals, outcome.why)
+        attempt = Attempt(self.context.node, occurrence, state, unix_seconds(), *totals, outcome.why)
         name = record_name(key_of(storage), attempt.node)
         await self.context.ask(lambda number: e.Declare(number, name, attempt.meta))
 

@@ -26,6 +26,7 @@ from node.backup.streams.live import BucketStreams
 from node.backup.survey import BucketSurvey
 from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet, eligible_nodes
 from node.backup.verified_cache import LAST, VerifiedCache
+from node.base.host.unix_time import unix_seconds
 from node.config.storages import PRIVATE_CLUSTER
 from node.objectstore.backup_keys import is_aside
 from node.objectstore.locations import NEWER, OWN_FOLDER
@@ -355,7 +356,7 @@ class Uploads:
             self.context.node,
             occurrence=AT_ONCE,
             state=state,
-            at=int(time.time()),
+            at=unix_seconds(),
             files=self.files,
             size_bytes=self.size_bytes,
             why=self.trouble,
@@ -454,7 +455,7 @@ class Uploads:
             behind_seconds=now - self._behind.get(item.path, now),
         )
         attempts = self.uploader_set.attempts
-        step = backup.step(node, due, attempts, int(time.time()))
+        step = backup.step(node, due, attempts, unix_seconds())
         if step is Step.LOOK:
             senders = [each.node for each in attempts.values() if due.mark in each.sending]
             candidates = [*senders, *due.uploaders, node]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import re
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import quote, unquote
 
+from node.base.host.unix_time import unix_seconds
 from node.objectstore.locations import Location
 from node.objectstore.session import PIECE_BYTES, Body, Request, Session, seconds_of, unretried
 from node.objectstore.values import (
@@ -233,7 +233,7 @@ class Bucket(ABC):
                 raise ObjectConflictError(f"{self.named(key)} was deleted by another writer") from None
             raise
         generation = answer.get("x-goog-generation", "")
-        return Info(key, body.size, etag_of(answer), int(time.time()), md5.hex(), generation, metadata)
+        return Info(key, body.size, etag_of(answer), unix_seconds(), md5.hex(), generation, metadata)
 
     def require(self, key: str, replaces: Replaces) -> None:
         """Check a write condition with a request of its own. Raises ObjectConflictError."""

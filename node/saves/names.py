@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from protocol.names import INCOMPLETE
+from protocol.steps import lowercase_name
 
 SAVE_ENDINGS = (".ckpt", ".pt", ".pth", ".safetensors", ".pth.tar", ".pt.tar", ".keras", ".weights.h5")
 ROW_ENDINGS = (".jsonl", ".csv", ".tsv")
@@ -40,7 +41,7 @@ def may_be_save(path: str) -> bool:
     """
     if path.endswith(SAVE_ENDINGS):
         return True
-    name = path.rpartition("/")[2].lower()
+    name = lowercase_name(path)
     is_general = name.endswith(_GENERAL_ENDINGS)
     if not (is_general or name.endswith(_OTHER_ENDINGS) or "." not in name):
         return False
@@ -55,12 +56,12 @@ def may_be_save(path: str) -> bool:
 
 def mentions_data(path: str) -> bool:
     """Whether a name has a word such as `samples` or `game`."""
-    return _DATA.search(path.rpartition("/")[2].lower()) is not None
+    return _DATA.search(lowercase_name(path)) is not None
 
 
 def mentions_state(path: str) -> bool:
     """Whether a name has a word for a model or for its progress, such as `weights` or `latest`."""
-    name = path.rpartition("/")[2].lower()
+    name = lowercase_name(path)
     return bool(_MODEL.search(name) or _PROGRESS.search(name))
 
 

@@ -17,7 +17,7 @@ from protocol.retention.keeping import Authorship, Kept, Point, Protected, Rule,
 from protocol.retention.starts import starts_among, starts_in
 from protocol.retention.watch_retention import wants_age_rule
 from protocol.shares.saves import Save
-from protocol.steps import is_behind, series_key, step_of
+from protocol.steps import are_one_series, is_behind, step_of
 from protocol.streams import holding
 from protocol.streams.save_order import by_series, is_run, run_of
 from protocol.streams.view import StreamView
@@ -63,7 +63,7 @@ def cause_between(before: Save, after: Save) -> Cause | None:
 
 
 def _step_fell(before: Save, after: Save) -> bool:
-    if series_key(path_of(after)) == series_key(path_of(before)):
+    if are_one_series(path_of(after), path_of(before)):
         return is_behind(path_of(after), path_of(before))
     return (step_in(after) or 0) < (step_in(before) or 0)  # retention also groups names that differ in a hash
 

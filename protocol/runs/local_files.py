@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from protocol.composites import Position
-from protocol.steps import is_behind, is_called_latest, series_key, step_of
+from protocol.steps import are_one_series, is_behind, is_called_latest, step_of
 
 SOURCE_ENDINGS = (".py", ".sh", ".ipynb")
 SETTINGS_ENDINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
@@ -160,7 +160,7 @@ def choose_checkpoint(local: Local, directory: Directory, snapshot: Snapshot) ->
 
 def _lead(path: str, others: Iterable[str]) -> int:
     """Return 1 if a checkpoint is ahead of all others in its series, -1 if it is behind one, and otherwise 0."""
-    series = [other for other in others if series_key(other) == series_key(path)]
+    series = [other for other in others if are_one_series(other, path)]
     if any(is_behind(path, other) for other in series):
         return -1
     return int(bool(series) and all(is_behind(other, path) for other in series))

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from protocol.retention.regressions import RESUMABLE, is_input
 from protocol.steps import (
+    are_one_series,
     counts_in,
     heads_of,
     is_behind,
@@ -59,7 +60,7 @@ def is_same_training(save: str, chosen: str) -> bool:
     """
     if is_setting(save) or is_setting(chosen):
         return False
-    if series_key(save) == series_key(chosen):
+    if are_one_series(save, chosen):
         return True
     is_export = step_of(chosen) is not None and step_of(save) is None and not is_called_latest(save)
     return not (is_export or is_input(save) or is_input(chosen))
@@ -108,7 +109,7 @@ def is_further_work(save: str, chosen: str) -> bool:
 def is_alternative(path: str, chosen: str) -> bool:
     """Whether a command may resume from a checkpoint instead of `chosen`. A new training reads its base model too."""
     name = path.rpartition("/")[2]
-    if series_key(name) == series_key(chosen.rpartition("/")[2]):
+    if are_one_series(name, chosen.rpartition("/")[2]):
         return True
     is_named_like_save = step_of(path) is not None or RESUMABLE.search(name.lower()) is not None
     return is_named_like_save and not is_input(path)
@@ -119,10 +120,10 @@ def resumes_from(loaded: str, chosen: str, save: str) -> bool:
 
     It has not if it repeats the steps of `chosen` after it loaded an earlier stage's result, or an old opponent.
     """
-    if series_key(save) != series_key(chosen) or is_behind(chosen, save):
+    if not are_one_series(save, chosen) or is_behind(chosen, save):
         return True
     is_beside = loaded.rpartition("/")[0] == chosen.rpartition("/")[0]
-    if series_key(loaded) == series_key(chosen):
+    if are_one_series(loaded, chosen):
         return is_behind(loaded, save) or not is_beside or not is_behind(loaded, chosen)
     is_above = chosen.startswith(loaded[: loaded.rfind("/") + 1])
     repeats_loaded = is_behind(save, chosen) and (step_of(save) or 0) <= (step_of(loaded) or 0)

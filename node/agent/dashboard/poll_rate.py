@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+from node.base.host.deadlines import seconds_until
 from node.context.polling import wait_at_most
 
 REST = 200  # the pause is this many times the query's cost: half a percent of a core per query
@@ -42,4 +43,4 @@ class PollRate:
             self._ended, self._cost = time.monotonic(), self._clock() - began
 
     def _left(self, seconds: float, rest: int) -> float:
-        return max(0.0, self._ended + min(self._at_most, max(seconds, rest * self._cost)) - time.monotonic())
+        return seconds_until(self._ended + min(self._at_most, max(seconds, rest * self._cost)))

@@ -23,6 +23,7 @@ from node.agent.enrollment.installed_config import (
     write_installed,
 )
 from node.base.host.cloud_detection import Machine
+from node.base.host.unix_time import unix_seconds
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.render.text import listed
 from node.config import HOSTS_FILE_NAME, ConfigError, parse_fleet
@@ -218,7 +219,7 @@ class Configuration(Follower):
 
     async def _publish(self, text: str, note: str, joined: str) -> ConfigVersion:
         line = " ".join(note.split())[:NOTE_CHARACTERS_MAX]
-        version = self.history.successor(self._context.node, int(time.time()), line, text, joined)
+        version = self.history.successor(self._context.node, unix_seconds(), line, text, joined)
         await self._folder.publish(version.slot, version.payload())
         self.history = await asyncio.to_thread(self._read)
         return version

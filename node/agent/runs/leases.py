@@ -141,9 +141,9 @@ class RunLeases:
         """
         lease = self.lease(run)
         # After a restart, the agent has no tenure, and may have ended the lease before the attempt has renewed it.
-        is_unended = lease is not None and text_in(lease.meta, "state") in (RUNNING, INTERRUPTED)
-        if lease is not None and is_unended and lease.origin == self._context.node:
-            self.tenures.setdefault(run, Tenure(text_in(lease.meta, "token"), 0))
+        own_meta = lease.meta if lease is not None and lease.origin == self._context.node else ()
+        if text_in(own_meta, "state") in (RUNNING, INTERRUPTED):
+            self.tenures.setdefault(run, Tenure(text_in(own_meta, "token"), 0))
         own = self.tenures.get(run)
         if own is not None and not await self.renew(run, own.token, stopping=True):
             own.is_reverted = True

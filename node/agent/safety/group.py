@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.dbsearch.queries import QueryFailedError, request
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
+from node.base.host.deadlines import seconds_until
 from node.base.ipc.requests import are_strings
 from protocol import shell
 from protocol.errors import Code, Reason
@@ -44,7 +45,7 @@ async def ask_members(
     agent: Agent, ending: Sequence[str], ignore: Sequence[str], until: float, neighbors: Sequence[str] = ()
 ) -> dict[NodeId, MemberVerdict]:
     """Ask each other node that matches `ending` whether it can be destroyed safely, by monotonic time `until`."""
-    seconds = min(SECONDS_MAX, max(0.0, until - time.monotonic()))
+    seconds = min(SECONDS_MAX, seconds_until(until))
     all_ending = [*ending, agent.node, *neighbors]  # so that no member relies on a copy on this machine
     body = json.dumps({"seconds": seconds, "ending": all_ending, "ignore": list(ignore)}).encode()
     nodes = members_of(agent, ending)

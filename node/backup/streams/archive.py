@@ -19,7 +19,7 @@ from pathlib import Path
 
 from node.backup.removal import delete_objects
 from node.backup.streams.targets import Readable, Target, Write
-from node.base.host.unix_time import unix_ms
+from node.base.host.unix_time import unix_ms, unix_seconds
 from node.objectstore.values import (
     BucketError,
     Info,
@@ -318,7 +318,7 @@ class StreamArchive(StreamReader):
         until = time.monotonic() + DELETING_SECONDS
         if is_void(self._own_marker, DELETING_SECONDS):  # there is none, or a failed attempt has left it long ago
             self._delete([self._own_marker] if self._own_marker else [])
-            self._own_marker = f"{DELETING}{int(time.time())}-{secrets.token_hex(8)}"
+            self._own_marker = f"{DELETING}{unix_seconds()}-{secrets.token_hex(8)}"
         marker = self._own_marker
         self.write(marker, InMemory("\n".join([*documents, *retiring, *parts]).encode()))
         inventory = self.survey()

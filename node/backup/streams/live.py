@@ -21,6 +21,7 @@ from node.backup.streams.archive import BUNDLED_BYTES_MAX, Inventory, StreamArch
 from node.backup.streams.copier import StreamCopier
 from node.backup.uploaders import UploaderSet
 from node.backup.verified_cache import VerifiedCache
+from node.base.host.unix_time import unix_seconds
 from node.objectstore.values import BucketError, ObjectArchivedError
 from node.reader.backups.layout import Snapshot, folder_of, part_key
 from protocol.backoff import backoff
@@ -285,7 +286,7 @@ class BucketStreams:
         own = record.origin == node
         settled = first.key not in core.backlog.open or not core.backlog.pool_of(first).enough
         due = Due("", uploaders, time.monotonic() - since, own, settled)
-        step = backup.step(node, due, self._uploads.uploader_set.attempts, int(time.time()))
+        step = backup.step(node, due, self._uploads.uploader_set.attempts, unix_seconds())
         if step is Step.FORGET and tracked.copier and tracked.copier.files and self._is_deleted(tracked):
             return Step.UPLOAD  # its upload may have followed the marker, and the other nodes do not check again
         if step is Step.UPLOAD and uploaders[:1] != [node]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.backup.contents import CheckedBytes, NoBytesError, OpenFile
+from node.base.host.deadlines import seconds_until
 from node.replicas.live import marks
 from protocol.chunks import Hasher
 from protocol.names import called
@@ -48,7 +49,7 @@ class Staleness:
     def seconds_left(self) -> float | None:
         """Return the time until the next upload, or None if the file is up to date."""
         due = min(self._changed + OPEN_SECONDS, self._since + OPEN_SECONDS_MAX)
-        return max(0.0, due - time.monotonic()) if self._since else None
+        return seconds_until(due) if self._since else None
 
     def clear(self) -> None:
         self._since = 0.0

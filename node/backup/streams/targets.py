@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import secrets
 import shlex
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from blake3 import blake3
 
+from node.base.host.unix_time import unix_seconds
 from node.objectstore.backup_keys import Keys, version_after
 from node.objectstore.session import Body
 from node.objectstore.values import ANYTHING, Info, ObjectConflictError, ObjectMissingError, Source
@@ -123,7 +123,7 @@ class SshTarget:
         self._copy.run(f"{create_folders} && {delete_abandoned} && {list_sizes} && {list_recent}")
         with self._copy.fetched(listing, remove=True) as file:
             lines = file.read_text(errors="replace").splitlines()
-        now = int(time.time())
+        now = unix_seconds()
         recent_keys = set(lines)  # the "SIZE KEY" lines match no key
         for line in lines:
             size, _, key = line.strip().partition(" ")

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.base.files.paths import is_within, is_within_any, parent_of, with_parents
+from node.base.host.deadlines import seconds_until
 from node.capture.watch.capture import Captured
 from node.capture.watch.deferral import OPEN, UNCLOSED
 from node.capture.watch.parts import Parts
@@ -165,7 +166,7 @@ class Staging:
         self._waiting = []
         read_times = [batch.read_at for batch in waiting if batch.read_at is not None]
         if read_times:  # `spore run` records an unclosed file within NOTICE_SECONDS
-            time.sleep(max(0.0, max(read_times) + NOTICE_SECONDS - time.monotonic()))
+            time.sleep(seconds_until(max(read_times) + NOTICE_SECONDS))
             self.unclosed = UnclosedFiles.read(self.root)
         for batch in waiting:
             unclosed_file = self._unclosed_file_in(batch)

@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 
 from node.base.host.atomic_files import replace_file
-from protocol.steps import is_behind, series_key, step_of
+from protocol.steps import are_one_series, is_behind, step_of
 from storage import presence
 
 
@@ -60,6 +60,6 @@ def _repoint_symlink(link: Path, checkpoint_name: str) -> None:
     if not presence.is_symlink(link):
         return
     current_name = os.path.basename(os.readlink(link))
-    if series_key(current_name) == series_key(checkpoint_name):
+    if are_one_series(current_name, checkpoint_name):
         link.unlink()
         link.symlink_to(checkpoint_name)

@@ -20,6 +20,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from node.base.host.deadlines import seconds_until
 from node.base.host.polling import poll_until
 from node.base.ipc.address import peer_user
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
@@ -97,7 +98,7 @@ class OtherRanks:
             listener.listen(self._count)
             until = time.monotonic() + seconds
             while len(self._peers) < self._count:
-                if not _is_readable(listener, max(0.0, until - time.monotonic())):
+                if not _is_readable(listener, seconds_until(until)):
                     started = len(self._peers) + 1
                     raise _missing_ranks_error(f"only {started} of this host's {self._count + 1} ranks have started")
                 connection, _ = listener.accept()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
 from node.agent.enrollment.invitations import token_rows
+from node.base.host.unix_time import unix_seconds
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.routes import command, owner_command, reads_all_names
 from node.context import procedures
@@ -36,7 +37,7 @@ class NodeHandler:
     @owner_command  # Revokes a node's certificates.
     async def revoke(self, node: str) -> Revocation:
         self._check_other(node)
-        since = int(time.time())
+        since = unix_seconds()
         return {"node": node, "revoked_at": since, "tokens_ended": await self._revoke(node, (("since", since),))}
 
     async def _revoke(self, node: str, meta: Meta) -> list[str] | None:
@@ -84,7 +85,7 @@ class NodeHandler:
                 f"{node} is alive; drain and stop it first, or revoke it with `{revoke}`",
                 code=Code.CONFLICT,
             )
-        core, since = self.agent.core, int(time.time())
+        core, since = self.agent.core, unix_seconds()
         earlier, again = core.ctx.current(revoked_name(node)), node in core.members.removed
         ended = await self._revoke(node, removal_meta(earlier, since, again=again, keep_token=keep_token))
         await procedures.declare(self.agent, e.Declare(0, removed_name(node), (("removed", 1),)))

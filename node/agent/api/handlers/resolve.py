@@ -23,6 +23,7 @@ from node.base.ipc.folder_names import record_name
 from node.base.ipc.routes import Selector, command
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
 from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, InvalidNameError, called, folder_name, kept_name
+from protocol.steps import lowercase_name
 from protocol.values import Record
 
 NAMED_MAX = 5  # names in an error message
@@ -184,7 +185,7 @@ class ResolveHandler:
 
 def _likeness(text: str, name: str) -> float:
     """Return how much a name is like a text, or 0 if their last parts differ too much."""
-    typed, last = text.rpartition("/")[2].lower(), name.rpartition("/")[2].lower()
+    typed, last = lowercase_name(text), lowercase_name(name)
     ratio = SequenceMatcher(None, typed, last).ratio()
     return (
         ratio + SequenceMatcher(None, text, name).quick_ratio() / 10

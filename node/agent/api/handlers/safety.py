@@ -27,6 +27,7 @@ from node.agent.safety.files import FileCheck
 from node.agent.safety.group import ask_members
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from node.agent.safety.unknown_content import unadopted
+from node.base.host.deadlines import seconds_until
 from node.base.ipc.errors import EXIT_USAGE, ApiError, as_api_error
 from node.base.ipc.folder_names import record_name
 from node.base.ipc.requests import are_strings
@@ -221,7 +222,7 @@ class SafetyHandler:
         if not undo:
             ingested = time.monotonic() + deadline_seconds * INGEST_SHARE
             await within(agent, until + OVERTIME_SECONDS, lambda: inspection.ingest(ingested, unfinished=False))
-        until_ms = agent.ms_after(max(0.0, until - time.monotonic()))
+        until_ms = agent.ms_after(seconds_until(until))
         answer = await agent.ask(lambda number: e.Drain(number, copies, until_ms, undo))
         if answer.durable:
             await inspection.verify(until, everywhere=False)

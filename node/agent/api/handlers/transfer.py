@@ -26,6 +26,7 @@ from node.agent.api.artifacts import ArtifactReader, open_artifact, read_span
 from node.agent.api.lookup import require_plain
 from node.agent.api.permissions import require_readable
 from node.agent.api.snapshots import as_file, described, is_directory_artifact, nodes_holding, visible_artifacts
+from node.base.host.unix_time import unix_seconds
 from node.base.ipc.address import peer_user, user_name
 from node.base.ipc.errors import EXIT_USAGE, ApiError
 from node.copying.bucket_jobs import job_records
@@ -221,7 +222,7 @@ class RpcConnection:
         # Prefer a slot that was never used, and then the one with the oldest job.
         slot = min(free, key=lambda slot: statuses[slot].order.at if slot in statuses else 0)
         submitter = f"{user_name(peer_user(self._sock))}@{context.node}"
-        job = replace(job, run=secrets.token_hex(8), who=submitter, at=int(time.time()))
+        job = replace(job, run=secrets.token_hex(8), who=submitter, at=unix_seconds())
         pages = job_records.pages_of(job.plain())
         if len(pages) > job_records.PAGES_MAX:  # the names for `--retry` do not fit, so the job retries all files
             pages = job_records.pages_of(replace(job, only=()).plain())

@@ -19,6 +19,7 @@ from node.ingest.root.unprotected import WAITING, Group
 from protocol import shell
 from protocol.errors import Code, Reason
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND
+from protocol.steps import lowercase_name
 from storage.blobstore.access import real_root
 
 ROWS_MAX = 1_000  # the largest groups; the totals include all
@@ -115,7 +116,7 @@ def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:
 
 def _kind_name(folder: str, taken: set[str]) -> str:
     """Derive a valid, unused kind name from the last component of a directory."""
-    plain = re.sub(r"[^a-z0-9]+", "-", folder.rpartition("/")[2].lower()).strip("-0123456789")
+    plain = re.sub(r"[^a-z0-9]+", "-", lowercase_name(folder)).strip("-0123456789")
     base = plain[:KIND_CHARACTERS_MAX] or "files"
     numbered = (f"{base}-{number}" for number in range(2, len(taken) + 3))
     return base if base not in taken else next(name for name in numbered if name not in taken)

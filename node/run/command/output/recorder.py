@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.base.host.batching import BATCH_SECONDS, until_batch
+from node.base.host.deadlines import seconds_until
 from node.base.ipc.client import Client
 from node.base.ipc.errors import CommandError
 from node.run.command.output.capture import Capture, Report
@@ -224,7 +225,7 @@ class Recorder:
         """Wait until the output has its copies, but only until shortly after the command's end."""
         self.end()
         if self._sending_thread is not None:
-            self._sending_thread.join(max(0.0, self._ended_at + COPIES_SECONDS - time.monotonic()))
+            self._sending_thread.join(seconds_until(self._ended_at + COPIES_SECONDS))
 
     def await_reader(self) -> None:
         """Wait until the relay has forwarded all that the command wrote, and then briefly until that is sent too."""
