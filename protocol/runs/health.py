@@ -9,17 +9,15 @@ from protocol.clock import stamp_ms
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.holds import Cause, explanation
-from protocol.names import called
 from protocol.run_states import FINISHED, INTERRUPTED, RUNNING, UNSAFE
 from protocol.runs.progress import MOVING, Checkpoint, IsDurable, Progress, progress_of, why_waiting
 from protocol.runs.reports import Point, Report, reports_of
 from protocol.runs.texts import clipped
 from protocol.runs.tracking import BEHIND_MS
-from protocol.shares.records import is_shared
 from protocol.steps import is_behind, step_of
 from protocol.streams.holding import PROTECTED_MS
 from protocol.streams.lease_record import Lease, current_lease
-from protocol.streams.summary import Summary, stream_of
+from protocol.streams.summary import checkpoint_in, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import NodeId
 
@@ -274,7 +272,7 @@ def _regression(view: StreamView, run: str, current: Checkpoint | None, report: 
         index = view.at(hold.stream, hold.position)
         if index is None or current is None or view.trash.hides(index):
             continue
-        name = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
+        name = checkpoint_in(stream, index)
         step = step_of(name)
         is_recent_hold = report is not None and hold.until_ms - PROTECTED_MS >= report.started_ms
         if step is not None and current.step is not None:

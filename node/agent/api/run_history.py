@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypedDict
 
 from protocol.holds import PRECAUTIONS, Cause, Hold, explanation
-from protocol.names import called
 from protocol.retention.keeping import Kept, Rule
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
 from protocol.streams.order import snapshots_of
-from protocol.streams.summary import Summary, progress_of, stream_of
+from protocol.streams.summary import checkpoint_in, progress_of, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
@@ -36,7 +35,7 @@ def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
         index = view.at(hold.stream, hold.position) if is_meant and hold.cause not in PRECAUTIONS else None
         if index is None or view.trash.hides(index) or not (hold.stream == stream or is_shared(index)):
             continue
-        checkpoint = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
+        checkpoint = checkpoint_in(stream, index)
         if hold.cause == Cause.ABANDONED and _is_behind(view, run, index):
             continue
         is_new_start = hold.cause == Cause.STARTED_AGAIN

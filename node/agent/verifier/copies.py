@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from node.agent.verifier.backups import back_up
-from node.base.host.deadlines import seconds_until
 from protocol.events import Audit
 from protocol.verdict import CopyReport, Evidence, Shortfall
 
@@ -56,7 +55,7 @@ class CopyCheck:
         An audit without a report counts as incomplete.
         """
         agent = self._agent
-        deadline_ms = agent.now_ms() + int(seconds_until(until) * 1000)
+        deadline_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
         answer = await agent.ask(lambda number: replace(self._question, request=number, deadline_ms=deadline_ms))
         report = answer.audit or CopyReport()
         self.evidence = replace(self.evidence, copies=report)
