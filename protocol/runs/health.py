@@ -17,7 +17,8 @@ from protocol.runs.tracking import BEHIND_MS
 from protocol.steps import is_behind, step_of
 from protocol.streams.holding import PROTECTED_MS
 from protocol.streams.lease_record import Lease, current_lease
-from protocol.streams.summary import checkpoint_in, stream_of
+from protocol.streams.order import checkpoint_in
+from protocol.streams.summary import stream_of
 from protocol.streams.view import StreamView
 from protocol.values import NodeId
 

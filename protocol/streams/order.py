@@ -116,3 +116,10 @@ class _Parents:
             retirement = self._ctx.retirement(self._stream, epoch)
             self._after[epoch] = retirement.after if retirement else None
         return self._after[epoch]
+
+
+def checkpoint_in(stream: str, index: Record) -> str:
+    """Return the path of the checkpoint in a run's snapshot, or of the save that one host's share belongs to."""
+    if is_shared(index):
+        return called(index.name).removeprefix(f"{stream}/")
+    return Summary.of(index).checkpoint

@@ -12,8 +12,7 @@ from itertools import takewhile
 from protocol.clock import stamp_ms
 from protocol.composites import Meta, position_of
 from protocol.fleet import WATCH_KIND
-from protocol.names import OUTPUT_PREFIX, called
-from protocol.shares.records import is_shared
+from protocol.names import OUTPUT_PREFIX
 from protocol.values import Record, typed_fields
 
 TEXT_BYTES_MAX = 160  # per path; all fields together have 780 bytes
@@ -122,10 +121,3 @@ def snapshot_id(index: Record) -> str:
 
 def taken_at(index: Record) -> float:
     return stamp_ms(index.hlc) / 1000
-
-
-def checkpoint_in(stream: str, index: Record) -> str:
-    """Return the path of the checkpoint in a run's snapshot, or of the save that one host's share belongs to."""
-    if is_shared(index):
-        return called(index.name).removeprefix(f"{stream}/")
-    return Summary.of(index).checkpoint

@@ -9,8 +9,8 @@ from protocol.holds import PRECAUTIONS, Cause, Hold, explanation
 from protocol.retention.keeping import Kept, Rule
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
-from protocol.streams.order import snapshots_of
-from protocol.streams.summary import checkpoint_in, progress_of, stream_of
+from protocol.streams.order import checkpoint_in, snapshots_of
+from protocol.streams.summary import progress_of, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
