@@ -192,6 +192,10 @@ class _Check(NamedTuple):
     due_ms: int = 0
     pause_ms: int = RETRY_MS_MIN  # until the next one, if this one leaves a state without a copy
     since_ms: int = 0  # of the first check that did
+    agent: tuple[NodeId, str] | None = None  # of the state whose arrival made it due
+
+
+_AT_ONCE = _Check()
 
 
 class Predecessors:
@@ -216,16 +220,18 @@ class Predecessors:
     def on_record(self, record: Record) -> None:
         """Check a name after a state from another session has been committed."""
         name = artifact_name(record.name)
+        agent = _agent_of(record)
         if name in self._agents:
-            is_due = _agent_of(record) != self._agents[name] and (name == record.name or is_paged(record))
+            is_due = agent != self._agents[name] and (name == record.name or is_paged(record))
         elif is_composite(record.name):
             is_due = is_paged(record)
         else:  # most files are written once, and a new node receives a million
             is_due = bool(session_of(record)) and len(self._ctx.versions(name)) > 1
-        if is_due:
+        previous = self._agents.get(name) or self._checks.get(name, _AT_ONCE).agent  # the first check may still be due
+        if is_due and agent != previous:
             # An outranked state may be that of a successor whose clock is behind, and whose member row is on its way.
-            is_behind = name in self._agents and is_outranked_by_predecessor(self._ctx, record)
-            self._checks[name] = _Check(self._ctx.now_ms + conflicts.WRITER_MS if is_behind else 0)
+            is_behind = previous is not None and is_outranked_by_predecessor(self._ctx, record)
+            self._checks[name] = _Check(self._ctx.now_ms + conflicts.WRITER_MS if is_behind else 0, agent=agent)
 
     def on_swept(self, record: Record) -> None:
         """Check each stream, and each name with two sessions, once after a start: a copy may have been due."""
@@ -233,7 +239,7 @@ class Predecessors:
         self._swept = record
         is_mixed = before is not None and before.name == record.name and _agent_of(before) != _agent_of(record)
         if (is_mixed or (is_index(record.name) and is_paged(record))) and called(record.name) not in self._agents:
-            self._checks.setdefault(called(record.name), _Check())
+            self._checks.setdefault(called(record.name), _AT_ONCE)
 
     def tick(self, is_catching_up: bool) -> None:
         if is_catching_up:
@@ -245,7 +251,7 @@ class Predecessors:
     def _check(self, name: str, states: Sequence[Record]) -> None:
         """Record a name's missing copies. The check is repeated until none is missing, because a commit can fail."""
         view = self._view
-        check = self._checks.pop(name, _Check())
+        check = self._checks.pop(name, _AT_ONCE)
         if len(self._agents) >= NAMES_MAX:
             self._agents.clear()
         self._agents[name] = _agent_of(states[0]) if states else NO_AGENT

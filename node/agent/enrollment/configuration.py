@@ -214,7 +214,7 @@ class Configuration(Follower):
         for name, host in sorted(now.hosts.items()):
             if name not in fleet.hosts and name in alive and not host.ephemeral:
                 raise EditError(f"it does not list {name}, which is running; run `spore leave` there first")
-        if any(host.issuer for host in now.hosts.values()) and not any(host.issuer for host in fleet.hosts.values()):
+        if _has_issuer(now) and not _has_issuer(fleet):
             raise EditError("it marks no host as an issuer; mark another one with `issuer: true` first")
 
     async def _publish(self, text: str, note: str, joined: str) -> ConfigVersion:
@@ -285,3 +285,7 @@ class Configuration(Follower):
 def _adding(node: str, entry: str) -> Callable[[str], str]:
     keys = ("hosts", node)
     return lambda text: text if value_at(text, keys) is not None else with_value(text, keys, entry)
+
+
+def _has_issuer(fleet: Fleet) -> bool:
+    return any(host.issuer for host in fleet.hosts.values())
