@@ -13,7 +13,7 @@ from protocol.maintenance.sweep import Sweep
 from protocol.replication.policy import Policy
 from protocol.retention.versions import series
 from protocol.retention.versions.conflicts import set_apart
-from protocol.values import NO_DIGEST, Batch, Record, Rows, State
+from protocol.values import DELETED_BYTES, NO_DIGEST, Batch, Record, Rows, State
 from simulations.checks.destroyed_copies import REPAIR_MS
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
@@ -200,6 +200,24 @@ def test_keeping_an_expired_version_because_another_is_unsent():
     unsent = put(world, A, NEW, "checkpoint/notes")
     wait(world, 10_000)
     assert PathComparison(world.env, world.verdict.living(), {}).live[unsent.name] == [unsent]
+
+
+@pytest.mark.parametrize(
+    ("deleted", "has_arrived", "is_violation"),
+    [(NEW, True, False), (NEW, False, True), (OLD, True, True)],
+    ids=["deleted", "deletion unknown", "other content deleted"],
+)
+def test_replacing_a_users_file_without_a_committed_deletion_of_its_content(deleted, has_arrived, is_violation):
+    world = start()
+    record = write(world, B, OLD)
+    world.nodes[A].watcher.user_writes(PATH, NEW, 1_000)
+    meta = ((DELETED_BYTES, deleted.hex()),)
+    tombstone = replace(record, hlc=record.hlc - 1, digest=NO_DIGEST, state=State.DELETED, meta=meta)
+    world.oracle.by_name[NAME][tombstone.key] = tombstone
+    if has_arrived:
+        world.oracle.committed_by(A)[tombstone.key] = None
+    writes.replacing(world.oracle, A, PATH, world.nodes[A].store.files[PATH], record)
+    assert any("replaced its user's own file" in line for line in world.oracle.violations) == is_violation
 
 
 def test_replacing_a_readers_file_before_its_conflict_copy_is_committed():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from protocol.effects import Publish, Reserve
 from protocol.names import is_composite
-from protocol.values import Digest, NodeId, Place, Record
+from protocol.values import Digest, NodeId, Place, Record, State
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import SimFile
@@ -34,6 +34,9 @@ def _may_replace(oracle: Oracle, node: NodeId, there: SimFile, record: Record) -
         recorded = (version for version in named if version.digest == there.digest)
         if any(version.key in oracle.committed_by(node) for version in recorded):
             return True
+    tombstones = (version for version in named if version.state is State.DELETED and version.deletes(there.digest))
+    if any(tombstone.key in oracle.committed_by(node) for tombstone in tombstones):
+        return True  # the node may still have the file, because a conflict copy has the same content
     own = oracle.stores[node].store
     ours = oracle.stores[record.origin].store == own
     given = (version for version in named if ours or oracle.stores[version.origin].store != own)
