@@ -239,7 +239,7 @@ class Confirmed:
     """Confirms that the sender has just checked its copies in `held`, and keeps them for at least two minutes.
 
     `spared` lists older checkpoints for which the sender makes no new copy while one exists. The answer to an `audit`
-    (`spore safe`) repeats its number, and promises only that the files were there. If the sender has other records of
+    (`spore safe`) repeats its number, and promises only that the files were there. If the sender's records differ for
     the copies in `differing`, it confirms nothing, and the receiver repeats its question with those records.
     """
 

@@ -78,11 +78,12 @@ def step_of(path: str) -> int | None:
     return None
 
 
-@lru_cache(maxsize=4096)
 def are_one_series(path: str, other: str) -> bool:
+    """Whether two paths differ only in what changes from one save to the next."""
     return series_key(path) == series_key(other)
 
 
+@lru_cache(maxsize=4096)
 def series_key(path: str) -> str:
     """Return what the paths of one series have in common.
 

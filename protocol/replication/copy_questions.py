@@ -26,7 +26,7 @@ def ask_with_records(ctx: Context, node: NodeId, digests: tuple[Digest, ...]) ->
     ctx.send(node, Confirm(digests))
 
 
-def state_records(ctx: Context, node: NodeId, digests: Sequence[Digest], differing: Collection[Digest]) -> list[int]:
+def prepare_question(ctx: Context, node: NodeId, digests: Sequence[Digest], differing: Collection[Digest]) -> list[int]:
     """Return the checksums for a question. For the digests in `differing`, send the records instead."""
     _send_records(ctx, node, [digest for digest in digests if digest in differing])
     checksums = ctx.catalog.checksums_of(digests)
@@ -66,7 +66,7 @@ def answer_after_commit(
 
 
 def differing_among(ctx: Context, held: Collection[Digest], question: Confirm) -> tuple[Digest, ...]:
-    """Return the `held` digests for which this node has committed other records than the asking node."""
+    """Return the `held` digests whose committed records differ between this node and the asking one."""
     ours = ctx.catalog.checksums_of(held)
     stated = zip(question.digests, question.checksums, strict=False)  # a question need not have checksums
     return tuple([digest for digest, theirs in stated if digest in ours and theirs not in (UNCHECKED, ours[digest])])

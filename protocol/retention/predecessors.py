@@ -192,7 +192,7 @@ class _Check(NamedTuple):
     due_ms: int = 0
     pause_ms: int = RETRY_MS_MIN  # until the next one, if this one leaves a state without a copy
     since_ms: int = 0  # of the first check that did
-    agent: tuple[NodeId, str] | None = None  # of the state whose arrival made it due
+    agent: tuple[NodeId, str] | None = None  # the writer of the state that made this check due
 
 
 _AT_ONCE = _Check()

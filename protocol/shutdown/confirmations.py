@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from protocol.context import Context
 from protocol.gossip.members import Membership
 from protocol.messages import Confirm, Confirmed
-from protocol.replication.copy_questions import state_records
+from protocol.replication.copy_questions import prepare_question
 from protocol.values import Digest, NodeId
 
 BATCH_MAX = 1_000  # digests in one question: the limit of the wire format
@@ -21,7 +21,7 @@ UNCONNECTED_MS = 2_000  # the same for a peer without a session: a dial and a ha
 class _Peer:
     queued: deque[Digest] = field(default_factory=deque)
     in_flight: list[tuple[Digest, ...]] = field(default_factory=list)
-    differing: set[Digest] = field(default_factory=set)  # it had other records of these, so it gets ours
+    differing: set[Digest] = field(default_factory=set)  # the digests whose records the peer has asked for
     waiting_since_ms: int = 0  # 0 while no answer is outstanding
 
 
@@ -44,11 +44,11 @@ class Confirmations:
             while peer.queued and len(peer.in_flight) < IN_FLIGHT_MAX and self.members.connect(node):
                 batch = tuple([peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued)))])
                 peer.in_flight.append(batch)
-                checksums = state_records(self.ctx, node, batch, peer.differing)
+                checksums = prepare_question(self.ctx, node, batch, peer.differing)
                 self.ctx.send(node, Confirm(batch, self.number, self.ending, tuple(checksums)))
 
     def accept(self, node: NodeId, answer: Confirmed) -> bool:
-        """Return whether an answer settles an open question. One that asks for records queues the question again."""
+        """Return whether an answer settles an open question. If the peer asks for records, repeat the question."""
         peer = self._peers.get(node)
         if peer is None or answer.audit != self.number or answer.asked not in peer.in_flight:
             return False

@@ -373,23 +373,24 @@ def test_the_first_games_of_a_successor_whose_clock_is_behind_get_no_second_name
     assert keeps(beta, old)
 
 
-@pytest.mark.parametrize("has_checked_name", [False, True])
-def test_a_holder_waits_for_the_member_row_of_a_successor_whose_clock_is_behind(has_checked_name: bool) -> None:
+@pytest.mark.parametrize("arrivals", ["old tick first second", "old first second"])
+def test_a_holder_waits_for_the_member_row_of_a_successor_whose_clock_is_behind(arrivals: str) -> None:
     """A copy of the successor's first snapshots would deliver their games twice."""
     old = write(machine("old", 3600), "snapshot", 1)
     beta = machine("new")
-    early = [write(beta, "snapshot", number) for number in (2, 3)]
+    states = {"old": old, "first": write(beta, "snapshot", 2), "second": write(beta, "snapshot", 3)}
     alpha = Bench(of=FLEET).boot().connect("gamma", "delta")
-    alpha.has(*(copy for state in (old, *early) for copy in copies(state))).told("gamma", old)
-    if has_checked_name:
-        alpha.tick()
-    for state in early:
-        alpha.told("gamma", state)
+    alpha.has(*(copy for state in states.values() for copy in copies(state)))
+    for arrival in arrivals.split():
+        if arrival == "tick":
+            alpha.tick()
+        else:
+            alpha.told("gamma", states[arrival])
     alpha.tick()
     assert keeps(alpha)
     for _ in range(3):
         alpha.tick(10_000)
-    assert keeps(alpha, early[-1])  # the successor has not appeared
+    assert keeps(alpha, states["second"])  # the successor has not appeared
 
 
 @pytest.mark.parametrize("last_form", FORMS)
