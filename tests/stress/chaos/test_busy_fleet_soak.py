@@ -78,6 +78,8 @@ def sample(fleet: LocalFleet, host: str) -> dict[str, int]:
             queries[table] = f"SELECT count(*) FROM {table}"
         # Each merged segment of the growing databases needs a chunk list, for as long as it is stored.
         queries["chunks"] += f" WHERE digest NOT IN (SELECT digest FROM places WHERE size > {CHUNK_BYTES})"
+        # This log is emptied at a number of hashes. Each row has some, but how many depends on the size of the commits.
+        queries["unsketched"] = "SELECT coalesce(sum(length(added) + length(removed)), 0) / 8 FROM unsketched"
         return values | {name: database.execute(query).fetchone()[0] for name, query in queries.items()}
 
 
