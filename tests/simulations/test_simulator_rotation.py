@@ -13,7 +13,7 @@ from simulations.scenarios import Case, build_case, run_case
 
 pytestmark = pytest.mark.costly
 
-CASE = Case("checkpoints", seed=1, nodes=4, operations=10)
+CASE = Case("checkpoints", seed=7, nodes=4, operations=10)
 
 
 @pytest.mark.system
