@@ -316,6 +316,8 @@ class BlobStore:
                 if place is not None and place.published and looks_like(place, stamp):
                     return True
                 if self.trees.claims.published_by_peer(relpath, stamp.size, stamp.mtime_ns):
+                    if place is not None:  # the peer may die before it announces what has replaced that content
+                        self.revalidator.check_later(place, stamp)
                     return True
             if self.appends.is_under_way(relpath):
                 return True
