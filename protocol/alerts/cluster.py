@@ -194,8 +194,9 @@ class Survey:
     def _check_host(self, node: NodeId) -> None:
         """Check a persistent node. A suspected one that still has a session is probably only slow."""
         members = self._members
-        is_slow = members.is_alive(node) and members.is_connected(node)
-        if members.is_too_old(node) and not members.is_alive(node):
+        is_alive = members.is_alive(node)
+        is_slow = is_alive and members.is_connected(node)
+        if members.is_too_old(node) and not is_alive:
             self._add(Problem(Event.NODE_DOWN, node, too_old_reason(f"the agent of {node}"), RESTART))
         elif not (is_answering(members, node) or is_slow):
             remove = shell.command("spore", "remove", node)
@@ -209,7 +210,7 @@ class Survey:
             has_all_data = "only copy" not in report.root_alert  # the record has no field for the severity
             cause = report.root_alert.partition("`")[0]  # any member can write this record
             self._add(Problem(Event.ROOT_CHANGED, node, cause, RISKS, is_warning=has_all_data))
-        if not members.is_alive(node):
+        if not is_alive:
             self.undecided |= {(Event.HOLDER_FULL, node), (Event.DISK_FAILING, node)}
         elif row.failed:
             self._add(Problem(Event.DISK_FAILING, node, f"the disk of {node} fails; repair it first", "spore restart"))

@@ -275,14 +275,15 @@ def _regression(view: StreamView, run: str, current: Checkpoint | None, report: 
             continue
         name = checkpoint_in(stream, index)
         step = step_of(name)
+        cause = explanation(hold.cause)
         is_recent_hold = report is not None and hold.until_ms - PROTECTED_MS >= report.started_ms
         if step is not None and current.step is not None:
             if report is not None and is_recent_hold and current.name == name and not _has_climbed_to(report, step):
-                return f"{explanation(hold.cause)}: it saves beside step {step}, which is protected"
+                return f"{cause}: it saves beside step {step}, which is protected"
             if current.step < step or is_behind(current.name, name):
-                return f"{explanation(hold.cause)}: it is at step {current.step}, and step {step} is protected"
+                return f"{cause}: it is at step {current.step}, and step {step} is protected"
         elif is_recent_hold:
-            return f"{explanation(hold.cause)}; the snapshot before that is protected"
+            return f"{cause}; the snapshot before that is protected"
     if report is None or not report.started_over or report.state == FINISHED:
         return ""
     has_caught_up = current is not None and (current.step or 0) > (report.resumed_step or 0)

@@ -100,8 +100,8 @@ class Shutdown:
 
     def _answer_if_done(self, flush: Awaited) -> None:
         """Answer a flush if it is complete or cannot complete. Artifacts accepted after the request do not delay it."""
-        while flush.unreplicated and not self._is_unreplicated(next(iter(flush.unreplicated))):
-            del flush.unreplicated[next(iter(flush.unreplicated))]
+        while flush.unreplicated and not self._is_unreplicated(first := next(iter(flush.unreplicated))):
+            del flush.unreplicated[first]
         if flush.unreplicated and self.members.has_contact() and self.ctx.now_ms < flush.event.deadline_ms:
             return
         del self._flushes[flush.event.request]

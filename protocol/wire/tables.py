@@ -46,17 +46,18 @@ def pack_page(x: m.TablePage) -> Packed:
 def unpack_page(f: Packed, checked_meta: Callable[[bytes], bytes]) -> m.TablePage:
     """Decode and validate a page of table rows. `checked_meta` validates a record's packed metadata field."""
     after = _key(f[0])
-    width = RECORD_FIELDS if isinstance(after, RecordKey) else HOLDING_FIELDS
+    has_records = isinstance(after, RecordKey)
+    width = RECORD_FIELDS if has_records else HOLDING_FIELDS
     columns = [as_list(column, TABLE_ROWS_MAX, "a column") for column in as_fields(f[1], width, "page")[:width]]
     if len(set(map(len, columns))) > 1:
         raise WireError("the columns of a received table page differ in length")
     if columns[0]:
-        if not (_are_records(columns) if isinstance(after, RecordKey) else _are_holdings(columns)):
+        if not (_are_records(columns) if has_records else _are_holdings(columns)):
             raise WireError("a page of a table has a field of the wrong type, or out of its bounds")
         keys = list(zip(*columns[:3], strict=True))
         if not all(map(tuple.__lt__, [after, *keys], keys, strict=False)):
             raise WireError("the keys of a received table page must ascend")
-        if isinstance(after, RecordKey):
+        if has_records:
             columns[-1] = [meta if _USUAL_META.fullmatch(meta) else checked_meta(meta) for meta in columns[-1]]
     return m.TablePage(after, columns)
 
