@@ -32,7 +32,7 @@ NEEDS_CHARACTERS_MAX = 1_000  # half of a record's metadata; the index's writer 
 KEPT_CHARACTERS_MAX = 1_800
 PARTS_MAX = 50_000  # parts of one snapshot: each is a row on every node, and a reader looks up all of them
 EPOCH_RECORDS_MAX = 4 * PARTS_MAX  # per lookup
-PARSED_BYTES = 4 << 20  # of cached sets of numbers
+PARSED_BYTES = 2 << 20  # of cached sets of numbers
 _RANGE = re.compile(r"([0-9a-f]{1,8})(?:-([0-9a-f]{1,8}))?")
 _POSITION = re.compile(r"([0-9a-f]{16})/([0-9a-f]{1,8})")
 

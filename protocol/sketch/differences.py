@@ -36,7 +36,7 @@ from protocol.sketch.sketch import Sketch
 
 DIFFERENCES_MAX = 10_000  # above this estimate, sorted pages cost less than cells and lookups
 TOUCHES_PER_CELL_MAX = 20  # cell visits by peeling, per input cell; a valid difference needs 14 at most
-BATCH_CELLS_MIN = 2_048  # 30 ms of pure Python; below that, loading numpy does not pay off
+BATCH_CELLS_MIN = 8_192  # 120 ms of pure Python; below that, loading numpy (0.1 s, and 10 MB) does not pay off
 SINGLE = (1, COUNT_SPAN - 1)  # the counts of a cell that may contain one item: ours or theirs
 
 

@@ -60,7 +60,7 @@ from storage.manifest.rows import (
 KEYS_PER_STATEMENT = 256  # batches are powers of two, so that few distinct statements are prepared
 BUSY_SECONDS = 10.0  # a second process (spore verify) may hold the write lock for a moment
 LISTED_BYTES = 8 << 20  # each pruning lists its stream several times; half of this holds four busy databases
-READER_CACHE_KIB = 1024  # a lookup reads only a few pages, and the kernel caches the rest
+READER_CACHE_KIB = 256  # every commit empties it; a lookup reads only a few pages, and the kernel caches the rest
 
 # Records.
 

@@ -45,7 +45,7 @@ STALE_LINK_SECONDS = 20.0  # between checks for unneeded hard links; each lists 
 PUT_NS_MAX = 60_000_000_000  # a put is in the WAL at most this long after its file was hard-linked
 REVALIDATION_SECONDS = 2.0  # between revalidations of files that a scan matched only by size and time
 REVALIDATION_PAGE = 100  # files compared at once, 3 MiB of each
-TRIM_SECONDS = 20.0  # between releases of free memory, which take 2 ms in a busy agent
+TRIM_SECONDS = 5.0  # between releases of free memory, which take 2 ms in a busy agent
 SWEEP_SECONDS = 3600.0  # between cleanups; a reservation that needs space frees it itself
 
 
@@ -232,7 +232,7 @@ async def renew_when_due(context: AgentContext) -> None:
 async def trim_heap(context: AgentContext) -> None:
     """Release the memory of freed buffers, which otherwise stays resident between long-lived allocations."""
     while True:
-        await asyncio.sleep(TRIM_SECONDS)
+        await next_poll(TRIM_SECONDS)
         await asyncio.to_thread(release_free_memory)
 
 
