@@ -113,7 +113,7 @@ class BlobStore:
         self.take_own_link = self._places.take_own_link
         self._private = PrivateFiles(store, self._files, self._staging, self._places)
         shared = (store, self._files, self._staging, self._private, self._places, space, claims, links)
-        self.root_peers = SharedRoot(store, self._files, self._places, self.trees)
+        self.root_peers = SharedRoot(store, self._files, self._places, self.trees, self.revalidator)
         self._spool = Spool(*shared, copy_max_bytes, self.revalidator.withdraw_if_present)
         self._outside = OutsideSpool(store, self._files, self._private, space, self._spool)
         self.volume_links = self._private.volume_links
@@ -316,8 +316,6 @@ class BlobStore:
                 if place is not None and place.published and looks_like(place, stamp):
                     return True
                 if self.trees.claims.published_by_peer(relpath, stamp.size, stamp.mtime_ns):
-                    if place is not None:  # the peer may die before it announces what has replaced that content
-                        self.revalidator.check_later(place, stamp)
                     return True
             if self.appends.is_under_way(relpath):
                 return True

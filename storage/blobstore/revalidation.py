@@ -25,7 +25,6 @@ from protocol.clock import SECOND_NS
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, is_folder_path
 from protocol.values import NO_DIGEST, Place
-from storage.archive.layout import Layout
 from storage.archive.tree import Tree
 from storage.blobstore.blobs import FileBlob
 from storage.blobstore.file_io import Pace, fd_signature, hash_file, hash_from_disk
@@ -113,17 +112,12 @@ class Revalidator:
         if not (looks_like(place, stamp) or is_truncated(place, stamp)):
             self._note_if_shrunk(place, stamp)
             return False
-        self.check_later(place, stamp)
+        if place.digest != NO_DIGEST:  # an ignored file has no digest to compare
+            with self._lock:
+                found = self._sampled.get(path)
+                if (found is None or found.stamp != stamp) and len(self._unsampled) < QUEUED_MAX:
+                    self._unsampled[path] = place
         return True
-
-    def check_later(self, place: Place, stamp: StatSignature) -> None:
-        """Queue a location whose file has another stat now, unless that state was already sampled."""
-        if place.digest == NO_DIGEST:  # an ignored file has no digest to compare
-            return
-        with self._lock:
-            found = self._sampled.get(place.path)
-            if (found is None or found.stamp != stamp) and len(self._unsampled) < QUEUED_MAX:
-                self._unsampled[place.path] = place
 
     def _note_if_shrunk(self, place: Place, stamp: StatSignature) -> None:
         if place.published and place.inode == stamp.inode and stamp.size < place.size and len(self.shrunk) < QUEUED_MAX:
@@ -199,10 +193,7 @@ class Revalidator:
         directory that is `watched` is not read here, because the watcher ingests it again. The same applies to a
         replica that `may_be_rewritten` and has a later modification time, even if its bytes are the same.
         """
-        if place is None or place.inode == tree.mark or place.digest == NO_DIGEST:
-            return place
-        is_users = watched and not place.published
-        if is_users and not self.trees.claims.published_by_peer(place.path, Layout(tree.listing).size, tree.mtime_ns):
+        if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
             return place
         if not place.size:  # it was assembled from a snapshot, and has no digest
             return replace(place, inode=tree.mark) if self.places.hooks.recognise_derived(place.path) else None

@@ -20,6 +20,7 @@ from storage.blobstore.blobs import FileBlob
 from storage.blobstore.file_io import fd_signature, hash_file
 from storage.blobstore.locations import Places
 from storage.blobstore.replica_links import MARKER_SUFFIX
+from storage.blobstore.revalidation import Revalidator
 from storage.blobstore.safe_paths import ensure_folder, entry_status, open_below, place_of, same_file, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, without_modes
@@ -41,6 +42,7 @@ class SharedRoot:
     files: FileLayer
     places: Places
     trees: Trees
+    revalidator: Revalidator
 
     def mark(self, nonce: bytes) -> None:
         folder = self.store.own / "members"
@@ -109,7 +111,7 @@ class SharedRoot:
         """Return the location of a file that a shared-root peer stored, if it has the record's content.
 
         The file is hashed unless a claim states its digest. Older releases write no digest, and a mount that rounds
-        mtimes to seconds hides the claim.
+        mtimes to seconds hides the claim. If we list that content there already, and it is gone, we stop listing it.
         """
         if record.state is State.DELETED:  # a tombstone states no size, and concerns only a replica here
             size = self._replica_size(relpath)
@@ -117,6 +119,8 @@ class SharedRoot:
                 return None
             record = replace(record, size=size)
         listed = self.places.at(relpath)
+        if listed is not None and listed.digest == record.digest and self.revalidator.is_intact(listed):
+            return listed
         place = self._index_folder(record, relpath) if is_folder_path(relpath) else self._index_file(record, relpath)
         if place is None or self.places.hooks.awaits_version(place):
             return None
