@@ -100,13 +100,14 @@ def volume_id(root: Path) -> str:
 def read_location(text: str, endpoint: str = "", region: str = "", profile: str = "") -> Location:
     """Parse a URL. An Azure account is given as `az://ACCOUNT@CONTAINER` or by its HTTPS URL. Raises ValueError."""
     match = _URL.fullmatch(text)
-    if match and match[1].lower() == "https" and (host := _AZURE_HOST.fullmatch(match[2].lower())):
+    stated_scheme = match[1].lower() if match else ""
+    if match and stated_scheme == "https" and (host := _AZURE_HOST.fullmatch(match[2].lower())):
         if "?" in match[3]:
             raise ValueError("a SAS token does not belong in an address; put it into AZURE_STORAGE_SAS_TOKEN")
         return replace(read_location(f"az://{match[3]}", endpoint), account=host[1])
-    if not match or match[1].lower() not in SCHEMES:
+    if not match or stated_scheme not in SCHEMES:
         raise ValueError(f"{text} is not a bucket; write s3://BUCKET/PREFIX, gs://… or az://CONTAINER/PREFIX")
-    scheme = SCHEMES[match[1].lower()]
+    scheme = SCHEMES[stated_scheme]
     account, _, bucket = match[2].rpartition("@") if scheme == "az" else ("", "", match[2])
     if "@" in bucket or not _WORD.fullmatch(account):
         raise ValueError(f"credentials do not belong in an address of {scheme}://; they come from the environment")

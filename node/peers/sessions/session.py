@@ -231,12 +231,13 @@ class Session:
             self._pong = bytes(message.data)
             self._wake.set()
         elif message.type is aiohttp.WSMsgType.PONG:
-            if len(message.data) == PING.size:
+            size_bytes = len(message.data)
+            if size_bytes == PING.size:
                 (number,) = PING.unpack(message.data)
                 self._answered = max(self._answered, number)
                 if number == self._ping_number:
                     self.rtt_ms = (self.heard_at - self._pinged_at) * 1000
-            if len(message.data) == CLOCK.size:
+            if size_bytes == CLOCK.size:
                 self._compare_clocks(*CLOCK.unpack(message.data))
         else:
             self._ended_by(message)

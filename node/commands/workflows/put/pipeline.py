@@ -82,6 +82,7 @@ class _Run:
     def __init__(self, pipeline: Pipeline, client: Client) -> None:
         self._pipeline, self._client = pipeline, client
         self._sources, self._outcomes, self._tally = pipeline._sources, pipeline.outcomes, pipeline.tally
+        self._end = len(self._sources)  # the index after the last source
         self._waiting: dict[int, Source] = {}  # the unanswered requests
         self._error: CommandError | None = None  # why the agent closed the connection
         self._changed = threading.Condition()
@@ -93,7 +94,7 @@ class _Run:
         """Put the sources from index `start`, and return the index at which the next connection continues."""
         reader = threading.Thread(target=self._read, daemon=True)
         reader.start()
-        following = len(self._sources)
+        following = self._end
         try:
             following = self._send_all(start)
             self._flush()
@@ -106,22 +107,22 @@ class _Run:
                 self._client.sock.shutdown(socket.SHUT_RDWR)  # wakes the reader
             reader.join()
         if self._error is not None:
-            for index in range(start, len(self._sources)):
+            for index in range(start, self._end):
                 self._outcomes.setdefault(index, self._error)
-            return len(self._sources)
+            return self._end
         return following
 
     def _send_all(self, start: int) -> int:
-        for index in range(start, len(self._sources)):
+        for index in range(start, self._end):
             if self._error is not None:
-                return len(self._sources)
+                return self._end
             try:
                 with opened(self._sources[index]) as found:
                     if not self._send(index, found):
                         return index + 1
             except SourceError as error:
                 self._outcomes[index] = error
-        return len(self._sources)
+        return self._end
 
     def _send(self, index: int, found: Opened) -> bool:
         """Send one source. Return False if it failed midway: only closing the connection aborts an upload."""
