@@ -38,6 +38,7 @@ from storage.archive.layout import read_listing
 
 RACES_MAX = 5  # consecutive races lost to other writers of a key; then the caller retries later
 STREAMS = 4  # per large version: enough for a fast link, and a crash loses only 32 MiB
+ALL_FEATURES = Features(conditions=True, metadata=True, copies=True, upload_listing=True)
 README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
 versions/ has the older ones, and may be emptied if this store has conditional writes.
 `spore adopt` with the address of the folder above brings all back.
@@ -62,7 +63,7 @@ class BucketCopy:
         self.bucket = bucket
         self.keys = Keys(bucket.location.prefix)
         # A directory has only streams, which no missing feature weakens.
-        self._features = Features(True, True, True, True) if bucket.location.scheme == FILE else None
+        self._features = ALL_FEATURES if bucket.location.scheme == FILE else None
 
     def probe(self) -> Features:
         """Raise unless the bucket can hold a backup. The first successful call also tests the store's features."""
@@ -78,43 +79,51 @@ class BucketCopy:
 
     def find(self, record: Record, path: str, is_newest: bool) -> ObjectUrl | None:
         """Return the URL of this version, or of a later one with the same content, or None if there is neither."""
-        newest = self.keys.newest(path, record)
+        main_key = self.keys.newest(path, record)
         if record.state is not State.LIVE:
-            return self._url_at(self.keys.removed(newest, record), record)
-        there = self.bucket.stat(newest)
-        if (url := self._url(there, record)) or (is_newest and there is None):
+            return self._url_at(self.keys.removed(main_key, record), record)
+        existing = self.bucket.stat(main_key)
+        if url := self._url(existing, record):
             return url
-        newer = self.keys.newer(newest, record)
-        if is_newest and _may_overwrite(there, record):
-            return self._url_at(newer, record)
-        if is_newest and there is not None and _is_like(there, record) and not there.archived:
-            return self._verified(there)
-        kept = self.keys.kept(newest, version_of(record))
-        return self._url_at(kept, record) or self._url_at(newer, record)
+        overflow_key = self.keys.newer(main_key, record)  # for a version that could not replace the main object
+        if is_newest:
+            if existing is None:
+                return None  # the newest version belongs at the main key, whatever the other keys have
+            if _may_overwrite(existing, record):
+                return self._url_at(overflow_key, record)
+            if _is_like(existing, record) and not existing.archived:
+                return self._verified(existing)
+        versioned_key = self.keys.kept(main_key, version_of(record))
+        return self._url_at(versioned_key, record) or self._url_at(overflow_key, record)
 
     def put(self, record: Record, path: str, is_newest: bool, source: Source) -> ObjectUrl:
         """Upload a version. Return its URL once the bucket has verified the bytes and a lookup finds the version."""
         assert not is_composite(record.name), "a part must never be stored under the name of its stream"
-        newest = self.keys.newest(path, record)
+        main_key = self.keys.newest(path, record)
+        version = version_of(record)
         if not has_record(metadata_of(record)):
-            self._create(self.keys.record(version_of(record)), note(record).encode())
+            self._create(self.keys.record(version), note(record).encode())
         if is_folder(record.name) and record.state is State.LIVE:
-            self._create(self.keys.listing(newest, record), _listing(source))
+            self._create(self.keys.listing(main_key, record), _listing(source))
+
         for _ in range(RACES_MAX):
-            before, problem = self.bucket.stat(newest), None
+            before = self.bucket.stat(main_key)
+            problem = None
             try:
-                self._write(record, newest, before, is_newest, source)
+                self._write(record, main_key, before, is_newest, source)
             except (ObjectConflictError, ObjectMissingError) as error:
                 problem = error
             if url := self.find(record, path, is_newest):
                 return url
-            after = self.bucket.stat(newest)
-            is_raced = after != before and (problem or version_in(after) not in (None, version_of(record)))
-            if not is_raced:
+            after = self.bucket.stat(main_key)
+            has_key_changed = after != before
+            has_other_version = version_in(after) not in (None, version)
+            has_lost_race = has_key_changed and (problem is not None or has_other_version)
+            if not has_lost_race:
                 raise problem or BucketError(
-                    f"{self.bucket.named(newest)} was written, but the store does not report it"
+                    f"{self.bucket.named(main_key)} was written, but the store does not report it"
                 )
-        raise BucketError(f"{self.bucket.named(newest)} cannot be written: another writer keeps changing it")
+        raise BucketError(f"{self.bucket.named(main_key)} cannot be written: another writer keeps changing it")
 
     def has_since(self, record: Record, path: str) -> bool:
         """Return whether the key of a name has a version that is at least as new as `record`."""
@@ -133,23 +142,23 @@ class BucketCopy:
         found = self.bucket.get(self.keys.record(version))
         return noted(found[1].decode(errors="replace")) if found else None
 
-    def _write(self, record: Record, newest: str, there: Info | None, is_newest: bool, source: Source) -> None:
+    def _write(self, record: Record, main_key: str, existing: Info | None, is_newest: bool, source: Source) -> None:
         if record.state is not State.LIVE:
-            self._upload(self.keys.removed(newest, record), record, InMemory(b""))
+            self._upload(self.keys.removed(main_key, record), record, InMemory(b""))
             return
-        if self._url(there, record):
+        if self._url(existing, record):
             return
-        if not (is_newest and _may_overwrite(there, record)):
-            self._upload(self.keys.kept(newest, version_of(record)), record, source)
+        if not (is_newest and _may_overwrite(existing, record)):
+            self._upload(self.keys.kept(main_key, version_of(record)), record, source)
             return
-        if there is not None and not self._keep(there):
-            self._upload(self.keys.newer(newest, record), record, source)
+        if existing is not None and not self._keep(existing):
+            self._upload(self.keys.newer(main_key, record), record, source)
         elif not self.bucket.enforces_conditions:
-            self._by_versioned_key(newest, record, source, there)
+            self._by_versioned_key(main_key, record, source, existing)
         elif self.bucket.location.scheme == "gs" and source.size > WHOLE_BYTES_MAX:
-            self._by_temp_file(newest, record, source, there)
+            self._by_temp_file(main_key, record, source, existing)
         else:
-            self._upload(newest, record, source, there)
+            self._upload(main_key, record, source, existing)
 
     def _keep(self, there: Info) -> bool:
         """Copy an object to `versions/`, so that overwriting it loses nothing. Return False if that is impossible."""
@@ -181,8 +190,10 @@ class BucketCopy:
     def _upload(self, key: str, record: Record, source: Source, replaces: Info | None = None) -> Info:
         send = partial(upload, self.bucket, key, source, metadata=metadata_of(record), streams=STREAMS, may_widen=True)
         version = record.digest.hex()
-        there = send(version, replaces)
-        return send(version_after(there, version), there) if there.archived else there
+        uploaded = send(version, replaces)
+        if uploaded.archived:  # the upload took an archived object of this version for its own result
+            return send(version_after(uploaded, version), uploaded)
+        return uploaded
 
     def _create(self, key: str, content: bytes) -> None:
         """Write an object unless it exists. An existing object is correct, since the key determines the content."""

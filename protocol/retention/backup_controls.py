@@ -2,6 +2,15 @@
 
 With them, a node that has only the backup keeps the same snapshots, and chooses the same current one.
 `spore rm --to` adds the deletion of the run, for the machines that still have its records.
+
+The names of the records that describe a stream have these forms:
+
+    spore/held/STREAM/EPOCH/NUMBER   a hold, which protects one snapshot
+    spore/deleted/STREAM…            a deletion
+    spore/retired/STREAM/EPOCH       a retirement, which lists the pruned snapshots
+    spore/runs/watch/RUN             the lease of a run
+    spore/runs/watch/RUN/dir-NAME    the lease of a further directory of that run
+    spore/runs/watch/RUN/…           other records of the run, such as the reports of its attempts
 """
 
 from __future__ import annotations
@@ -20,20 +29,22 @@ from protocol.values import NO_DIGEST, Record, State
 
 
 def leased_run(name: str) -> str | None:
-    """Return the run in the name of its lease, or None for any other name, such as that of a host's seat.
+    """Return the run in the name of its lease, or None for any other name, also for other records of the run.
 
-    A further directory has a lease too, once an attempt's files in it were reverted.
+    A further `--dir` of the run has a lease too, once an attempt's files in it were reverted.
     """
     run = name.removeprefix(LEASES)
-    return run if name.startswith(LEASES) and ("/" not in run or DIRECTORY in run) else None
+    is_lease = "/" not in run or DIRECTORY in run
+    return run if name.startswith(LEASES) and is_lease else None
 
 
 def controlled_stream(name: str) -> str | None:
     """Return the stream in the name of a hold, a deletion or a run's lease, or None for any other name."""
     if (held := held_snapshot(name)) is not None:
         return held[0]
-    run = leased_run(name)
-    return (deleted_stream(name) or None) if run is None else stream_of(run)
+    if (run := leased_run(name)) is not None:
+        return stream_of(run)
+    return deleted_stream(name) or None
 
 
 def stream_described_by(name: str) -> str | None:
@@ -76,10 +87,12 @@ def newest_controls(records: Iterable[Record]) -> list[Record]:
 def documents_of(backup: Backup, hold: Hold) -> list[Document]:
     """Return the documents that keep a held snapshot: the oldest complete one that has it, or all of a save."""
     in_epoch = [each for each in backup.documents if each.position.epoch == hold.position.epoch]
-    if hold.needs is None:
+    holds_whole_save = hold.needs is None  # a save of several hosts has an epoch of its own
+    if holds_whole_save:
         return in_epoch
     having = [each for each in in_epoch if hold.position in (position_of(record.name) for record in each.records)]
-    return [each for each in having if each.is_complete][-1:] or having
+    complete = [each for each in having if each.is_complete]
+    return [complete[-1]] if complete else having  # the documents are ordered newest first
 
 
 def held_documents(backup: Backup, known: Iterable[Record], now_ms: int) -> set[str]:
@@ -117,7 +130,10 @@ def surplus_controls(backup: Backup) -> list[Record]:
 
 
 def _wanted(backup: Backup, records: Iterable[Record]) -> list[Record]:
-    """A hold is stored for as long as its snapshot is. So is its release, which an older record must not undo."""
+    """Return the records that belong in a backup: the newest of each name, except the holds of absent snapshots.
+
+    A released hold stays too while its snapshot exists, so that an older record cannot make it active again.
+    """
     wanted = []
     for record in newest_controls(records):
         hold = hold_of(record)

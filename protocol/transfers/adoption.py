@@ -105,17 +105,20 @@ class Adoption:
         """
         if refusal := self._refusal(record):
             return Judgement(Availability.REFUSED, record, refusal)
-        conflict_copies = self._conflict_copies(record)
-        named = [conflict_copy for conflict_copy in conflict_copies if conflict_copy.order == record.order]
-        sharers = () if is_composite(record.name) else self.ctx.catalog.sharers(record.digest)
-        candidates = (record, *named, *(sharer for sharer in sharers if not is_composite(sharer.name)))
-        kept = next((version for version in candidates if not self._outlived(version)), None)
+        kept = next((version for version in self._records_of_content(record) if not self._why_not_kept(version)), None)
         if kept is None:
-            return Judgement(Availability.GONE, record, self._outlived(record))
+            return Judgement(Availability.GONE, record, self._why_not_kept(record))
         if self.is_forgotten(record, left_ms):
             why = Reason(Code.DELETED, f"no node has a record of {record.name} any more, so it may have been deleted")
             return Judgement(Availability.GONE, record, why)
         return Judgement(Availability.THERE if self._is_there(kept) else Availability.MISSING, kept)
+
+    def _records_of_content(self, record: Record) -> list[Record]:
+        """Return the records that can keep a version's content: itself, its conflict copy, and other files' records."""
+        own_conflict_copies = [each for each in self._conflict_copies(record) if each.order == record.order]
+        same_content = () if is_composite(record.name) else self.ctx.catalog.sharers(record.digest)
+        other_files = [each for each in same_content if not is_composite(each.name)]
+        return [record, *own_conflict_copies, *other_files]
 
     def _refusal(self, record: Record) -> Reason:
         kind = self.ctx.kind(record.name)
@@ -144,7 +147,7 @@ class Adoption:
         versions = {version.key: version for version in (record, *self.ctx.versions(record.name))}
         return lacking(self.ctx, sorted(versions.values(), key=lambda version: version.order, reverse=True))
 
-    def _outlived(self, version: Record) -> Reason:
+    def _why_not_kept(self, version: Record) -> Reason:
         """Return why a version is no longer kept (unknown kind, deleted, expired, superseded), or `NO_REASON`."""
         kind = self.ctx.kind(version.name)
         newer = [v for v in self.ctx.versions(version.name) if v.order > version.order]
@@ -162,11 +165,12 @@ class Adoption:
 
     def _is_there(self, record: Record) -> bool:
         """Whether we or enough live nodes have this record's data. Repair then handles any missing copies."""
-        if record.key in self.backlog.open and is_composite(record.name):
-            return self.backlog.has_bytes(record.digest)  # an inherited part is pending without them
-        if record.key in self.backlog.open:
-            return self.backlog.open[record.key].own or self.ctx.holds(record.digest)
-        return self.ctx.knows_record(record) and self.has_content(record)
+        pending = self.backlog.open.get(record.key)
+        if pending is None:
+            return self.ctx.knows_record(record) and self.has_content(record)
+        if is_composite(record.name):  # a pending part may have been inherited without its bytes
+            return self.backlog.has_bytes(record.digest)
+        return pending.own or self.ctx.holds(record.digest)
 
     def is_forgotten(self, record: Record, left_ms: int) -> bool:
         """Whether an unknown name may have been deleted: its node has been offline longer than tombstones are kept."""
@@ -182,10 +186,12 @@ class Adoption:
 
         def done() -> None:
             self.publications.tell(rows)
-            self.enqueue(record, not isinstance(source, Referenced))
-            is_replica = record.origin != self.ctx.node or self.backlog.is_alone or is_composite(record.name)
-            if (is_replica or UNDELETED_MARK in record.meta) and not self.ctx.excluded:
-                # Our copy is an ordinary replica, which counts even without peers. A restored file needs its path now.
+            has_own_copy = not isinstance(source, Referenced)  # as opposed to a user's file
+            self.enqueue(record, has_own_copy)
+            # Such a copy is published like a replica, so that it counts even without peers.
+            counts_as_replica = record.origin != self.ctx.node or self.backlog.is_alone or is_composite(record.name)
+            needs_its_path = UNDELETED_MARK in record.meta  # a user has restored it from the trash
+            if (counts_as_replica or needs_its_path) and not self.ctx.excluded:
                 self.publications.publish_later(record)
             self._answer(event, record)
 
@@ -193,7 +199,7 @@ class Adoption:
             self.ctx.adopted.pop(record.key, None)
             self.ctx.answer(event.request, write_failure(f"{record.name} was not adopted", error))
 
-        self.ctx.adopted[record.key] = None
+        self.ctx.adopted[record.key] = None  # an ordered set: from now on, this node is responsible for the record
         self.ctx.commit(Batch(rows, places), done, failed, Entry(record, source))
 
     def _answer(self, event: Adopt, record: Record) -> None:

@@ -35,8 +35,8 @@ OBJECT_STORE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "replaces an object that it could not copy",
         "node/backup/bucket_copy.py",
-        "        if there is not None and not self._keep(there):\n",
-        "        if there is not None and self._keep(there) is None:\n",
+        "        if existing is not None and not self._keep(existing):\n",
+        "        if existing is not None and self._keep(existing) is None:\n",
         CONTRACT + "archived",
     ),
     Mutant(

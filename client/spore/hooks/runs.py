@@ -134,7 +134,7 @@ class Run:
             name = ranks.first(lambda: f"checkpoints/{self.run}/{alias or path.name}")
             saved = shares.store(ranks, path, f"{self.kind}/{name}", lambda: self._put(path, name), self.directory)
             self.saved = saved
-            self.fits_bytes = ranks.first(lambda: self._space(saved))
+            self.fits_bytes = ranks.first(lambda: self._check_upload_time(saved))
             if self.wait:
                 self.saved = ranks.first(lambda: self._waited_for(saved))
         except (api.SporeError, OSError) as error:
@@ -157,13 +157,16 @@ class Run:
         wait(saved, self.wait, timeout=self.timeout, progress=_StallLog(), directory=self.directory)
         return replace(saved, copies=api.where(saved, directory=self.directory).copies)
 
-    def _space(self, saved: api.Saved) -> int | None:
+    def _check_upload_time(self, saved: api.Saved) -> int | None:
+        """Return how many bytes this node can upload within a preemption notice, and warn if a checkpoint has more."""
         status = api.status(directory=self.directory)
-        at_risk = status.facts["survival"]["lost_bytes"]
-        if status.fits_bytes is not None and not self.wait and status.fits_bytes + at_risk < saved.size:
-            save = shares.save_of(saved, self.directory)
-            if save is not None and status.fits_bytes + at_risk >= saved.size / save["hosts"]:
-                return status.fits_bytes
+        if status.fits_bytes is None or self.wait:
+            return status.fits_bytes
+        budget_bytes = status.fits_bytes + status.facts["survival"]["lost_bytes"]
+        if budget_bytes >= saved.size:
+            return status.fits_bytes
+        save = shares.save_of(saved, self.directory)  # each host of a multi-host save uploads only its share
+        if save is None or budget_bytes < saved.size / save["hosts"]:
             LOGGER.warning(
                 "spore: %s has %d bytes, more than this node can upload within a preemption notice; wait=1 pauses "
                 "training until another node has it",
@@ -179,9 +182,12 @@ class Run:
             raise api.TimedOut(
                 f"{NOT_CAUGHT_UP}, so it cannot tell whether {self.run} has a checkpoint; see `spore peers`"
             )
-        if newest is not None and (doubt := self._skipped(glob, newest) if caught_up else NOT_CAUGHT_UP):
+        if newest is None:
+            return None
+        doubt = self._skipped(glob, newest) if caught_up else NOT_CAUGHT_UP
+        if doubt:
             LOGGER.warning("spore: resuming from %s, which may not be the newest: %s", newest.name, doubt)
-        return None if newest is None else self._resumable(glob, newest)
+        return self._resumable(glob, newest)
 
     def _resumable(self, glob: str, newest: api.Artifact) -> api.Artifact:
         """Return the checkpoint to resume from. A framework that also saves other kinds of files overrides this."""
@@ -189,13 +195,13 @@ class Run:
 
     def _skipped(self, glob: str, newest: api.Artifact) -> str:
         """Describe a later checkpoint that was skipped because its holders are lost or down, or return ""."""
-        later = [
-            each
-            for each in api.ls(glob.rstrip("/"), directory=self.directory)
-            if each.folder == newest.folder and "~" not in each.name.rpartition("/")[2]
-            if each.folder or Path(each.name).suffix == Path(newest.name).suffix  # not a log beside the checkpoints
-            if (each.modified_at or 0) > (newest.modified_at or math.inf)
-        ]
+        later = []
+        for each in api.ls(glob.rstrip("/"), directory=self.directory):
+            is_side_copy = "~" in each.name.rpartition("/")[2]  # as NAME~incomplete, or the loser of a conflict
+            has_same_suffix = Path(each.name).suffix == Path(newest.name).suffix  # unlike a log beside the checkpoints
+            is_checkpoint = each.folder == newest.folder and (each.folder or has_same_suffix) and not is_side_copy
+            if is_checkpoint and (each.modified_at or 0) > (newest.modified_at or math.inf):
+                later.append(each)
         return f"{later[-1].name} is later, but its holders are lost or down; see `spore where`" if later else ""
 
     def _catch_up(self) -> bool:
@@ -203,21 +209,25 @@ class Run:
 
         A new node knows no checkpoints at first, so training would restart from step 0 and supersede the real ones.
         """
-        until, known = time.monotonic() + CONTACT_SECONDS, None
+        deadline = time.monotonic() + CONTACT_SECONDS
+        previous_state = None
         while True:
             status = api.status(directory=self.directory)
-            alone, behind = status.nodes_alive == 1, status.facts["catching_up"]
-            if alone and not any(peer["state"] == "down" for peer in ask(self.directory, "peers")):
+            is_alone = status.nodes_alive == 1
+            if is_alone and not any(peer["state"] == "down" for peer in ask(self.directory, "peers")):
+                return True  # the cluster has no other node
+
+            is_behind = status.facts["catching_up"]
+            is_in_sync = not (is_alone or is_behind)
+            state = (is_alone, is_behind, status.facts["artifacts"], status.facts["bytes"])
+            is_long_up = previous_state is None and status.facts["uptime_seconds"] > CAUGHT_UP_SECONDS
+            if is_in_sync and (state == previous_state or is_long_up):
                 return True
-            now = (alone, behind, status.facts["artifacts"], status.facts["bytes"])
-            settled = now == known or (known is None and status.facts["uptime_seconds"] > CAUGHT_UP_SECONDS)
-            if settled and not (alone or behind):
-                return True
-            if behind and now != known:  # a long backlog takes minutes
-                until = time.monotonic() + CONTACT_SECONDS
-            elif time.monotonic() > until:
-                return not (alone or behind)
-            known = now
+            if is_behind and state != previous_state:  # a long backlog takes minutes
+                deadline = time.monotonic() + CONTACT_SECONDS
+            elif time.monotonic() > deadline:
+                return is_in_sync
+            previous_state = state
             pause(SETTLE_SECONDS)
 
     def _fetched(self, newest: api.Artifact, spread: JsonObject | None, cache: Path, ranks: Ranks, whole: bool) -> str:

@@ -6,6 +6,7 @@ import posixpath
 import re
 from collections.abc import Collection, Iterable
 from fnmatch import translate
+from typing import NamedTuple
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import Code
@@ -18,20 +19,33 @@ class UnmatchedError(CommandError):
     """A pattern matches nothing in a snapshot."""
 
 
+class Pattern(NamedTuple):
+    """One argument of `--only`."""
+
+    path: str  # normalized
+    prefix: str  # the part before the first wildcard, or all of it
+    expression: re.Pattern[str]  # matches the path literally, or as a glob
+
+
 class Selection:
     """Paths and globs, relative to the snapshot's directory. As in `spore ls`, `*` also matches `/`.
 
     A directory is selected with everything in it. Raises CommandError for a path that leaves the directory.
+
+    A pattern that matches nothing is an error, which `narrow` raises. The shares of a multi-host save are not in the
+    snapshot's listing, so `has` and `may_match_in` note the patterns that have matched there.
     """
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        self._expressions: dict[str, re.Pattern[str]] = {}
+        self._patterns: dict[str, Pattern] = {}  # by the user's text
         for given in patterns:
-            pattern = posixpath.normpath(given)
-            if pattern.partition("/")[0] in ("", ".", ".."):
+            path = posixpath.normpath(given)
+            if path.partition("/")[0] in ("", ".", ".."):
                 raise CommandError(f"--only {given!r} must be a path inside the restored directory", EXIT_USAGE)
-            self._expressions[given] = re.compile(rf"{re.escape(pattern)}\Z|{translate(pattern)}")
-        self._used: set[str] = set()  # these match outside the snapshot, in a multi-host save
+            prefix = re.split(r"[*?[]", path)[0]
+            expression = re.compile(rf"{re.escape(path)}\Z|{translate(path)}")
+            self._patterns[given] = Pattern(path, prefix, expression)
+        self._used: set[str] = set()  # the patterns that have matched outside the listing
 
     def has(self, path: str) -> bool:
         """Whether a path or one of its parents matches. The patterns that do count as used."""
@@ -45,27 +59,27 @@ class Selection:
     def may_match_in(self, folder: str) -> bool:
         """Whether a pattern may match in a directory whose files are unknown. The patterns that may count as used."""
         matching = set[str]()
-        for given in self._expressions:
-            fixed, *globbed = re.split(r"[*?[]", posixpath.normpath(given))
-            if fixed.startswith(f"{folder}/") or (globbed and folder.startswith(fixed)):
+        for given, pattern in self._patterns.items():
+            is_inside = pattern.prefix.startswith(f"{folder}/")
+            is_glob = pattern.prefix != pattern.path
+            if is_inside or (is_glob and folder.startswith(pattern.prefix)):
                 matching.add(given)
         self._used |= matching
         return self.has(folder) or bool(matching)
 
     def _matching(self, path: str) -> set[str]:
-        return {given for given, expression in self._expressions.items() if expression.match(path)}
+        return {given for given, pattern in self._patterns.items() if pattern.expression.match(path)}
 
     def subset(self, other_paths: Collection[str]) -> Subset | None:
         """Return the rows of a listing that may match, with some other paths, or None to read all rows."""
-        if not self._expressions:  # a subclass selects by a rule of its own
+        if not self._patterns:  # a subclass selects by a rule of its own
             return None
-        prefixes = [re.split(r"[*?[]", posixpath.normpath(given))[0] for given in self._expressions]
+        prefixes = [pattern.prefix for pattern in self._patterns.values()]
         return Subset(other_paths, prefixes) if len(other_paths) + len(prefixes) <= SUBSET_PATHS_MAX else None
 
     def names_only_files_of(self, listing: Listing) -> bool:
         """Whether each pattern is the path of a file in a listing, and not a directory or a glob."""
-        paths = map(posixpath.normpath, self._expressions)
-        return all(listing.get(path) and path not in listing.folders for path in paths)
+        return all(listing.get(each.path) and each.path not in listing.folders for each in self._patterns.values())
 
     def narrow(self, listing: Listing, name: str, must_match: bool = True) -> set[str]:
         """Remove the other entries from a listing, except parents. Return the selected directories.
@@ -80,11 +94,14 @@ class Selection:
             used |= matching
             if matching or path.rpartition("/")[0] in selected:
                 selected.add(path)
-        unused = [given for given in self._expressions if given not in used]
-        if unused and must_match and not listing.lost_pages:
+
+        unused = [given for given in self._patterns if given not in used]
+        is_whole = not listing.lost_pages  # an unreadable page may have the missing match
+        if unused and must_match and is_whole:
             message = f"this snapshot of {name} has no {unused[0]}; --list shows the others, and --snapshot selects one"
             raise UnmatchedError(message, code=Code.NOT_FOUND)
-        for path in reversed(paths):
+
+        for path in reversed(paths):  # contents first, so that only the directories with selected entries stay
             if path not in selected and not listing.folders.get(path):
                 listing.remove(path)
         return selected & listing.folders.keys()

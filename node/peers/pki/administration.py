@@ -32,7 +32,10 @@ Meta = tuple[tuple[str, str | int], ...]
 
 
 def signed(identity: Identity, event: Declare, now_ms: int) -> Declare:
-    """Sign a control record whose timestamp will be about `now_ms`. Raises OSError and CertificateError."""
+    """Sign a control record whose timestamp will be about `now_ms`. Raises OSError and CertificateError.
+
+    If the certificate does not fit, the record stays unsigned, and so spreads only through persistent nodes.
+    """
     certificate = base64.b64encode(ssl.PEM_cert_to_DER_cert(identity.certificate_pem.decode())).decode()
     if len(certificate) > CERTIFICATE_CHARACTERS_MAX:
         return event
@@ -50,7 +53,9 @@ def is_authorized(contexts: IdentityContexts, record: Record) -> bool:
     if not is_administrative(record.name):
         return True
     signed_ms = number_in(record.meta, SIGNED_AT) or 0
-    if record.state is not State.LIVE or record.digest != NO_DIGEST or stamp_ms(record.hlc) > signed_ms + STAMP_MS_MAX:
+    is_replay = stamp_ms(record.hlc) > signed_ms + STAMP_MS_MAX
+    has_content = record.digest != NO_DIGEST  # a control record has none
+    if record.state is not State.LIVE or has_content or is_replay:
         return False
     try:
         certificate = base64.b64decode(text_in(record.meta, CERTIFICATE))
@@ -62,17 +67,18 @@ def is_authorized(contexts: IdentityContexts, record: Record) -> bool:
     return not facts.ephemeral and is_signed_by(certificate, _content(record.name, meta), signature)
 
 
-def from_ephemeral(contexts: IdentityContexts, message: m.Message) -> m.Message:
+def without_unauthorized(contexts: IdentityContexts, message: m.Message) -> m.Message:
     """Return an ephemeral peer's message without unauthorized records, or the message itself if it has none."""
     if isinstance(message, m.RowsMessage):
         records = tuple(record for record in message.rows.records if is_authorized(contexts, record))
         if len(records) < len(message.rows.records):
             return replace(message, rows=replace(message.rows, records=records))
     elif isinstance(message, m.Offer) and any(is_administrative(item.record.name) for item in message.parcels):
-        return replace(message, parcels=())
+        return replace(message, parcels=())  # no honest node offers a control record, which has no content
     elif isinstance(message, m.TablePage) and isinstance(message.after, RecordKey):
         rows = zip(*message.columns, strict=True)
-        kept = [not is_administrative(row[0]) or is_authorized(contexts, record_of(row)) for row in rows]
+        named_rows = zip(message.columns[0], rows, strict=True)
+        kept = [not is_administrative(name) or is_authorized(contexts, record_of(row)) for name, row in named_rows]
         if not all(kept):
             return replace(message, columns=[list(compress(column, kept)) for column in message.columns])
     return message

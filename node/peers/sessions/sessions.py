@@ -24,7 +24,7 @@ from aiohttp import web
 
 from node.base.host.tasks import cancel_and_wait
 from node.base.host.unix_time import unix_ms
-from node.peers.pki.administration import from_ephemeral
+from node.peers.pki.administration import without_unauthorized
 from node.peers.pki.admission import PeerRejectedError
 from node.peers.pki.certificates import CertificateFacts, describe
 from node.peers.pki.rejection_log import RefusalLog
@@ -465,7 +465,7 @@ class Sessions:
         """Drop the revocations and removals that an ephemeral peer may have made up."""
         if not describe(session.certificate or b"").ephemeral:
             return message
-        permitted = from_ephemeral(self._contexts, message)
+        permitted = without_unauthorized(self._contexts, message)
         if permitted is not message:
             why = "ignored a revocation or removal that no persistent node has signed"
             self._refusals.refused("administration", session.peer, why)

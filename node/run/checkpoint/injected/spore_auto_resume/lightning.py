@@ -100,27 +100,41 @@ def _describe(trainer: Any, library: str, script_choice: object) -> Call:
     model = trainer.lightning_module
     directory = _output(trainer) or trainer.default_root_dir
     root = _without_run_id(directory, trainer.loggers)
-    identity.step_limit.set(trainer.max_steps)
-    label = description.describe(model, root, [trainer.datamodule])
     data_settings = getattr(trainer.datamodule, "hparams", None)
-    source = trainer.fit_loop._data_source
+    identity.step_limit.set(trainer.max_steps)
+
+    label = description.describe(model, root, [trainer.datamodule])
+    label.essentials.update(_essential_settings(trainer))
+    validation = _data_digest(trainer.fit_loop.epoch_loop.val_loop._data_source)
     is_monitored = any(getattr(each, "monitor", None) for each in trainer.callbacks)
-    essentials = {
-        description.DATA: _data_digest(source),
+    section = label.essentials if is_monitored else label.details  # a monitored metric depends on that data
+    section["the validation data"] = description.text(validation)
+    label.details.update(_detail_settings(trainer, data_settings or {}))
+    label.batch.update(_batch(trainer)._asdict())
+
+    # The labels of earlier releases identify a fit by these settings.
+    old_settings = {"model": model.hparams, "data": data_settings, "seed": os.environ.get("PL_GLOBAL_SEED")}
+    return Call(directory, label, _limit(trainer), identity.identify(library, model, root, old_settings), script_choice)
+
+
+def _essential_settings(trainer: Any) -> dict[str, str]:
+    """Return the settings that must be equal for a checkpoint to belong to this fit."""
+    general = {
+        description.DATA: _data_digest(trainer.fit_loop._data_source),
         "the monitored metric": [(each.monitor, getattr(each, "mode", "")) for each in _best_savers(trainer)],
         "the seed": weights.chosen_seed(),
     }
-    label.essentials.update(description.settings(essentials) | description.settings(model.hparams, "the model's "))
-    label.essentials.update(Stoppers(trainer.callbacks).settings())
-    validation = _data_digest(trainer.fit_loop.epoch_loop.val_loop._data_source)
-    (label.essentials if is_monitored else label.details)["the validation data"] = description.text(validation)
+    settings = description.settings(general)
+    settings |= description.settings(trainer.lightning_module.hparams, "the model's ")
+    return settings | Stoppers(trainer.callbacks).settings()
+
+
+def _detail_settings(trainer: Any, data_settings: Any) -> dict[str, str]:
+    """Return the other settings of the trainer and its data module."""
     names = ("accumulate_grad_batches", "gradient_clip_val", "limit_train_batches", "precision", "min_epochs")
     details = {name: getattr(trainer, name) for name in names}
-    details["batch_size"] = getattr(source.instance, "batch_size", None)
-    label.details.update(description.settings(details) | description.settings(data_settings or {}, "the data's "))
-    label.batch.update(_batch(trainer)._asdict())
-    old_settings = {"model": model.hparams, "data": data_settings, "seed": os.environ.get("PL_GLOBAL_SEED")}
-    return Call(directory, label, _limit(trainer), identity.identify(library, model, root, old_settings), script_choice)
+    details["batch_size"] = getattr(trainer.fit_loop._data_source.instance, "batch_size", None)
+    return description.settings(details) | description.settings(data_settings, "the data's ")
 
 
 def _batch(trainer: Any) -> Batch:
@@ -178,7 +192,18 @@ def _scalar_metrics(trainer: Any) -> dict[str, float]:
 
 
 class _Fit:
-    """One call of `fit`. Each public method replaces a function of Lightning, which `proceed` calls."""
+    """One call of `fit`. Each public method replaces a function of Lightning, which `proceed` calls.
+
+    Lightning reaches them in this order:
+
+    1. `describe_model`, before the strategy shards the model.
+    2. `call_hooks` for `on_fit_start`, which chooses a checkpoint. `load` and `restore_callbacks` then read it.
+    3. `call_hooks` and `check_model` for `on_train_start`, which finish the restore.
+    4. For each epoch: `begin_epoch`, then `check_model` and `end_step` for each batch, and `end_epoch`.
+    5. `call_hooks` for `on_fit_end`.
+
+    `dump` runs at every save, and `note_signal` at any time. `proceed.args` are the arguments of Lightning's function.
+    """
 
     def __init__(self, trainer: Any, package: str, script_choice: object, weights_only: bool) -> None:
         self._trainer = trainer
@@ -186,17 +211,26 @@ class _Fit:
         self._library = package.partition(".")[0]
         self._script_choice = script_choice
         self._weights_only = weights_only  # False by default, because hyperparameters may be objects of any class
+        self._is_training = False  # between the hooks `on_fit_start` and `on_fit_end`
+
+        # What `describe_model` and `_begin` find out. `_begin` reports an exception of the description.
         self._call: Call | Exception | None = None
         self._ranks = Ranks()
         self._resumption = Resumption(Label())
         self.check = Check(self._resumption, self._ranks)
         self._stoppers = Stoppers([])
-        self._metrics: dict[str, float] = {}  # of the checkpoint
-        self._to_replay: dict[str, Any] | None = None  # the checkpoint's generators, until training begins
-        self._epoch_generators: dict[str, Any] | None = None
-        self._is_step_open = False  # the checkpoint precedes the validation or the end of the epoch at its step
-        self._saved_step = self._saved_epochs = 0
-        self._is_training = self._is_signalled = self._is_extra = False
+
+        # What `restore_callbacks` reads from the checkpoint.
+        self._metrics: dict[str, float] = {}
+        self._to_replay: dict[str, Any] | None = None  # its generators, until training begins
+        self._is_step_open = False  # it precedes the validation or the end of the epoch at its step
+
+        # What the next save needs.
+        self._epoch_generators: dict[str, Any] | None = None  # the random state at the start of this epoch
+        self._saved_step = 0
+        self._saved_epochs = 0
+        self._is_signalled = False  # this rank has got SIGTERM
+        self._is_extra = False  # spore itself is saving, after SIGTERM
 
     def describe_model(self, proceed: partial[Any]) -> None:
         """Describe the call just before the strategy shards the model, which depends on the number of GPUs."""
@@ -217,7 +251,7 @@ class _Fit:
 
     def call_hooks(self, proceed: partial[Any]) -> None:
         """Begin and end the call. A callback such as `BaseFinetuning` needs its state in `on_fit_start`."""
-        hook = proceed.args[1]
+        _trainer, hook, *_ = proceed.args
         if hook == "on_fit_start":
             self._begin()
         elif hook == "on_fit_end":
@@ -233,12 +267,13 @@ class _Fit:
 
     def check_model(self, proceed: partial[Any]) -> Any:
         """Check a loaded model. The strategy's hooks follow the script's. A manual step may itself freeze tensors."""
+        _trainer, hook, *_ = proceed.args
         model = self._trainer.lightning_module
-        if self._is_training and proceed.args[1] == "on_train_start":
+        if self._is_training and hook == "on_train_start":
             changed = self.check.note_loaded(model, self._trainer.optimizers)
             if changed and self._resumption.checkpoint is not None:
                 replay.set_modes(model, self._resumption.checkpoint.label.state.get("modes", {}), changed)
-        elif self._is_training and proceed.args[1] in ("on_train_batch_start", "training_step"):
+        elif self._is_training and hook in ("on_train_batch_start", "training_step"):
             self.check.conclude(model, self._trainer.optimizers, sets_trainable=not model.automatic_optimization)
         return proceed()
 
@@ -271,7 +306,9 @@ class _Fit:
             proceed()
             return
         has_option = "weights_only" in inspect.signature(proceed.func).parameters
-        proceed.func(proceed.args[0], checkpoint.path, **({"weights_only": self._weights_only} if has_option else {}))
+        options = {"weights_only": self._weights_only} if has_option else {}
+        connector, *_ = proceed.args
+        proceed.func(connector, checkpoint.path, **options)
         self._saved_step = checkpoint.label.step
         self._trainer.should_stop = checkpoint.label.has_stopped
 
@@ -281,7 +318,8 @@ class _Fit:
         Otherwise the first epoch of each attempt would count as the best so far.
         """
         if self._resumption.checkpoint is not None:
-            loaded = proceed.args[0]._loaded_checkpoint
+            connector, *_ = proceed.args
+            loaded = connector._loaded_checkpoint
             self._metrics = loaded.get(METRICS, {})
             self._to_replay = loaded.get(GENERATORS, {}).get((self._ranks.rank, self._ranks.size), {})
             if self._resumption.checkpoint.label.state.get("is_step_open"):
@@ -301,21 +339,27 @@ class _Fit:
         if self._trainer.current_epoch > 0:
             self._epoch_generators = replay.random_state(self._trainer)
         proceed()
-        if saved is None or not self._is_training:
-            return
-        self._to_replay = None
-        self._trainer._checkpoint_connector._ckpt_path = None  # or `ModelCheckpoint` would never rotate that file
-        done = loop.batch_progress.current.ready
-        self._epoch_generators = saved.get("epoch" if done else "save")
-        replay.set_random_state(self._trainer, self._epoch_generators)
-        is_stateful = any(hasattr(each, "load_state_dict") for each in fetcher.combined_loader.flattened)
-        is_consumed = any(hasattr(each, "__next__") for each in fetcher.combined_loader.flattened)
-        if done < self._trainer.num_training_batches and not (is_stateful or is_consumed):
-            replay.skip_batches(fetcher, done)
-        if done:
-            replay.set_random_state(self._trainer, saved.get("save"))
+        if saved is not None and self._is_training:
+            self._to_replay = None
+            self._trainer._checkpoint_connector._ckpt_path = None  # or `ModelCheckpoint` would never rotate that file
+            self._continue_epoch(saved, fetcher, batches_done=loop.batch_progress.current.ready)
+
+    def _continue_epoch(self, generators: dict[str, Any], fetcher: Any, batches_done: int) -> None:
+        """Shuffle with the random state of the epoch's start, skip the finished batches, and take that of the save."""
+        trainer = self._trainer
+        is_mid_epoch = batches_done > 0
+        self._epoch_generators = generators.get("epoch" if is_mid_epoch else "save")
+        replay.set_random_state(trainer, self._epoch_generators)
+
+        loaders = fetcher.combined_loader.flattened
+        has_own_position = any(hasattr(each, "load_state_dict") or hasattr(each, "__next__") for each in loaders)
+        if batches_done < trainer.num_training_batches and not has_own_position:
+            replay.skip_batches(fetcher, batches_done)
+
+        if is_mid_epoch:
+            replay.set_random_state(trainer, generators.get("save"))
         if self._is_step_open:
-            replay.complete_step(self._trainer, self._metrics, fetcher)
+            replay.complete_step(trainer, self._metrics, fetcher)
 
     def dump(self, proceed: partial[Any]) -> Any:
         """Label a checkpoint. One without optimizer state gets only the call's id, which shows whose best it is."""
@@ -325,25 +369,39 @@ class _Fit:
             return checkpoint
         label = Label(self._resumption.label.trainer, is_full=False)
         if "optimizer_states" in checkpoint:
-            progress = trainer.fit_loop.epoch_loop.batch_progress
-            best_paths = [getattr(each, "best_model_path", "") for each in _best_savers(trainer)]
-            label = replace(
-                self.check.label_for_save(trainer.lightning_module, trainer.optimizers),
-                epoch=trainer.fit_loop.epoch_progress.current.started - (not progress.is_last_batch),
-                needs=[os.path.basename(each) for each in best_paths if each.endswith(".ckpt")],
-                has_stopped=bool(trainer.should_stop) and self._stoppers.have_lost_patience(),
-                is_extra=self._is_extra,
-                state={"stoppers": self._stoppers.state(), "is_step_open": replay.is_step_open(trainer)},
-            )
-            label.state["modes"] = replay.modes(trainer)
-            if not progress.is_last_batch:  # the position in the epoch is a number of batches
-                label = replace(label, batch=label.batch | {"counts_batches": True})
+            label = self._full_label()
             checkpoint[METRICS] = self._metrics | _scalar_metrics(trainer)
             checkpoint[GENERATORS] = self._generators()
             self._saved_step = trainer.global_step
             self._saved_epochs = trainer.fit_loop.epoch_progress.current.processed
         checkpoint[KEY] = replace(label, step=trainer.global_step).text()
         return checkpoint
+
+    def _full_label(self) -> Label:
+        """Return the label of a checkpoint from which the fit can resume."""
+        trainer = self._trainer
+        label = self.check.label_for_save(trainer.lightning_module, trainer.optimizers)
+        completed_epochs = trainer.fit_loop.epoch_progress.current.started
+        batch = label.batch
+        if not trainer.fit_loop.epoch_loop.batch_progress.is_last_batch:
+            completed_epochs -= 1
+            batch = batch | {"counts_batches": True}  # the position in the epoch is a number of batches
+
+        best_paths = [getattr(each, "best_model_path", "") for each in _best_savers(trainer)]
+        state = {
+            "stoppers": self._stoppers.state(),
+            "is_step_open": replay.is_step_open(trainer),
+            "modes": replay.modes(trainer),
+        }
+        return replace(
+            label,
+            epoch=completed_epochs,
+            batch=batch,
+            needs=[os.path.basename(each) for each in best_paths if each.endswith(".ckpt")],
+            has_stopped=bool(trainer.should_stop) and self._stoppers.have_lost_patience(),
+            is_extra=self._is_extra,
+            state=state,
+        )
 
     def _generators(self) -> dict[tuple[int, int], Any]:
         """Return the random states by rank and number of ranks, if all ranks certainly take part in this save."""
@@ -363,15 +421,16 @@ class _Fit:
     def end_step(self, proceed: partial[Any]) -> None:
         """Stop between two batches, unless gradients are pending or the epoch's last hooks are about to run."""
         proceed()
-        loop = proceed.args[0]
+        loop, *_ = proceed.args
         if not (loop._is_training_done or loop._should_accumulate() or self._trainer.should_stop):
             self._stop_if_signalled()
 
     def end_epoch(self, proceed: partial[Any]) -> None:
         """Stop between two epochs. Lightning omits a step of `ReduceLROnPlateau` if it has resumed in this one."""
+        loop, *_ = proceed.args
         loaded = self._resumption.checkpoint
         if loaded is not None and self._trainer.global_step > loaded.label.step:
-            proceed.args[0]._restarting = False
+            loop._restarting = False
         proceed()
         self._stop_if_signalled()
 
