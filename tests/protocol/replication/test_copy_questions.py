@@ -13,6 +13,7 @@ from protocol.shutdown.audits import AUDIT
 from protocol.values import NO_DIGEST, Rows, State
 from tests.support.core.cores import NOW, Bench, digest, holding, only, private, record, sent
 from tests.support.core.eviction import FULL, swept, unlinked
+from tests.support.known_faults import known_fault
 
 STREAM = "file/games.db"
 SOURCE = record(part_name(STREAM, Position("a" * 16, 0)), 1, "gamma", NOW - 2)
@@ -162,3 +163,14 @@ def test_a_holder_stops_relying_on_an_ending_node_before_its_commit():
     beta.hears("alpha", m.RowsMessage(Rows((INHERITED,))))
     beta.hears("alpha", m.Confirm((digest(1),), 7, ending=("alpha",)))
     assert beta.core.members.was_audited("alpha")
+
+
+def test_a_holder_confirms_nothing_after_another_commit_has_followed_the_failed_one():
+    beta = holder("beta", SOURCE)
+    beta.hears("alpha", m.RowsMessage(Rows((INHERITED,))))
+    beta.fail()
+    beta.told("gamma", record("model/other.pt", 2, "gamma"))
+    checks = only(beta.hears("alpha", m.Confirm((digest(1),), 7)), f.CheckHeld)
+    assert beta.catalog.record(INHERITED.key) is None
+    with known_fault("A confirmed copy disappears"):
+        assert [check.stays for check in checks] == [()]
