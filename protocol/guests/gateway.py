@@ -245,7 +245,7 @@ class Gateway:
             self._commit_row(guest, self._row(guest, row))
         access = self._access(guest)
         new = (record for record in message.rows.records if not self.ctx.knows_record(record))
-        taken = [record for record in new if self._takes_without_upload(guest, access, record)]
+        taken = [record for record in new if self._admit_without_upload(guest, access, record)]
         if records := tuple(record for record in taken if not is_guarded(record)):
             self.rumors.on_rows(guest.node, Rows(records))
         for record in sorted(taken, key=lambda record: record.name):  # holds sort before retirements
@@ -254,17 +254,22 @@ class Gateway:
             else:
                 self.custody.on_upload(access, record)
 
-    def _takes_without_upload(self, guest: Guest, access: Access, record: Record) -> bool:
+    def _admit_without_upload(self, guest: Guest, access: Access, record: Record) -> bool:
+        """Reserve quota for a record that needs no upload, and return whether it is admitted. Reports a refusal."""
         if why := self._forbidden(access, record):
             self._report(guest, why)
-            if why == stream_records.refusal(self.custody.view, access, record):  # its origin, scope and time are valid
+            breaks_only_stream_rules = why == stream_records.refusal(self.custody.view, access, record)
+            if breaks_only_stream_rules:  # its origin, scope and time are valid
                 self.custody.on_forbidden(record)
             return False
         if record.state is State.DELETED or record.kind == RESERVED_KIND:
-            fits = record.digest == NO_DIGEST and not record.size
+            needs_no_upload = record.digest == NO_DIGEST and not record.size
         else:
-            fits = record.state is State.LIVE and self._is_proven(access, record)
-        return fits and not self.quotas.reserve(access, record)
+            needs_no_upload = record.state is State.LIVE and self._is_proven(access, record)
+        if not needs_no_upload:
+            return False
+        quota_refusal = self.quotas.reserve(access, record)
+        return not quota_refusal
 
     def _forbidden(self, access: Access, record: Record) -> str:
         """Return why a guest may not create a record, or ""."""
@@ -273,11 +278,16 @@ class Gateway:
             return f"{access.node} is a guest and may not write {shown} in the name of {record.origin}"
         if why := access.write_refusal(record.name) or access.write_refusal(record.conflict_of or record.name):
             return why
+
+        # A cluster-wide name also has the versions of other writers, which a guest must neither remove nor replace.
         kind = self.ctx.kind(record.name)
-        if names_removed(record) and not (is_composite(record.name) or (kind and kind.namespace == "node")):
+        has_single_writer = is_composite(record.name) or (kind and kind.namespace == "node")
+        if names_removed(record) and not has_single_writer:
             return f"{access.node} is a guest and may not remove versions of {shown}"
         if kind is not None and text_in(record.meta, SEEN) and not is_shared(self.ctx, record.name):
             return f"{access.node} is a guest and may not replace other writers' versions of {shown}"
+
+        # A timestamp in the future would outrank later versions. A guest may only match one that a member has set.
         if self._lead_ms(record.hlc) > clocks.LEAD_MS_MAX:
             current = self.ctx.current(record.name)
             if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:
@@ -291,19 +301,23 @@ class Gateway:
 
     def _on_offer(self, guest: Guest, offer: m.Offer) -> None:
         """Pass an offer on if all its items are allowed. Otherwise the guest offers the allowed ones again."""
-        access, records = self._access(guest), [self._as_known(item.record) for item in offer.parcels]
+        access = self._access(guest)
+        records = [self._as_known(item.record) for item in offer.parcels]
         guest.note_offer(offer.transfer, records)
         transfers = self.inbound.incoming.values()
-        full = sum(guest.node == each.peer or guest.node in each.offers for each in transfers) >= OFFERS_MAX
-        verdicts = [m.BUSY if full else self._verdict(access, record) for record in records]
+        open_offers = sum(guest.node == each.peer or guest.node in each.offers for each in transfers)
+
+        # One entry per item: "" if it is allowed, `BUSY` if it must wait, or else the reason why it is refused.
+        refusals = [m.BUSY if open_offers >= OFFERS_MAX else self._upload_refusal(access, each) for each in records]
         is_forwarded = offer.pull and not guest.has_address
-        if is_forwarded and not any(verdicts) and not self._can_download(access, records):
-            verdicts = [m.BUSY] * len(records)  # the first holder's rows are on their way
-        if any(verdicts):
-            self._report(guest, next((why for why in verdicts if why not in ("", m.BUSY)), ""))
-            answers = tuple(why or m.BUSY for why in verdicts)
+        if is_forwarded and not any(refusals) and not self._can_download(access, records):
+            refusals = [m.BUSY] * len(records)  # the first holder's rows are on their way
+        if any(refusals):
+            self._report(guest, next((why for why in refusals if why not in ("", m.BUSY)), ""))
+            answers = tuple(why or m.BUSY for why in refusals)
             self.ctx.send(guest.node, m.take_of(offer.transfer, answers))
             return
+
         for record in records:
             self.custody.on_upload(access, record)
         unproven = frozenset(record.digest for record in records if not self._is_proven(access, record))
@@ -328,7 +342,8 @@ class Gateway:
         known = self.ctx.catalog.record(record.key)
         return known if known is not None and known.digest == record.digest else record
 
-    def _verdict(self, access: Access, record: Record) -> str:
+    def _upload_refusal(self, access: Access, record: Record) -> str:
+        """Return why a guest may not upload a record's content. Otherwise reserve its quota, and return ""."""
         if not self.members.own.address:  # it would fetch the content from other members instead
             return f"{self.ctx.node} has no address and accepts no uploads"
         known = self.ctx.catalog.record(record.key)
@@ -371,7 +386,8 @@ class Gateway:
         """Begin or continue a listing. The guest asks for each page, so it gets no more than it can commit."""
         if message.first and guest.listing is None:
             access = self._access(guest)
-            needs_batches = not (message.runs or (access.is_player and guest.follows))  # those have only its own games
+            # Deferred rows have nothing that a listing of runs needs, and for a following player only its own games.
+            needs_batches = not (message.runs or (access.is_player and guest.follows))
             guest.follows = guest.follows or message.follow
             prefixes = access.prefixes_of(message.runs) if message.runs else access.prefixes()
             guest.listing = Walk(prefixes, partial(self._send_page, guest))
@@ -383,7 +399,7 @@ class Gateway:
         self._continue_listing(guest)
 
     def _listed_members(self, access: Access) -> tuple[Member, ...]:
-        """Return the member rows of a listing. A player gets none of a rental that has gone."""
+        """Return the member rows of a listing. A player gets only its own, this node's and those of our peers."""
         if not access.is_player:
             return self.ctx.catalog.members()
         return tuple(filter(None, map(self.ctx.catalog.member, (self.ctx.node, access.node, *self.members.peers))))
@@ -494,21 +510,29 @@ class Gateway:
         self.custody.keep_only(tokens)
 
     def tick(self) -> None:
+        """Expire what is kept about tokens and rejected guests, and do the periodic work of custody and sessions."""
         if self._horizon_ms != self.members.horizon_ms:
             self._forget_tokens()
         self.quotas.expire(self.inbound.arriving)
         since_ms = self.ctx.now_ms - REJECTED_MS
         self.rejected = {node: last for node, last in self.rejected.items() if last.at_ms >= since_ms}
+
         refusals, self._refusals = self._refusals, []
         for access, limit in refusals:
             self.custody.on_refusal(access, limit)
         self.custody.tick()
+
         if self.sessions and self.ctx.now_ms >= self._confirm_at_ms:
             self._confirm_at_ms = self.ctx.now_ms + FORWARDING_MS
             self._confirm_downloads()
+        self._update_sessions()
+
+    def _update_sessions(self) -> None:
+        """End the sessions whose name a member has taken, resume listings, and send the changes of the membership."""
         changed: list[Claim] = []
         if self.sessions and self._view_version != self.members.swim.view.version:
-            claims, self._view_version = self._claims(), self.members.swim.view.version
+            claims = self._claims()
+            self._view_version = self.members.swim.view.version
             changed = [claim for node, claim in claims.items() if self._claimed.get(node) != claim]
             self._claimed = claims
         for guest in self.sessions.values():

@@ -99,8 +99,10 @@ def _reach_majority(
 
     A peer counts only once it has this node's records with these `names`. One whose disk takes no writes still answers.
     """
-    since_ms, deadline_ms = timer.now_ms(), timer.elapsed_ms() + ANNOUNCE_MS
-    all_deadline_ms = timer.elapsed_ms() + for_all_ms
+    since_ms = timer.now_ms()
+    began_ms = timer.elapsed_ms()
+    deadline_ms = began_ms + ANNOUNCE_MS
+    all_deadline_ms = began_ms + for_all_ms
 
     def informed(answered: set[NodeId]) -> set[NodeId]:
         own = [record for record in map(view.ctx.current, names) if record and record.origin == view.ctx.node]

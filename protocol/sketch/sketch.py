@@ -54,8 +54,9 @@ class Sketch:
         self._key = sketch_key(key)
         self._rows = 0
         self._warm = False  # numpy is loaded, so smaller batches pay off too
-        self._items = array("Q", bytes(8 * cells))
-        self._tags = array("Q", bytes(8 * cells))
+        zeros = bytes(8 * cells)
+        self._items = array("Q", zeros)
+        self._tags = array("Q", zeros)
         self._added, self._removed = array("Q"), array("Q")  # not in the cells yet
 
     @property

@@ -37,7 +37,7 @@ class _Volume:
     has_watch: bool = False
 
     def room_bytes(self) -> int:
-        """Return the free space. Scarce inodes limit it to the bytes that as many inodes hold in spore's files."""
+        """Return the free bytes, but at most the scarce free inodes times the average size of spore's files."""
         if self.scarce_inodes is None or not self.inode_count:
             return self.free_bytes
         return min(self.free_bytes, self.scarce_inodes * size_of_all(self.files) // self.inode_count)
@@ -106,6 +106,7 @@ class HeldSpace:
             return file_system_of(fd) == FUSE
 
     def _takes_space(self, place: Place, path: Path) -> bool:
+        """Whether deleting our copy would free space, because it has no other hard link."""
         if not is_folder_path(place.path):
             return self.files.lstat(path).st_nlink == 1
         return not is_held(place.path) or _is_last_link(path)

@@ -6,13 +6,13 @@ import asyncio
 import math
 from dataclasses import dataclass, field
 
-# The defaults of a kind's `max_lag`, the time between two snapshots. The typical lag is half of it, and the transfer.
+# The defaults of a kind's `max_lag`, the time between two snapshots. The typical lag is half of it plus the transfer.
 BATCH_SECONDS = 0.7  # for a database
 LOG_BATCH_SECONDS = 5.0
 SNAPSHOTS_PER_SECOND = 8.0  # for all files of a node together: each costs the fleet about 40 ms of CPU time
 SCAN_SHARE_MAX = 0.05  # the share of a core for all full scans of a node; the agent then stays within a tenth
 SCAN_CREDIT_SECONDS = 20.0  # unused pauses count up to this, so that a rare gap gets its scan at once
-SCANNING_SECONDS = 60.0  # a file counts among those that divide this share for so long after its last scan
+SCANNING_SECONDS = 60.0  # a file shares the budget for scans for this long after its last scan
 POLL_FRAMES = 200  # the WAL is read about this often, well before the writer restarts it after 1,000 frames
 POLL_SECONDS_MIN = 0.01
 POLL_SECONDS_MAX = 0.7  # also with a longer `max_lag`, because a burst of commits can restart the WAL at any time
@@ -50,7 +50,7 @@ class Pacing:
         return now - self.changed_at > IDLE_SECONDS
 
     def is_snapshot_due(self, now: float, needs_scan: bool) -> bool:
-        """Whether the pause after the last snapshot is over and, if this one needs a full scan, that after the last."""
+        """Whether a snapshot is due. One that needs a full scan also waits for `scan_due_at`."""
         if needs_scan and now < self.scan_due_at:
             return False
         return now >= self.snapshot_due_at
@@ -72,6 +72,7 @@ class Pacing:
 
     def delay_next_scan(self, began: float, cpu_seconds: float, scanning_files: int) -> None:
         """Postpone the next full scan, so that the scans of all files together take SCAN_SHARE_MAX of a core."""
-        self.scan_due_at = max(self.scan_due_at, began - SCAN_CREDIT_SECONDS)
-        self.scan_due_at = min(self.scan_due_at, began)  # the pauses of requested scans do not add up
-        self.scan_due_at += cpu_seconds * scanning_files / SCAN_SHARE_MAX
+        earliest_start = max(self.scan_due_at, began - SCAN_CREDIT_SECONDS)
+        pause_start = min(earliest_start, began)  # the pauses of requested scans do not add up
+        pause_seconds = cpu_seconds * scanning_files / SCAN_SHARE_MAX
+        self.scan_due_at = pause_start + pause_seconds

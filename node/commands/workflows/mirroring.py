@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from operator import methodcaller
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -69,7 +68,7 @@ def _command_errors() -> Iterator[None]:
 @_command_errors()
 def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options: Any) -> MirrorResult:
     """Synchronize once, start a mirror in the background, or run one in this process until it is stopped."""
-    plan, left = _plan(dry, **options)
+    plan, unsupported_count = _plan(dry, **options)
     if plan.background and once:
         raise MirrorError("--once cannot be combined with --background")
     if as_json and not (once or dry or plan.background):
@@ -79,15 +78,17 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
     _require_agent(mirror.addresses, Path(plan.directory))
     destinations = mirror.new_destinations()
     if not (once or dry):
-        return MirrorResult(background=_start(plan, take_over))
+        start = _start_in_background if plan.background else _run_in_foreground
+        return MirrorResult(background=start(plan, take_over))
     if unmatched := mirror.unmatched():
         raise CommandError(f"no node matches {unmatched[0]}; `spore peers` lists them", code=Code.UNKNOWN_NODE)
-    for source in mirror.sources if dry and not options["task"] else ():
-        if not source.tree.only:
+    explains_slashes = dry and not options["task"]
+    for source in mirror.sources:
+        if explains_slashes and not source.tree.only:
             how = "with a slash, the contents of" if source.typed.endswith("/") else "without a slash, the directory"
             note(f"as with rsync: {how} {source.typed} will be copied into the destination")
     _run_once([[destination] for destination in destinations], "mirror")
-    return MirrorResult([destination.facts(None) for destination in destinations], left)
+    return MirrorResult([destination.facts(None) for destination in destinations], unsupported_count)
 
 
 def _plan(
@@ -103,7 +104,7 @@ def _plan(
     **stated: Any,
 ) -> tuple[Plan, int]:
     """Build a mirror's configuration from the options. Also count the unsupported mounts of a SkyPilot task."""
-    left: list[str] = []
+    unsupported: list[str] = []
     notes: list[str] = []
     if task:
         from node.commands.workflows.bucket_mounts import task_pairs
@@ -112,7 +113,7 @@ def _plan(
         hosts = [place.removesuffix(":") for place in places]
         if any(read_address(f"{host}:").path for host in hosts):
             raise MirrorError("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
-        pairs, left = task_pairs(task, hosts, read_envs(envs), directory, dry, configure, stated["excludes"])
+        pairs, unsupported = task_pairs(task, hosts, read_envs(envs), directory, dry, configure, stated["excludes"])
         note("unlike SkyPilot, spore propagates deletions of local files, and ~ on a node means its workspace")
     elif envs or configure:
         raise MirrorError("--env and --configure apply to a SkyPilot task; pass --task too")
@@ -125,27 +126,34 @@ def _plan(
         from node.copying.mirror.task_files import with_osmo
 
         plan, notes = with_osmo(plan, osmo)
-    for message in (*left, *notes):
+    for message in (*unsupported, *notes):
         note(message)
     plan = plan._replace(**{name: value for name, value in stated.items() if value is not None})
-    return plan._replace(bytes_per_second=read_limit(limit)) if limit else plan, len(left)
+    if limit:
+        plan = plan._replace(bytes_per_second=read_limit(limit))
+    return plan, len(unsupported)
 
 
-def _start(plan: Plan, take_over: bool) -> Fields | None:
+def _run_in_foreground(plan: Plan, take_over: bool) -> None:
+    """Run a mirror in this process until a signal stops it."""
     mirror, lock = register(plan)
-    if not plan.background:
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                signal.signal(number, signal.default_int_handler)
-        try:
-            with suppress(KeyboardInterrupt):
-                begun = False
-                for status in statuses(mirror, take_over):
-                    begun = begun or _has_started(status)
-        finally:
-            mirror.remove()
-            lock.close()
-        return None
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
+    try:
+        with suppress(KeyboardInterrupt):
+            has_started = False
+            for status in statuses(mirror, take_over):
+                if not has_started:  # a later rejection does not end the mirror
+                    has_started = _has_started(status)
+    finally:
+        mirror.remove()
+        lock.close()
+
+
+def _start_in_background(plan: Plan, take_over: bool) -> Fields:
+    """Start a mirror's own process, and return its status once it has tried every destination."""
+    mirror, lock = register(plan)
     mirror.start(lock, take_over)
     line = ProgressLine("first copy")
     try:
@@ -186,11 +194,11 @@ def run_mirrors(action: str | None, names: Sequence[str], directory: Path) -> tu
         raise MirrorError(f"name the mirror to stop: {', '.join(known)}")
     if action == "resume" and is_laptop(directory):
         agent_at(directory)
-    for mirror in [known[name] for name in names or known] if action else ():
+    for name in names or known:
         if action == "stop":
-            _stop(mirror)
-        else:
-            _pause(mirror, action == "pause")
+            _stop(known[name])
+        elif action:
+            _pause(known[name], paused=action == "pause")
     targets = []
     with suppress(CommandError):
         targets = ask(directory, "targets")
@@ -249,34 +257,46 @@ def run_fetch(
     _require_agent([address], directory)
     began = time.monotonic()
     with connect(address, directory) as channel:
-        said = _request_files(channel, address, dry, excludes, follow_links)
-        shape = {key: said[key] for key in ("source", "name", "file", "mode")}
-        place = Destination(shape | {"path": local_path(local), "who": address.host, "dry": dry}, login_access())
-        receiver = Receiver(channel, place)
+        offer = _request_files(channel, address, dry, excludes, follow_links)
+        remote_fields = {key: offer[key] for key in ("source", "name", "file", "mode")}
+        local_fields = {"path": local_path(local), "who": address.host, "dry": dry}
+        destination = Destination(remote_fields | local_fields, login_access())
+        receiver = Receiver(channel, destination)
         with _progress("fetch", lambda: [receiver.batch]):
-            end = receiver.serve()
-    why = first_skip_reason(end["left"])
-    if not (why or end["files"]):
-        why = Reason(Code.FILE_MISSING, "the source is empty" + ", or all is excluded" * bool(excludes))
-    row = {"source": f"{address.host}:{said['source']}", "host": "", "path": place.path}
-    facts: Fields = {"state": "behind" if why else "equal", "why": why, "files": end["files"]}
-    facts |= {"ignored": end["ignored"], "pending": len(end["left"]), "bytes": channel.moved_bytes}
-    facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
-    facts |= {"state_directory": place.state_path}
-    facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
-    facts |= {"warnings": warnings_of({} if dry else place.warnings | dict.fromkeys(_dangling(place), LINK_LEAVES))}
-    facts["warnings"] += artifact_warnings(said["source"], place.root, place.index.rows)
-    return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))
+            summary = receiver.serve()
+
+    why = first_skip_reason(summary["left"])
+    if not (why or summary["files"]):
+        cause = "the source is empty, or all is excluded" if excludes else "the source is empty"
+        why = Reason(Code.FILE_MISSING, cause)
+    warned_paths = {} if dry else destination.warnings | dict.fromkeys(_dangling(destination), LINK_LEAVES)
+    warnings = warnings_of(warned_paths) + artifact_warnings(offer["source"], destination.root, destination.index.rows)
+    return {
+        "source": f"{address.host}:{offer['source']}",
+        "host": "",
+        "path": destination.path,
+        "state": "behind" if why else "equal",
+        "why": why,
+        "files": summary["files"],
+        "ignored": summary["ignored"],
+        "pending": len(summary["left"]),
+        "bytes": channel.moved_bytes,
+        "bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began)),
+        "state_directory": destination.state_path,
+        "changed_at": time.time() if summary["changes"] and not dry else None,
+        "warnings": warnings,
+        **listed(Outcome(summary["changes"], summary["kept"], summary["left"])),
+    }
 
 
 def _request_files(channel: Channel, address: Address, dry: bool, excludes: Sequence[str], follow_links: bool) -> Head:
     request = {"do": "send", "path": address.path, "dry": dry, "excludes": excludes, "follow": follow_links}
-    said = channel.open(request)
-    if said.get("unmatched"):
+    offer = channel.open(request)
+    if offer.get("unmatched"):
         raise MirrorError(f"nothing matches {address}; check the pattern", Code.FILE_MISSING)
-    if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
+    if offer["name"] not in {"", os.path.basename(address.path)} - {".."}:
         raise MirrorError(f"{address.host} offered a different file than the one requested")
-    return said
+    return offer
 
 
 def _dangling(place: Destination) -> Iterator[str]:
@@ -302,36 +322,48 @@ def run_send(
     python: str,
     directory: Path,
 ) -> list[Fields]:
+    """Copy runs and their metadata to each target once, and return a result for each copied directory."""
     from node.copying.mirror.runs import SERIES, VERSIONS, Selection, send_groups
     from node.copying.mirror.targets import recipients
     from node.copying.mirror.wandb_artifacts import artifact_warnings
 
     if metadata_only and runs_only:
         raise MirrorError("--metadata-only cannot be combined with --runs-only")
-    targets, loads = recipients(to, directory, Path.cwd(), _ssh_command(ssh)), send_groups(runs, Path.cwd())
+    working_directory = Path.cwd()
+    targets = recipients(to, directory, working_directory, _ssh_command(ssh))
+    groups = send_groups(runs, working_directory)
     _require_agent([target.address for target in targets], directory)
-    way = partial(connect, directory=directory, pace=paced(read_limit(limit or None)))
-    if not metadata_only and all(load.is_metadata for load in loads):
+    open_channel = partial(connect, directory=directory, pace=paced(read_limit(limit or None)))
+    if not metadata_only and all(group.is_metadata for group in groups):
         note("no wandb run belongs to this sweep")
+
     destinations: dict[str, list[DestinationSync]] = {}
     for target in targets:
-        parts = (runs_only, metadata_only) if runs_only or metadata_only else (target.runs, target.metadata)
-        series = SERIES if newest_only else VERSIONS if newest_only is None and target.latest_only else None
+        # The command's options override the target's own settings.
+        sends_runs, sends_metadata = target.runs, target.metadata
+        if runs_only or metadata_only:
+            sends_runs, sends_metadata = runs_only, metadata_only
+        series = SERIES if newest_only else None
+        if newest_only is None and target.latest_only:
+            series = VERSIONS
         destinations[target.name] = [
             DestinationSync(
-                Selection(load, names, series, target.depth_max, follow_links),
+                Selection(group, names, series, target.depth_max, follow_links),
                 "",
-                target.place_of(load.there)._replace(python=python),
+                target.place_of(group.there)._replace(python=python),
                 SyncOptions(dry=dry),
-                way,
+                open_channel,
             )
-            for load, names in loads.items()
-            if parts[load.is_metadata]
+            for group, names in groups.items()
+            if (sends_metadata if group.is_metadata else sends_runs)
         ]
         if not destinations[target.name]:
             message = f"these options leave nothing to send to {target.name}"
             raise CommandError(message, code=Code.INVALID_REQUEST)
-    _run_once([each[at::CONNECTIONS_MAX] for each in destinations.values() for at in range(CONNECTIONS_MAX)], "send")
+
+    # Each target gets its directories over several connections.
+    queues = [syncs[first::CONNECTIONS_MAX] for syncs in destinations.values() for first in range(CONNECTIONS_MAX)]
+    _run_once(queues, "send")
     rows = []
     for name, syncs in destinations.items():
         for sync in syncs:
@@ -344,7 +376,7 @@ def run_send(
 def _run_once(queues: list[list[DestinationSync]], label: str) -> None:
     """Sync each destination once, with a thread per queue, and scan the sources while the connections open."""
     destinations = [destination for queue in queues for destination in queue]
-    threads = [threading.Thread(target=list, args=[map(methodcaller("once"), queue)], daemon=True) for queue in queues]
+    threads = [threading.Thread(target=_sync_in_turn, args=[queue], daemon=True) for queue in queues]
     with _progress(label, lambda: [destination.sender for destination in destinations]):
         for thread in threads:
             thread.start()
@@ -354,6 +386,11 @@ def _run_once(queues: list[list[DestinationSync]], label: str) -> None:
                 destination.scanned.set()
         for thread in threads:
             thread.join()
+
+
+def _sync_in_turn(queue: list[DestinationSync]) -> None:
+    for destination in queue:
+        destination.once()
 
 
 def _progress(label: str, bursts: Callable[[], Iterable[Any]]) -> AbstractContextManager[None]:
