@@ -366,7 +366,10 @@ class ClaimFiles:
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """Stat the file that another node on our shared root wrote at this path, to record it. Answered by `Indexed`."""
+    """Stat the file that another node on our shared root wrote at this path, to record it. Answered by `Indexed`.
+
+    If the manifest lists that content there already, and the file has other content, the driver posts `Withdrawn`.
+    """
 
     record: Record
     path: str

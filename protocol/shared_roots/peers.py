@@ -164,10 +164,13 @@ class SharedRootPeers:
 
         A root peer may have published the version before it there, and died before it announced that.
         """
-        is_others_version = record.state is State.LIVE and record.origin != self.ctx.node
+        kind = self.ctx.kind(record.name)
+        is_own = record.origin == self.ctx.node
+        if is_own or record.state is not State.LIVE or kind is None or not self.policy.has_valid_name(kind, record):
+            return
         for path in self.policy.paths(record):
             place = self.ctx.place(path)
-            if is_others_version and place is not None and place.digest == record.digest:
+            if place is not None and place.digest == record.digest:
                 self.ctx.emit(Index(record, path))
 
     def _check_own_files(self, retracted: Iterable[Digest]) -> None:

@@ -20,7 +20,7 @@ from storage.blobstore.blobs import FileBlob
 from storage.blobstore.file_io import fd_signature, hash_file
 from storage.blobstore.locations import Places
 from storage.blobstore.replica_links import MARKER_SUFFIX
-from storage.blobstore.revalidation import Revalidator
+from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import ensure_folder, entry_status, open_below, place_of, same_file, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, without_modes
@@ -119,7 +119,7 @@ class SharedRoot:
                 return None
             record = replace(record, size=size)
         listed = self.places.at(relpath)
-        if listed is not None and listed.digest == record.digest and self.revalidator.is_intact(listed):
+        if listed and listed.digest == record.digest and self.revalidator.is_intact(listed, Confidence.SAME):
             return listed
         place = self._index_folder(record, relpath) if is_folder_path(relpath) else self._index_file(record, relpath)
         if place is None or self.places.hooks.awaits_version(place):
