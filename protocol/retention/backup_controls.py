@@ -5,7 +5,7 @@ With them, a node that has only the backup keeps the same snapshots, and chooses
 
 The names of the records that describe a stream have these forms:
 
-    spore/held/STREAM/EPOCH/NUMBER   a hold, which protects one snapshot
+    spore/held/STREAM/EPOCH/NUMBER…  a hold, which protects one snapshot
     spore/deleted/STREAM…            a deletion
     spore/retired/STREAM/EPOCH       a retirement, which lists the pruned snapshots
     spore/runs/watch/RUN             the lease of a run

@@ -425,11 +425,13 @@ class Swarm:
         """
         if not self.asks:
             return now_ms - self._idle_since_ms >= STALL_MS
-        oldest, newest = next(iter(self.asks.values())), next(reversed(self.asks.values()))
+        asks = self.asks.values()
+        oldest = next(iter(asks))
+        newest = next(reversed(asks))
         if now_ms - (oldest if one_counts else newest).since_ms < SLOW_MS_MIN:
             return False  # the usual case, which avoids iterating over all sources
         usual_ms = self._usual_ms()
-        return (any if one_counts else all)(ask.is_slow(now_ms, usual_ms, self._far_ms) for ask in self.asks.values())
+        return (any if one_counts else all)(ask.is_slow(now_ms, usual_ms, self._far_ms) for ask in asks)
 
     def _usual_ms(self) -> int:
         """Return the fastest source's time per piece."""

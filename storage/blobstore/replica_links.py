@@ -79,7 +79,7 @@ class ReplicaLinks:
 
     @contextmanager
     def publishing(self, record: Record, place: Place, source: Path, older: Place | None) -> Iterator[None]:
-        """Link `source` instead of `older` around its rename to the path of `place`. A failed rename undoes that."""
+        """Replace the link of `older` with one of `source`, which the caller then renames. Undo that if it fails."""
         if older:
             self.release(place.path)
         is_linked = self.protect_version(record, place, source)
@@ -93,7 +93,7 @@ class ReplicaLinks:
             raise
 
     def protect_version(self, record: Record, place: Place, source: Path | None = None) -> bool:
-        """Protect a new replica, and return whether it needs that. Its writer may delete its own to free space."""
+        """Link a replica from another node, or of a save that its writer rotates. Return whether it needs a link."""
         needs_link = record.origin != self.store.node or ROTATED_MARK in record.meta
         if needs_link:
             self.protect(place, source)

@@ -109,7 +109,7 @@ class GetHandler:
     ) -> tuple[r.Get, Blocks]:
         caller = _Caller(user, direct, resume, _ascending(skip or []), by_parts)
         reader = self._downloads.reader
-        is_chosen = newest or (
+        selects_by_glob = newest or (
             name.endswith("/latest") and not (self.agent.manifest.versions(name) or newest_record(self.agent, name))
         )
 
@@ -124,9 +124,10 @@ class GetHandler:
                 return await self._read(await version_by_digest(self.agent, name, version), caller)
             if at:
                 return await self._read_first(await versions_until(self.agent, name, at), caller)
-            return await self._read_current(name, caller, early=not is_chosen)  # a failed choice sends no byte
+            # After a failure, a glob selects the next match. That is possible only if no byte has been sent.
+            return await self._read_current(name, caller, early=not selects_by_glob)
 
-        if is_chosen:
+        if selects_by_glob:
             glob = name if newest else f"{escape(name.rpartition('/')[0])}/*"
             return await read_chosen(partial(newest_artifact_or_step, self.agent, glob), read)
         try:
@@ -140,7 +141,10 @@ class GetHandler:
             return _respond_with_parts(record, [])  # the client takes the intact files, and names the others
 
     async def _read_current(self, name: str, caller: _Caller, early: bool) -> tuple[r.Get, Blocks]:
-        """Read the newest version. If its holders delete it for a newer one before its first byte, read that one."""
+        """Read the newest version. If its holders delete it for a newer one before its first byte, read that one.
+
+        With `early`, the response begins before the download is complete.
+        """
         restarts = 0
         while True:
             began = self._newest(name)
