@@ -140,7 +140,8 @@ class FirstCopies:
             leaders = []
         running = {each.offer.transfer for each in leaders}
         is_evacuating = self.outbound.held
-        sends_own = is_evacuating and any(not (each.offer.asked or each.is_stalled) for each in self.sending.values())
+        sends = self.sending.values()
+        sends_own = is_evacuating and any(not (each.offer.asked or each.is_stalled) for each in sends)
         for transfer, each in self.sending.items():
             must_wait = bool(leaders or small_leader) or (sends_own and each.offer.asked)
             is_paused = must_wait and transfer not in running and not each.is_stalled
@@ -148,10 +149,10 @@ class FirstCopies:
                 each.is_paused, each.since_ms = is_paused, self.ctx.now_ms
                 each.rate.samples.clear()
         if self._is_exclusive(leaders, bool(small_leader)):
-            routes = [each.offer.route for each in self.sending.values() if not each.is_paused]
+            routes = [each.offer.route for each in sends if not each.is_paused]
             pause = PauseSends((*routes, *(small_leader or small)), all_but=True)
         else:
-            uploads = [each.offer for each in self.sending.values() if each.is_paused and each.offer.uploading]
+            uploads = [each.offer for each in sends if each.is_paused and each.offer.uploading]
             pause = PauseSends(tuple(offer.route for offer in uploads if is_evacuating or not offer.asked))
         if pause != self._pause:
             self._pause = pause

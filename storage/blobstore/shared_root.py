@@ -119,11 +119,13 @@ class SharedRoot:
                 return None
             record = replace(record, size=size)
         listed = self.places.at(relpath)
-        if listed and listed.digest == record.digest and self.revalidator.is_intact(listed, Confidence.SAME):
-            return listed
         place = self._index_folder(record, relpath) if is_folder_path(relpath) else self._index_file(record, relpath)
+        if place is None and listed is not None and listed.digest == record.digest:
+            self.revalidator.is_intact(listed, Confidence.SAME)  # withdraws the location of a replaced file
         if place is None or self.places.hooks.awaits_version(place):
             return None
+        if listed == replace(place, published=True):  # an unchanged replica, whose claim may have expired
+            return listed
         if listed is not None and listed.digest != place.digest and not (listed.published and place.published):
             self.trees.withdraw(listed, f"{relpath} was changed after it was accepted")  # no read would notice it later
         self.places.remember(place)
