@@ -188,7 +188,7 @@ class Adoption:
             self.publications.tell(rows)
             has_own_copy = not isinstance(source, Referenced)  # as opposed to a user's file
             self.enqueue(record, has_own_copy)
-            # Such a copy is published like a replica, so that it counts even without peers.
+            # In these cases we publish our copy as a replica, which counts even without peers.
             counts_as_replica = record.origin != self.ctx.node or self.backlog.is_alone or is_composite(record.name)
             needs_its_path = UNDELETED_MARK in record.meta  # a user has restored it from the trash
             if (counts_as_replica or needs_its_path) and not self.ctx.excluded:

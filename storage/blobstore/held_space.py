@@ -37,7 +37,7 @@ class _Volume:
     has_watch: bool = False
 
     def room_bytes(self) -> int:
-        """Return the free bytes, but at most the scarce free inodes times the average size of spore's files."""
+        """Return the free bytes, but at most the scarce free inodes times the bytes per inode of spore's files."""
         if self.scarce_inodes is None or not self.inode_count:
             return self.free_bytes
         return min(self.free_bytes, self.scarce_inodes * size_of_all(self.files) // self.inode_count)

@@ -70,7 +70,7 @@ async def _index(context: AgentContext, effect: Index) -> None:
     """Index a file that a peer wrote to the shared directory. Retries, as NFS caching may hide it for a minute."""
     place: Place | None = None
     listed = context.core.ctx.place(effect.path)  # before the file is read, so that it is no later replica
-    is_listed = listed is not None and listed.digest == effect.record.digest  # so we wait for no new file
+    is_listed = listed is not None and listed.digest == effect.record.digest  # then one attempt is enough
     for _ in range(INDEX_POLLS):
         with suppress(StoreError):
             place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)

@@ -213,19 +213,19 @@ class _Fit:
         self._weights_only = weights_only  # False by default, because hyperparameters may be objects of any class
         self._is_training = False  # between the hooks `on_fit_start` and `on_fit_end`
 
-        # What `describe_model` and `_begin` find out. `_begin` reports an exception of the description.
+        # `describe_model` stores its result or its exception in `_call`. `_begin` sets the other fields.
         self._call: Call | Exception | None = None
         self._ranks = Ranks()
         self._resumption = Resumption(Label())
         self.check = Check(self._resumption, self._ranks)
         self._stoppers = Stoppers([])
 
-        # What `restore_callbacks` reads from the checkpoint.
+        # `restore_callbacks` reads these fields from the checkpoint.
         self._metrics: dict[str, float] = {}
         self._to_replay: dict[str, Any] | None = None  # its generators, until training begins
         self._is_step_open = False  # it precedes the validation or the end of the epoch at its step
 
-        # What the next save needs.
+        # These fields determine the content of the next checkpoint, and whether SIGTERM causes one.
         self._epoch_generators: dict[str, Any] | None = None  # the random state at the start of this epoch
         self._saved_step = 0
         self._saved_epochs = 0
