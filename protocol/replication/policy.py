@@ -15,7 +15,7 @@ from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import FILE_KIND, RESERVED_KIND, Kind, path_matches
 from protocol.gossip.members import Membership
-from protocol.names import PEERS_FOLDER, called, is_composite, plain_name, publishable
+from protocol.names import PEERS_FOLDER, InvalidNameError, called, is_composite, plain_name, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication import withholding
 from protocol.replication.cleanups import Cleanups
@@ -258,7 +258,10 @@ class Policy:
             return None
         if (is_snapshot(kind, record) or _has_live_path(record)) and self.was_written_here(record):
             return None  # the path belongs to the live database, the symlink or the open file
-        return None if self.is_assembled(record) else self.plain_path(record)
+        try:
+            return None if self.is_assembled(record) else self.plain_path(record)
+        except InvalidNameError:  # a peer can send a record with any name
+            return None
 
     def is_assembled(self, record: Record) -> bool:
         """Whether a whole version is stored privately, while the agent keeps a separate plain file of it up to date.
