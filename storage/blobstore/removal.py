@@ -133,9 +133,9 @@ class Removal:
             with self._private.removing(place.path) as free:
                 if free:
                     return self._unlink_one(place, wanted)
-        except _ReplacedByPeerError:
-            if not place.published:  # the location of a user's file would hide that replica from `ReplicaPaths`
-                self.revalidator.withdraw_if_present(place, f"{place.path} was replaced by another node of this root")
+        except _ReplacedByPeerError:  # the outdated location would hide that replica from `ReplicaPaths`
+            self.revalidator.links.release(place.path)  # or the withdrawal would rescue the dropped content
+            self.revalidator.withdraw_if_present(place, f"{place.path} was replaced by another node of this root")
             return False
         self._unlink_later[place.path] = (place, wanted)
         raise StoreError(

@@ -5,6 +5,8 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from storage.archive.layout import Layout
 from storage.archive.tree import read_tree
 from storage.blobstore.blobs import whole
@@ -55,14 +57,20 @@ def test_a_replica_that_a_peer_has_replaced_is_not_reported_as_modified_by_a_use
     assert (first.root / published.path).read_bytes() == NEW
 
 
-def test_a_users_file_that_a_peers_replica_has_replaced_is_withdrawn_instead_of_removed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("published", [False, True], ids=["original", "replica"])
+def test_a_file_that_a_peers_replica_has_replaced_is_withdrawn_instead_of_removed(
+    tmp_path: Path, published: bool
+) -> None:
     first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
     original = first.write("models/best.pth", OLD)
     os.utime(original, (1e9, 1e9))
-    listed = second.blobstore.root_peers.index(record_of(OLD), "models/best.pth")
+    listed = replace(second.blobstore.root_peers.index(record_of(OLD), "models/best.pth"), published=published)
     second.manifest.places[listed.path] = listed
+    if published:
+        second.blobstore.revalidator.links.protect(listed)
     original.unlink()
     first.publish(first.arrive(OLD))
     assert second.blobstore.unlink([listed]) == ()
     assert [place for place, _ in second.withdrawn] == [listed]
     assert original.read_bytes() == OLD
+    assert not list(first.root.glob(".spore/removed/*"))
