@@ -326,7 +326,7 @@ class CheckHeld:
 
 @dataclass(frozen=True, slots=True)
 class CheckFiles:
-    """Withdraw those of these files that are missing. Answered by `FilesChecked`."""
+    """Withdraw those of these files that are missing, or were replaced on a shared root. Answered by `FilesChecked`."""
 
     places: tuple[Place, ...]
     versions: tuple[RecordKey, ...]  # repeated in the answer

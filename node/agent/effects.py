@@ -354,10 +354,13 @@ class EffectExecutor:
             self._refresh_databases(self.context.manifest.sharers(place.digest))
 
     async def _check_files(self, effect: f.CheckFiles) -> None:
+        context = self.context
         try:
-            await self.context.ingestor.withdraw_if_missing(list(effect.places))
+            await context.ingestor.withdraw_if_missing(list(effect.places))
+            if context.store.shared:  # a root peer may have published another version, and died before it announced it
+                await context.in_thread(context.blobstore.revalidator.withdraw_changed, effect.places)
         finally:
-            self.context.post(e.FilesChecked(effect.versions))
+            context.post(e.FilesChecked(effect.versions))
 
     async def _read_again(self, digest: Digest) -> None:
         for place in self.context.manifest.places(digest):

@@ -25,7 +25,7 @@ from protocol.messages import RootPeerHello
 from protocol.names import OWN_FOLDER
 from protocol.shared_roots.takeover import Takeover
 from protocol.transfers.publication import Publications
-from protocol.values import Batch, Digest, Holding, NodeId, Record, Rows, State
+from protocol.values import Batch, Digest, Holding, NodeId, Rows, State
 
 CHECK_MS = 5_000  # between checks for a marker file
 CACHED_MS_MAX = 90_000  # an NFS client caches a directory's attributes and listing for 60 s (acdirmax)
@@ -151,27 +151,12 @@ class SharedRootPeers:
         if self.ctx.host.nfs_group or self.root_peers:
             for record in rows.records:
                 theirs += filter(self._is_root_peers, self.ctx.catalog.holdings(record.digest))
-                self._check_listed_file(record)
         for digest in dict.fromkeys(holding.digest for holding in theirs if holding.present):
             if self.ctx.places(digest):
                 continue
             for record in self.ctx.catalog.sharers(digest):
                 for path in self.policy.paths(record):
                     self.ctx.emit(Index(record, path))
-
-    def _check_listed_file(self, record: Record) -> None:
-        """Check a new version's file if the manifest already lists its content at its path, as after a rollback.
-
-        A root peer may have published the version before it there, and died before it announced that.
-        """
-        kind = self.ctx.kind(record.name)
-        is_own = record.origin == self.ctx.node
-        if is_own or record.state is not State.LIVE or kind is None or not self.policy.has_valid_name(kind, record):
-            return
-        for path in self.policy.paths(record):
-            place = self.ctx.place(path)
-            if place is not None and place.digest == record.digest:
-                self.ctx.emit(Index(record, path))
 
     def _check_own_files(self, retracted: Iterable[Digest]) -> None:
         """Check the copies that we announce and a root peer has lost. No event reports a deletion on its host."""

@@ -540,8 +540,9 @@ class SimNode:
 
     def _check_files(self, effect: f.CheckFiles) -> None:
         for place in () if self.store.gone else effect.places:
-            if place.path not in self.store.files:
-                self.handle(self.withdrawal(place, "the file was removed"))
+            file = self.store.files.get(place.path)
+            if file is None or (self.store.shared and file.digest != place.digest):
+                self.handle(self.withdrawal(place, "the file was removed or replaced"))
         self.handle(FilesChecked(effect.versions))
 
     def _set_timer(self, effect: f.SetTimer) -> None:

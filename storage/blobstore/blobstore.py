@@ -113,7 +113,7 @@ class BlobStore:
         self.take_own_link = self._places.take_own_link
         self._private = PrivateFiles(store, self._files, self._staging, self._places)
         shared = (store, self._files, self._staging, self._private, self._places, space, claims, links)
-        self.root_peers = SharedRoot(store, self._files, self._places, self.trees, self.revalidator)
+        self.root_peers = SharedRoot(store, self._files, self._places, self.trees)
         self._spool = Spool(*shared, copy_max_bytes, self.revalidator.withdraw_if_present)
         self._outside = OutsideSpool(store, self._files, self._private, space, self._spool)
         self.volume_links = self._private.volume_links

@@ -15,8 +15,8 @@ import os
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Collection
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterable
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from weakref import WeakSet
 
@@ -37,6 +37,7 @@ from storage.blobstore.safe_paths import (
     entry_status,
     is_truncated,
     looks_like,
+    matches_status,
     open_below,
     path_below,
     same_file,
@@ -135,6 +136,14 @@ class Revalidator:
         if blob is not None:
             blob.close()
         return blob is not None
+
+    def withdraw_changed(self, places: Iterable[Place]) -> None:
+        """Unregister those of these files that have other content now. A missing file stays registered."""
+        for place in places:
+            with suppress(OSError, StoreError):
+                status = os.lstat(f"{self.store.root}/{place.path}")
+                if is_folder_path(place.path) or not matches_status(place, status):
+                    self.is_intact(place, Confidence.SAME)
 
     def _open_file(self, place: Place, least: Confidence) -> FileBlob | None:
         self.places.renames.wait_for(place.path)

@@ -20,7 +20,6 @@ from storage.blobstore.blobs import FileBlob
 from storage.blobstore.file_io import fd_signature, hash_file
 from storage.blobstore.locations import Places
 from storage.blobstore.replica_links import MARKER_SUFFIX
-from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import ensure_folder, entry_status, open_below, place_of, same_file, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, without_modes
@@ -42,7 +41,6 @@ class SharedRoot:
     files: FileLayer
     places: Places
     trees: Trees
-    revalidator: Revalidator
 
     def mark(self, nonce: bytes) -> None:
         folder = self.store.own / "members"
@@ -111,7 +109,7 @@ class SharedRoot:
         """Return the location of a file that a shared-root peer stored, if it has the record's content.
 
         The file is hashed unless a claim states its digest. Older releases write no digest, and a mount that rounds
-        mtimes to seconds hides the claim. If we list that content there already, and it is gone, we stop listing it.
+        mtimes to seconds hides the claim.
         """
         if record.state is State.DELETED:  # a tombstone states no size, and concerns only a replica here
             size = self._replica_size(relpath)
@@ -120,12 +118,8 @@ class SharedRoot:
             record = replace(record, size=size)
         listed = self.places.at(relpath)
         place = self._index_folder(record, relpath) if is_folder_path(relpath) else self._index_file(record, relpath)
-        if place is None and listed is not None and listed.digest == record.digest:
-            self.revalidator.is_intact(listed, Confidence.SAME)  # withdraws the location of a replaced file
         if place is None or self.places.hooks.awaits_version(place):
             return None
-        if listed == replace(place, published=True):  # an unchanged replica, whose claim may have expired
-            return listed
         if listed is not None and listed.digest != place.digest and not (listed.published and place.published):
             self.trees.withdraw(listed, f"{relpath} was changed after it was accepted")  # no read would notice it later
         self.places.remember(place)

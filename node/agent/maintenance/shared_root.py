@@ -70,12 +70,10 @@ async def _index(context: AgentContext, effect: Index) -> None:
     """Index a file that a peer wrote to the shared directory. Retries, as NFS caching may hide it for a minute."""
     place: Place | None = None
     listed = context.core.ctx.place(effect.path)  # before the file is read, so that it is no later replica
-    is_listed = listed is not None and listed.digest == effect.record.digest  # then one attempt is enough
     for _ in range(INDEX_POLLS):
         with suppress(StoreError):
             place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)
-        is_private = effect.path.startswith(f"{OWN_FOLDER}/")  # a listing has shown it already
-        if place is not None or is_listed or is_private:
+        if place is not None or effect.path.startswith(f"{OWN_FOLDER}/"):  # a private file has been listed already
             break
         if effect.record.state is State.DELETED:  # each sweep asks again
             break

@@ -38,7 +38,7 @@ class DeletedReplicas:
         self._unchecked: set[RecordKey] = set()  # new versions whose file was already listed, until `FilesChecked`
 
     def on_arrived(self, records: Iterable[Record]) -> None:
-        """Check the listed files that new versions would reuse. A user may have deleted them without any event."""
+        """Check the listed files that new versions would reuse. No event reports what another host did to them."""
         peers_writes = filter(self._is_peers_write, records)
         reused = [(record.key, place) for record in peers_writes for place in self._listed_files(record)]
         if reused:

@@ -206,6 +206,29 @@ def test_a_member_deletes_the_undeleted_replica_that_an_absent_member_put_in_pla
 
 
 @pytest.mark.slow
+def test_an_undeleted_file_returns_to_a_shared_root_although_the_member_that_recorded_it_was_down(tmp_path):
+    shared = tmp_path / "shared"
+    member = {"role": "training", "provider": "pair", "root": str(shared)}
+    hosts = {"a": {"role": "training"}, "b": member, "c": member}
+    name = "chunk/chunks/x.dat"
+    original = shared / "chunks/x.dat"
+    with running(hosts, KINDS, only=("a", "c"), nfs_sharing_groups=[["b", "c"]], min_copies=1) as fleet:
+        original.parent.mkdir()
+        original.write_bytes(b"restored")
+        expect(fleet, "a", "chunks/x.dat")
+        started(fleet, "b")
+        fleet.until(partial(is_listed, fleet, "b", "chunks/x.dat"), "b lists the file", GENEROUS_SECONDS)
+        fleet.kill("c")
+        original.unlink()
+        expect(fleet, "a")
+        fleet.spore("a", "undelete", name)
+        fleet.until(lambda: fleet.where("b", name), "b has the restored version", GENEROUS_SECONDS)
+        started(fleet, "c")
+        fleet.until(original.exists, "the file returns", GENEROUS_SECONDS)
+        assert original.read_bytes() == b"restored"
+
+
+@pytest.mark.slow
 def test_a_burst_of_deletions_spreads_although_inotify_overflows():
     with running(HOSTS, KINDS, min_copies=1) as fleet:
         first, last = (written(fleet, "b", f"chunks/{name}.dat", b"") for name in ("first", "last"))

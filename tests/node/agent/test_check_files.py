@@ -1,4 +1,4 @@
-"""The core learns of a missing file before it gets the answer to its check."""
+"""The core learns of a missing or replaced file before it gets the answer to its check."""
 
 import asyncio
 from contextlib import suppress
@@ -24,10 +24,12 @@ def test_a_check_is_answered_after_its_withdrawals_even_if_it_fails(fails):
         if fails:
             raise OSError("the disk has failed")
 
-    context = MagicMock(post=steps.append)
+    context = MagicMock(post=steps.append, in_thread=asyncio.to_thread)
     context.ingestor.withdraw_if_missing = withdraw_if_missing
+    context.blobstore.revalidator.withdraw_changed = steps.append
     executor_of(context).perform(CheckFiles((file,), versions))
     (check,) = context.spawn.call_args.args
     with suppress(OSError):
         asyncio.run(check)
-    assert steps == [[file], FilesChecked(versions)]
+    changed = [] if fails else [(file,)]
+    assert steps == [[file], *changed, FilesChecked(versions)]

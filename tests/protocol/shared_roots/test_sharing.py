@@ -276,14 +276,16 @@ def test_relocation_does_not_restore_a_peers_original_that_a_user_has_moved() ->
 @pytest.mark.parametrize(("content", "checked"), [(1, ["a.bin"]), (3, [])])
 def test_a_member_checks_a_listed_file_only_if_its_content_returns_as_a_new_version(content, checked) -> None:
     versions = (record("net/a.bin", 1, "gamma", NOW - 3), record("net/a.bin", 2, "gamma", NOW - 2))
-    alpha = Bench(of=fleet(*GROUP, kinds=KINDS)).has(*versions, places=[place("a.bin", 1)]).boot().connect("gamma")
+    alpha = Bench(of=fleet(*GROUP, kinds=KINDS)).has(*versions, holding("alpha", 1), places=[place("a.bin", 1)])
+    alpha.boot().connect("gamma")
     out = alpha.told("gamma", record("net/a.bin", content, "gamma", NOW - 1))
-    assert [index.path for index in only(out, f.Index)] == checked
+    assert [file.path for check in only(out, f.CheckFiles) for file in check.places] == checked
 
 
 @pytest.mark.parametrize("state", [State.LIVE, State.DELETED])
 def test_a_member_stores_a_record_whose_name_has_no_path(state) -> None:
-    alpha = ready(*GROUP)
+    alpha = ready(*GROUP).has(record("net/a.bin", 1, "gamma"), holding("alpha", 1), places=[place("a.bin", 1)])
     foreign = record("net/.spore/a.bin", 1, "gamma", state=state)
-    alpha.told("gamma", foreign)
+    alpha.told("gamma", foreign, holding("beta", 1)._replace(store=OURS))
+    alpha.tick()
     assert alpha.catalog.record(foreign.key) == foreign
