@@ -326,7 +326,7 @@ class CheckHeld:
 
 @dataclass(frozen=True, slots=True)
 class CheckFiles:
-    """Withdraw those of these files that are missing, or were replaced on a shared root. Answered by `FilesChecked`."""
+    """Withdraw those of these files that are missing, or that a root peer has replaced. Answered by `FilesChecked`."""
 
     places: tuple[Place, ...]
     versions: tuple[RecordKey, ...]  # repeated in the answer
@@ -366,10 +366,7 @@ class ClaimFiles:
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """Stat the file that another node on our shared root wrote at this path, to record it. Answered by `Indexed`.
-
-    If the manifest lists that content there already, and the file has other content, the driver posts `Withdrawn`.
-    """
+    """Stat the file that another node on our shared root wrote at this path, to record it. Answered by `Indexed`."""
 
     record: Record
     path: str

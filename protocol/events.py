@@ -471,7 +471,7 @@ class HeldChecked:
 
 @dataclass(frozen=True, slots=True)
 class FilesChecked:
-    """The answer to `CheckFiles`. It follows the `Withdrawn` of each missing file."""
+    """The answer to `CheckFiles`. It follows the `Withdrawn` of each missing or replaced file."""
 
     versions: tuple[RecordKey, ...]
 

@@ -357,8 +357,7 @@ class EffectExecutor:
         context = self.context
         try:
             await context.ingestor.withdraw_if_missing(list(effect.places))
-            if context.store.shared:  # a root peer may have published another version, and died before it announced it
-                await context.in_thread(context.blobstore.revalidator.withdraw_changed, effect.places)
+            await context.in_thread(context.blobstore.revalidator.withdraw_replaced, effect.places)
         finally:
             context.post(e.FilesChecked(effect.versions))
 

@@ -116,7 +116,11 @@ class Policy:
     def has_valid_name(self, kind: Kind, record: Record) -> bool:
         """Whether every node can store a file under a record's name, and its origin may use that name."""
         is_per_node = kind.namespace == "node"
-        return publishable(record.name, is_per_node) and (not is_per_node or may_have_written(self.members, record))
+        if not publishable(record.name, is_per_node):
+            return False
+        if record.conflict_of and not publishable(plain_name(record.name, record.conflict_of), is_per_node):
+            return False
+        return not is_per_node or may_have_written(self.members, record)
 
     def wants(self, record: Record) -> bool:
         """Whether this node should hold a version because of its role, a pin or a broadcast.

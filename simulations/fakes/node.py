@@ -541,7 +541,7 @@ class SimNode:
     def _check_files(self, effect: f.CheckFiles) -> None:
         for place in () if self.store.gone else effect.places:
             file = self.store.files.get(place.path)
-            if file is None or (self.store.shared and file.digest != place.digest):
+            if file is None or (self.store.shared and not file.users and file.digest != place.digest):
                 self.handle(self.withdrawal(place, "the file was removed or replaced"))
         self.handle(FilesChecked(effect.versions))
 

@@ -32,7 +32,7 @@ from storage.blobstore.safe_paths import (
 )
 from storage.blobstore.store import Store
 from storage.blobstore.trash import Dropped, OtherFileSystemError, Trash, TrashReason
-from storage.errors import LookalikeFileError, StoreError, failure, storage_errors
+from storage.errors import BlobChangedError, LookalikeFileError, StoreError, failure, storage_errors
 from storage.files import FileLayer
 
 
@@ -133,8 +133,10 @@ class Removal:
             with self._private.removing(place.path) as free:
                 if free:
                     return self._unlink_one(place, wanted)
-        except _ReplacedByPeerError:  # the outdated location would hide that replica from `ReplicaPaths`
-            self.revalidator.links.release(place.path)  # or the withdrawal would rescue the dropped content
+        except _ReplacedByPeerError:
+            # The outdated location would hide the peer's replica from `ReplicaPaths`. Our link is released first, so
+            # that the withdrawal does not rescue the dropped content.
+            self.revalidator.links.release(place.path)
             self.revalidator.withdraw_if_present(place, f"{place.path} was replaced by another node of this root")
             return False
         self._unlink_later[place.path] = (place, wanted)
@@ -169,9 +171,17 @@ class Removal:
             freed_bytes += place.size
         return freed_bytes
 
+    def _unlink_folder(self, place: Place, wanted: dict[Digest, Dropped]) -> None:
+        try:
+            self.revalidator.trees.remove(place, partial(self._move_to_trash, place, wanted))
+        except BlobChangedError:
+            if self.revalidator.links.has_root_peers_replica(place.path):
+                raise _ReplacedByPeerError from None
+            raise
+
     def _unlink_one(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
         if is_folder_path(place.path):
-            self.revalidator.trees.remove(place, partial(self._move_to_trash, place, wanted))
+            self._unlink_folder(place, wanted)
             return True
         with storage_errors(f"remove {place.path}"):
             try:

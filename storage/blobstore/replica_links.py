@@ -164,7 +164,7 @@ class ReplicaLinks:
                     self._mark_deleted(place)
             if linked:
                 will_be_rebuilt = not is_gone and place.path.startswith(self.store.replica_folders)
-                stays_wanted = will_be_rebuilt or by_root_peer or self._has_root_peers_replica(place.path)
+                stays_wanted = will_be_rebuilt or by_root_peer or self.has_root_peers_replica(place.path)
                 return self.adopt(self.link_of(place.path), place, trees, "" if stays_wanted else place.path)
         return None
 
@@ -183,7 +183,7 @@ class ReplicaLinks:
         """Whether an agent has removed a replica. It releases only its own link, so ours proves nothing."""
         return self.store.shared and trees.places.own_removals.by_any_agent(place.path)
 
-    def _has_root_peers_replica(self, path: str) -> bool:
+    def has_root_peers_replica(self, path: str) -> bool:
         """Whether another node of a shared root has published the file or directory that is now at a path."""
         if not self.store.shared:
             return False

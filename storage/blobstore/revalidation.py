@@ -37,7 +37,6 @@ from storage.blobstore.safe_paths import (
     entry_status,
     is_truncated,
     looks_like,
-    matches_status,
     open_below,
     path_below,
     same_file,
@@ -137,12 +136,18 @@ class Revalidator:
             blob.close()
         return blob is not None
 
-    def withdraw_changed(self, places: Iterable[Place]) -> None:
-        """Unregister those of these files that have other content now. A missing file stays registered."""
+    def withdraw_replaced(self, places: Iterable[Place]) -> None:
+        """Unregister the locations at which a root peer has published other content. This blocks, and may hash files.
+
+        That peer may have died before it announced its version. A file that a user has written is left to the watcher.
+        """
+        claims = self.trees.claims
         for place in places:
+            if not self.links.has_root_peers_replica(place.path):
+                continue
             with suppress(OSError, StoreError):
-                status = os.lstat(f"{self.store.root}/{place.path}")
-                if is_folder_path(place.path) or not matches_status(place, status):
+                size, mtime_ns = claims.state_at(place.path)
+                if not claims.proves(place.path, size, mtime_ns, place.digest):
                     self.is_intact(place, Confidence.SAME)
 
     def _open_file(self, place: Place, least: Confidence) -> FileBlob | None:

@@ -36,7 +36,7 @@ from storage.blobstore.hashing import hashed_in_turns, read_by
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import create_if_missing, entry_status, remove_if_there, rename_new_folder
 from storage.blobstore.store import Store
-from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, storage_errors
+from storage.errors import BlobChangedError, StorageFailedError, WrongBytesError, storage_errors
 from storage.files import FileLayer, replace_synced, suppress_errno
 
 if TYPE_CHECKING:  # a reader without an agent loads this module, and needs no claims
@@ -350,13 +350,13 @@ class Trees:
 
 
 def _require_ours(place: Place, folder: Path) -> None:
-    """Raise StoreError if a user modified the directory, unless it only has hard links to the user's files."""
+    """Raise BlobChangedError if a user modified the directory, unless it only has hard links to the user's files."""
     if is_held(place.path):
         os.stat(folder)
         return
     tree = read_tree(folder)
     if tree.mark != place.inode or tree.left_out:
-        raise StoreError(f"{place.path} was modified by a user, so it is not removed")
+        raise BlobChangedError(f"{place.path} was modified by a user, so it is not removed")
 
 
 def layout_of(kept: Path, tree: Tree) -> Layout:

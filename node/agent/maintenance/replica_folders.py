@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,8 +23,11 @@ from protocol.effects import Report
 from protocol.fleet import path_matches
 from protocol.names import called, is_folder_path
 from protocol.replication.withholding import is_read_only
+from protocol.values import Place
 from storage import presence
 from storage.blobstore.leases import OpenState
+from storage.blobstore.revalidation import Confidence
+from storage.blobstore.safe_paths import matches_status
 from storage.errors import StoreError
 from storage.portable.walk import files_below, remove_empty_folders
 
@@ -68,9 +72,17 @@ class ReplicaFolders:
         after = folder
         while after.startswith(folder) and (page := await self._context.manifest.queries.places(after, PLACES_PAGE)):
             replicas = [place for place in page if place.published and place.path.startswith(folder)]
-            await self._context.in_thread(self._context.blobstore.revalidator.withdraw_changed, replicas)
+            await self._context.in_thread(self._withdraw_changed, replicas)
             await budget.spend(len(replicas))
             after = page[-1].path
+
+    def _withdraw_changed(self, places: Sequence[Place]) -> None:
+        for place in places:
+            with suppress(OSError, StoreError):
+                status = os.lstat(f"{self._context.store.root}/{place.path}")
+                is_doubtful = is_folder_path(place.path) or not matches_status(place, status)
+                if is_doubtful and (blob := self._context.blobstore.revalidator.open(place, Confidence.SAME)):
+                    blob.close()
 
     def is_received_only(self, path: str) -> bool:
         """Whether a path belongs to a kind that this guest only receives, and is not a user's symlink."""

@@ -73,7 +73,7 @@ async def _index(context: AgentContext, effect: Index) -> None:
     for _ in range(INDEX_POLLS):
         with suppress(StoreError):
             place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)
-        if place is not None or effect.path.startswith(f"{OWN_FOLDER}/"):  # a private file has been listed already
+        if place is not None or effect.path.startswith(f"{OWN_FOLDER}/"):  # a listing has shown a private file
             break
         if effect.record.state is State.DELETED:  # each sweep asks again
             break

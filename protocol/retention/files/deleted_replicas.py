@@ -38,7 +38,7 @@ class DeletedReplicas:
         self._unchecked: set[RecordKey] = set()  # new versions whose file was already listed, until `FilesChecked`
 
     def on_arrived(self, records: Iterable[Record]) -> None:
-        """Check the listed files that new versions would reuse. No event reports what another host did to them."""
+        """Check the listed files that new versions would reuse. Another host may have deleted or replaced them."""
         peers_writes = filter(self._is_peers_write, records)
         reused = [(record.key, place) for record in peers_writes for place in self._listed_files(record)]
         if reused:
@@ -48,10 +48,10 @@ class DeletedReplicas:
             self.ctx.emit(CheckFiles(places, versions))
 
     def on_files_checked(self, event: FilesChecked) -> None:
-        """Deliver the versions whose file was missing, once its withdrawal is committed."""
+        """Deliver the versions whose file was missing or replaced, once its withdrawal is committed."""
         self._unchecked.difference_update(event.versions)
         versions = filter(None, map(self.ctx.catalog.record, event.versions))
-        spared = [each for each in versions if self.cleanups.has_ended_for(each) and not self._listed_files(each)]
+        spared = [each for each in versions if not (self.cleanups.covers(each) or self._listed_files(each))]
         for version in spared:
             self.ctx.commit(Batch(), partial(self._deliver, version.name))
 

@@ -26,10 +26,10 @@ def test_a_check_is_answered_after_its_withdrawals_even_if_it_fails(fails):
 
     context = MagicMock(post=steps.append, in_thread=asyncio.to_thread)
     context.ingestor.withdraw_if_missing = withdraw_if_missing
-    context.blobstore.revalidator.withdraw_changed = steps.append
+    context.blobstore.revalidator.withdraw_replaced = steps.append
     executor_of(context).perform(CheckFiles((file,), versions))
     (check,) = context.spawn.call_args.args
     with suppress(OSError):
         asyncio.run(check)
-    changed = [] if fails else [(file,)]
-    assert steps == [[file], *changed, FilesChecked(versions)]
+    replaced = [] if fails else [(file,)]
+    assert steps == [[file], *replaced, FilesChecked(versions)]

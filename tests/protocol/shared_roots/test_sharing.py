@@ -8,10 +8,11 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
+from protocol.names import rescued_path
 from protocol.replication.user_files import IN_ROOT_MARK, PUT_FROM_ROOT_MARK
 from protocol.shared_roots.peers import CACHED_MS_MAX, CHECK_MS
 from protocol.transfers.holders import holders
-from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, SNAPSHOT_MARK, State
+from protocol.values import CONFLICT_OF, DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, SNAPSHOT_MARK, State
 from tests.support.core.cores import NOW, Bench, digest, fleet, holding, only, place, private, record, sent, store_of
 
 KINDS = (Kind("npz"), Kind("game", namespace="node"), Kind("net", strategy="broadcast"))
@@ -289,3 +290,24 @@ def test_a_member_stores_a_record_whose_name_has_no_path(state) -> None:
     alpha.told("gamma", foreign, holding("beta", 1)._replace(store=OURS))
     alpha.tick()
     assert alpha.catalog.record(foreign.key) == foreign
+
+
+def test_a_member_publishes_a_returning_version_as_soon_as_its_replaced_file_is_withdrawn() -> None:
+    replica = replace(place("a.bin", 1), published=True)
+    rescued = replace(replica, path=rescued_path(replica.digest, ""), private=True)
+    versions = (record("net/a.bin", 1, "gamma", NOW - 3), record("net/a.bin", 2, "gamma", NOW - 2))
+    returning = record("net/a.bin", 1, "gamma", NOW - 1)
+    alpha = Bench(of=fleet(*GROUP, kinds=KINDS)).has(*versions, holding("alpha", 1), places=[replica])
+    alpha.boot().connect("gamma").told("gamma", returning)
+    alpha.done(e.Withdrawn(replica, "it was replaced", aside=rescued))
+    effects = alpha.done(e.FilesChecked((returning.key,)))
+    published = [(item.record, item.path) for publish in only(effects, f.Publish) for item in publish.items]
+    assert published == [(returning, "a.bin")]
+
+
+def test_a_conflict_copy_whose_file_name_cannot_be_published_has_no_valid_name() -> None:
+    alpha = Bench(of=fleet(kinds=(Kind("game", ("games/*",), namespace="node"),))).boot()
+    kind = alpha.core.ctx.kind("game/gamma/a")
+    for original, is_valid in (("game/gamma/a.db", True), ("game/gamma/a.db-wal", False)):
+        conflict_copy = replace(record(f"{original}~x", 1, "gamma"), meta=((CONFLICT_OF, original),))
+        assert alpha.core.policy.has_valid_name(kind, conflict_copy) is is_valid

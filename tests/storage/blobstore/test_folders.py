@@ -493,6 +493,21 @@ def test_a_replica_that_a_root_peer_has_removed_can_be_published_again(origin: B
     assert read_folder(one.root / PATH) == CHECKPOINT
 
 
+def test_a_directory_that_a_root_peer_has_replaced_is_withdrawn_instead_of_removed(
+    origin: Bench, tmp_path: Path
+) -> None:
+    one, other = (Bench(tmp_path / "shared", node=node, shared=True) for node in ("one", "other"))
+    write_folder(origin.root / PATH)
+    first = bring(origin, one, origin.blobstore.accept_folder(PATH))
+    one.publish(first, PATH)
+    listed = other.manifest.places[PATH] = other.blobstore.root_peers.index(first, PATH)
+    (origin.root / PATH / "added.json").write_text("{}")
+    one.publish(bring(origin, one, origin.blobstore.accept_folder(PATH)), PATH)
+    assert other.blobstore.unlink([listed]) == ()
+    assert [place for place, _ in other.withdrawn] == [listed]
+    assert (one.root / PATH / "added.json").exists()
+
+
 def test_a_tombstone_identifies_a_root_peers_replica_but_no_users_directory(origin: Bench, tmp_path: Path) -> None:
     one, other = (Bench(tmp_path / "shared", node=node, shared=True) for node in ("one", "other"))
     write_folder(origin.root / PATH)

@@ -74,3 +74,20 @@ def test_a_file_that_a_peers_replica_has_replaced_is_withdrawn_instead_of_remove
     assert [place for place, _ in second.withdrawn] == [listed]
     assert original.read_bytes() == OLD
     assert not list(first.root.glob(".spore/removed/*"))
+
+
+@pytest.mark.parametrize("by_peer", [False, True], ids=["user", "peer"])
+def test_the_check_for_replaced_files_changes_a_location_only_after_a_peers_publication(
+    tmp_path: Path, by_peer: bool
+) -> None:
+    """If a user's rewrite with the same bytes became our replica, the version's expiry would delete it."""
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    listed = second.blobstore.root_peers.index(record_of(OLD), "models/best.pth")
+    if by_peer:
+        first.publish(first.arrive(NEW))
+    else:
+        os.utime(first.write(listed.path, OLD), (2e9, 2e9))
+    second.blobstore.revalidator.withdraw_replaced([listed])
+    assert second.blobstore.place_at(listed.path) == (None if by_peer else listed)
+    assert [place for place, _ in second.withdrawn] == [listed] * by_peer
