@@ -146,12 +146,13 @@ class Tree:
 
     def _list(self, folder: Folder, path: str, changed: set[str]) -> list[str]:
         self.entering(path)
-        own = os.fstat(folder.inner(path))
-        if not path or path in self._followed or own.st_dev != os.stat("..", dir_fd=folder.inner(path)).st_dev:
+        fd = folder.inner(path)
+        own = os.fstat(fd)
+        if not path or path in self._followed or own.st_dev != os.stat("..", dir_fd=fd).st_dev:
             self.disks[path] = own.st_ino
         else:
             self.disks.pop(path, None)
-        names = set(self._chosen if self._chosen and not path else os.listdir(folder.inner(path)))
+        names = set(self._chosen if self._chosen and not path else os.listdir(fd))
         if names.issuperset(_NODE_FOLDER):
             raise OSError("it is a node's data directory, which contains its key")
         for name in self._names.setdefault(path, set()) - names:  # on a Mac, lstat still finds `a` after `mv a A`
