@@ -69,6 +69,7 @@ class Context:
     now_ms: int = 0
     out: list[Effect] = field(default_factory=list)
     last_durable: int = 0  # the sequence number up to which commits have completed
+    rows_lost_ms: int = 0  # when a commit last failed, or the manifest rejected a row
     _seq: int = 0
     _kinds: dict[str, Kind] = field(default_factory=dict)
     _routing: Routing | None = None
@@ -254,6 +255,7 @@ class Context:
         `refused` means that the manifest rejected some rows, so the cache is cleared instead of updated.
         """
         if refused:
+            self.rows_lost_ms = self.now_ms
             self.catalog.forget()
         self.last_durable = upto
         self._prefetch(upto)
@@ -272,6 +274,7 @@ class Context:
 
     def failed(self, first: int, upto: int, error: str) -> None:
         """Discard the commits up to `upto`, and run the failure callbacks of those from `first` on."""
+        self.rows_lost_ms = self.now_ms
         self.catalog.forget()
         ended = []  # remove all first: a callback may raise, and a commit left behind would later pass for durable
         while self._started and self._started[0].seq <= upto:

@@ -18,6 +18,7 @@ from protocol.messages import Confirm, Confirmed, RowsMessage
 from protocol.values import Batch, Digest, NodeId, Rows
 
 UNCHECKED = 0  # in place of a checksum: the holder compares no records
+RECORDS_AHEAD_MS = 15_000  # how long records may precede their question; an eviction accepts no later answer
 
 
 def ask_with_records(ctx: Context, node: NodeId, digests: tuple[Digest, ...]) -> None:
@@ -46,23 +47,24 @@ def answer_after_commit(
 ) -> None:
     """Call `answer` once every received record of the question's digests is on disk.
 
-    If a commit fails meanwhile, the holder confirms nothing.
+    The holder confirms nothing if a commit that may have had those records fails, or has just failed.
     """
     ctx = rumors.ctx
     if rumors.batches.has_record_among(question.digests):
         rumors.commit_deferred()
-    if not any(map(ctx.coming, question.digests)):
-        answer(peer, question)
-        return
-    resets = ctx.catalog.resets  # every failed commit and every rejected row increments it
+    has_sent_records = not question.checksums or UNCHECKED in question.checksums
+    since_ms = ctx.now_ms - RECORDS_AHEAD_MS if has_sent_records else ctx.now_ms
 
     def ended(_error: str = "") -> None:
-        if ctx.catalog.resets == resets:
-            answer(peer, question)
-        else:
+        if since_ms <= ctx.rows_lost_ms <= ctx.now_ms:
             ctx.send(peer, Confirmed(question.digests, (), audit=question.audit))
+        else:
+            answer(peer, question)
 
-    ctx.commit(Batch(), ended, ended)
+    if any(map(ctx.coming, question.digests)):
+        ctx.commit(Batch(), ended, ended)
+    else:
+        ended()
 
 
 def differing_among(ctx: Context, held: Collection[Digest], question: Confirm) -> tuple[Digest, ...]:

@@ -9,6 +9,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.catalog import SHARERS_MAX
 from protocol.composites import INHERITED_MARK, Position, Retirement, part_name, retirement_name
+from protocol.replication.copy_questions import RECORDS_AHEAD_MS, UNCHECKED
 from protocol.shutdown.audits import AUDIT
 from protocol.values import NO_DIGEST, Rows, State
 from tests.support.core.cores import NOW, Bench, digest, holding, only, private, record, sent
@@ -155,7 +156,9 @@ def test_a_holder_confirms_nothing_if_the_commit_has_failed_before_the_question(
     beta = holder("beta", SOURCE)
     beta.hears("alpha", m.RowsMessage(Rows((INHERITED,))))
     beta.fail()
-    assert [check.stays for check in only(beta.hears("alpha", m.Confirm((digest(1),), number)), f.CheckHeld)] == [()]
+    out = beta.hears("alpha", m.Confirm((digest(1),), number))
+    assert only(out, f.CheckHeld) == []
+    assert sent(out, m.Confirmed) == [("alpha", m.Confirmed((digest(1),), (), audit=number))]
 
 
 def test_a_holder_stops_relying_on_an_ending_node_before_its_commit():
@@ -165,12 +168,37 @@ def test_a_holder_stops_relying_on_an_ending_node_before_its_commit():
     assert beta.core.members.was_audited("alpha")
 
 
-def test_a_holder_confirms_nothing_after_another_commit_has_followed_the_failed_one():
+@pytest.mark.parametrize(
+    ("question", "delay_ms", "is_confirmed"),
+    [
+        ("eviction", 1, False),
+        ("repeated audit", 1, False),
+        ("audit", 1, True),
+        ("eviction", RECORDS_AHEAD_MS + 1, True),
+    ],
+)
+def test_a_holder_doubts_the_records_of_a_question_that_follows_a_failed_commit(question, delay_ms, is_confirmed):
     beta = holder("beta", SOURCE)
     beta.hears("alpha", m.RowsMessage(Rows((INHERITED,))))
     beta.fail()
     beta.told("gamma", record("model/other.pt", 2, "gamma"))
-    checks = only(beta.hears("alpha", m.Confirm((digest(1),), 7)), f.CheckHeld)
+    beta.tick(delay_ms)
     assert beta.catalog.record(INHERITED.key) is None
+    checksum = beta.catalog.checksums_of([digest(1)])[digest(1)]
+    questions = {
+        "eviction": m.Confirm((digest(1),)),
+        "repeated audit": m.Confirm((digest(1),), 7, checksums=(UNCHECKED,)),
+        "audit": m.Confirm((digest(1),), 7, checksums=(checksum,)),
+    }
+    out = beta.hears("alpha", questions[question])
+    assert [check.stays for check in only(out, f.CheckHeld)] == [(digest(1),)] * is_confirmed
+    assert [answer.held for _, answer in sent(out, m.Confirmed)] == [()] * (not is_confirmed)
+
+
+def test_a_holder_gets_every_name_of_content_with_too_many_records_for_one_lookup():
+    names = [record(f"model/{number:03}.pt", 1, "gamma") for number in range(SHARERS_MAX + 1)]
+    alpha = holder("alpha", *names)
+    beta = holder("beta", *names[:-1])
+    exchange(alpha, beta, audit(alpha))
     with known_fault("A confirmed copy disappears"):
-        assert [check.stays for check in checks] == [()]
+        assert beta.catalog.record(names[-1].key) == names[-1]
