@@ -42,6 +42,7 @@ from protocol.values import (
 )
 
 COPIES_MAX = 100_000  # cached `min_copies` results: ten kinds from each of 10,000 members
+LOST_RECORDS_MAX = 10_000  # a question follows its records closely, so only the latest ones matter
 
 Continuation = Callable[[], None]
 Failure = Callable[[str], None]
@@ -69,7 +70,9 @@ class Context:
     now_ms: int = 0
     out: list[Effect] = field(default_factory=list)
     last_durable: int = 0  # the sequence number up to which commits have completed
-    rows_lost_ms: int = 0  # when a commit last failed, or the manifest rejected a row
+    # The latest records whose commit has failed, or of which the manifest has rejected some, and when that last was.
+    lost_records: deque[Record] = field(default_factory=lambda: deque(maxlen=LOST_RECORDS_MAX))
+    records_lost_ms: int = 0
     _seq: int = 0
     _kinds: dict[str, Kind] = field(default_factory=dict)
     _routing: Routing | None = None
@@ -255,16 +258,20 @@ class Context:
         `refused` means that the manifest rejected some rows, so the cache is cleared instead of updated.
         """
         if refused:
-            self.rows_lost_ms = self.now_ms
             self.catalog.forget()
         self.last_durable = upto
         self._prefetch(upto)
         while self._started and self._started[0].seq <= upto:
             started = self._started.popleft()
             self._remove_from_overlay(started.batch)
-            (self.catalog.ended if refused else self.catalog.committed)(started.batch)
+            (self._note_lost if refused else self.catalog.committed)(started.batch)
             started.then()
         self._forget_entries(upto)
+
+    def _note_lost(self, batch: Batch) -> None:
+        self.catalog.ended(batch)
+        self.lost_records += batch.rows.records
+        self.records_lost_ms = self.now_ms
 
     def _prefetch(self, upto: int) -> None:
         rows = joined(each.batch.rows for each in takewhile(lambda started: started.seq <= upto, self._started))
@@ -274,13 +281,12 @@ class Context:
 
     def failed(self, first: int, upto: int, error: str) -> None:
         """Discard the commits up to `upto`, and run the failure callbacks of those from `first` on."""
-        self.rows_lost_ms = self.now_ms
         self.catalog.forget()
         ended = []  # remove all first: a callback may raise, and a commit left behind would later pass for durable
         while self._started and self._started[0].seq <= upto:
             ended.append(self._started.popleft())
             self._remove_from_overlay(ended[-1].batch)
-            self.catalog.ended(ended[-1].batch)
+            self._note_lost(ended[-1].batch)
         self._forget_entries(upto)
         for started in ended:
             if started.seq >= first:

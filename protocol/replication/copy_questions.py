@@ -11,6 +11,7 @@ its commit.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from itertools import zip_longest
 
 from protocol.context import Context
 from protocol.gossip.rumors import Rumors, pages
@@ -18,7 +19,7 @@ from protocol.messages import Confirm, Confirmed, RowsMessage
 from protocol.values import Batch, Digest, NodeId, Rows
 
 UNCHECKED = 0  # in place of a checksum: the holder compares no records
-RECORDS_AHEAD_MS = 15_000  # how long records may precede their question; an eviction accepts no later answer
+LOST_MS = 120_000  # a record whose commit failed is missed this long; one that is obsolete by then never arrives again
 
 
 def ask_with_records(ctx: Context, node: NodeId, digests: tuple[Digest, ...]) -> None:
@@ -47,16 +48,14 @@ def answer_after_commit(
 ) -> None:
     """Call `answer` once every received record of the question's digests is on disk.
 
-    The holder confirms nothing if a commit that may have had those records fails, or has just failed.
+    The holder confirms nothing if it has failed to commit one of them.
     """
     ctx = rumors.ctx
     if rumors.batches.has_record_among(question.digests):
         rumors.commit_deferred()
-    has_sent_records = not question.checksums or UNCHECKED in question.checksums
-    since_ms = ctx.now_ms - RECORDS_AHEAD_MS if has_sent_records else ctx.now_ms
 
     def ended(_error: str = "") -> None:
-        if since_ms <= ctx.rows_lost_ms <= ctx.now_ms:
+        if _has_lost_record(ctx, question):
             ctx.send(peer, Confirmed(question.digests, (), audit=question.audit))
         else:
             answer(peer, question)
@@ -65,6 +64,15 @@ def answer_after_commit(
         ctx.commit(Batch(), ended, ended)
     else:
         ended()
+
+
+def _has_lost_record(ctx: Context, question: Confirm) -> bool:
+    """Whether we still lack a record that may have preceded a question. A checksum would reveal that by itself."""
+    if ctx.now_ms - ctx.records_lost_ms > LOST_MS:
+        return False
+    stated = zip_longest(question.digests, question.checksums, fillvalue=UNCHECKED)
+    unchecked = {digest for digest, checksum in stated if checksum == UNCHECKED}
+    return not all(ctx.catalog.record(record.key) for record in ctx.lost_records if record.digest in unchecked)
 
 
 def differing_among(ctx: Context, held: Collection[Digest], question: Confirm) -> tuple[Digest, ...]:

@@ -9,7 +9,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.catalog import SHARERS_MAX
 from protocol.composites import INHERITED_MARK, Position, Retirement, part_name, retirement_name
-from protocol.replication.copy_questions import RECORDS_AHEAD_MS, UNCHECKED
+from protocol.replication.copy_questions import LOST_MS, UNCHECKED
 from protocol.shutdown.audits import AUDIT
 from protocol.values import NO_DIGEST, Rows, State
 from tests.support.core.cores import NOW, Bench, digest, holding, only, private, record, sent
@@ -174,7 +174,7 @@ def test_a_holder_stops_relying_on_an_ending_node_before_its_commit():
         ("eviction", 1, False),
         ("repeated audit", 1, False),
         ("audit", 1, True),
-        ("eviction", RECORDS_AHEAD_MS + 1, True),
+        ("eviction", LOST_MS + 1, True),
     ],
 )
 def test_a_holder_doubts_the_records_of_a_question_that_follows_a_failed_commit(question, delay_ms, is_confirmed):
@@ -193,6 +193,18 @@ def test_a_holder_doubts_the_records_of_a_question_that_follows_a_failed_commit(
     out = beta.hears("alpha", questions[question])
     assert [check.stays for check in only(out, f.CheckHeld)] == [(digest(1),)] * is_confirmed
     assert [answer.held for _, answer in sent(out, m.Confirmed)] == [()] * (not is_confirmed)
+
+
+@pytest.mark.parametrize("ask", [audit, eviction])
+@pytest.mark.parametrize("lost", [INHERITED, record("model/other.pt", 2, "gamma")], ids=["sent again", "unrelated"])
+def test_a_failed_commit_delays_no_confirmation_once_the_holder_has_the_records(lost, ask):
+    alpha = holder("alpha", INHERITED)
+    beta = holder("beta", SOURCE)
+    beta.hears("alpha", m.RowsMessage(Rows((lost,))))
+    beta.fail()
+    beta.told("gamma", record("model/third.pt", 3, "gamma"))
+    exchange(alpha, beta, ask(alpha, INHERITED))
+    assert [answer.held for _, answer in sent(beta.effects, m.Confirmed)][-1] == (digest(1),)
 
 
 def test_a_holder_gets_every_name_of_content_with_too_many_records_for_one_lookup():
