@@ -161,6 +161,7 @@ class Ingestor:
     unlink_held: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
     links: dict[str, set[str]] = field(default_factory=dict)  # the ingested symlinks, by their target's path
     missing_due_seconds: float = 0.0  # when `_find_missing` is next due; infinite while it runs
+    originals_checked: asyncio.Event = field(default_factory=asyncio.Event)  # users' missing files were withdrawn once
     pacing: CopyPacing = field(default_factory=CopyPacing)
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
@@ -381,6 +382,7 @@ class Ingestor:
             while own := await self.manifest.queries.users_places(after, PLACES_PAGE):
                 await self.withdraw_if_missing(own)
                 after = own[-1].path
+            self.originals_checked.set()
             after = ""
             while page := await self.manifest.queries.places(after, PLACES_PAGE):
                 if not await self.withdraw_if_missing([place for place in page if place.published or place.private]):
@@ -493,8 +495,10 @@ class Ingestor:
         """Notify the core (`RootKnown`) once every file of the first scan is ingested or known to be stuck.
 
         Until then the core deletes no old version, because that version's file would then look like a user's new file.
+        It also must not take a deleted original for a write that outlives a tombstone, so those are withdrawn first.
         Polling avoids a wait for the next scan.
         """
+        await self.originals_checked.wait()
         while waiting := self.started_watcher.provenance.undecided()[:PLACES_PAGE]:
             known: list[str] = await self._in_thread(list, filter(self.is_known_or_gone, waiting))
             for path in known:

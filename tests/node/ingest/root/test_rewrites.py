@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from contextlib import closing
@@ -13,6 +14,7 @@ import pytest
 from node.ingest.root.ingestor import Ingestor
 from protocol.fleet import Kind
 from protocol.names import folder_name
+from protocol.values import Place
 from storage.blobstore.claims import Claims
 from storage.blobstore.revalidation import Confidence
 from tests.support.components.ingestors import FLEET, LONG_AGO, Node
@@ -108,3 +110,21 @@ def test_a_rewrite_is_indexed_once_a_root_peer_has_claimed_it(tmp_path: Path, pa
     assert node.bench.blobstore.root_peers.index(version, path) is None
     Claims(replace(node.bench.store, node="peer"), node.bench.files).claim(path, version.size, mtime_seconds * 10**9)
     assert node.bench.blobstore.root_peers.index(version, path) is not None
+
+
+@PATHS
+def test_an_original_that_was_deleted_while_the_agent_was_down_is_withdrawn_before_retention_starts(
+    tmp_path: Path, path: str
+) -> None:
+    """Retention would take the listed file for a write that a tombstone had not seen, and restore it everywhere."""
+    node = node_with(tmp_path, path, shared=True)
+    original = node.memory.places[path]
+    shutil.rmtree(node.root / path.partition("/")[0])
+
+    async def users_places(after: str, limit: int) -> list[Place]:
+        await asyncio.sleep(0.05)  # a busy manifest
+        return [] if after else [original]
+
+    node.memory.queries.users_places = users_places
+    node.live()
+    assert node.withdrawn == [path]
