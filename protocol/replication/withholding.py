@@ -179,8 +179,9 @@ def describe(ctx: Context, copy: Record) -> str:
     why = f"the role {ctx.host.role} is not among the `publishers` of the kind {copy.kind}"
     if CUT_MARK in copy.meta:
         why = "it is cut off or damaged"
-    remove = shell.command("spore", "rm", called(copy.name))
-    kept = f"it is kept as {called(copy.name)}, until `{remove}`"
+    kept_name = called(copy.name)
+    remove = shell.command("spore", "rm", kept_name)
+    kept = f"it is kept as {kept_name}, until `{remove}`"
     return f"this node's {called(copy.conflict_of)} does not become the newest version, because {why}; {kept}"
 
 

@@ -100,9 +100,7 @@ def replaced_version(view: StreamView, head: Record) -> Record | None:
     """
     ctx, name = view.ctx, called(head.name)
     whole = ctx.live(name)
-    if whole is None or whole.order > head.order:
-        return None
-    if not ctx.is_our_writer(whole.origin):
+    if whole is None or whole.order > head.order or not ctx.is_our_writer(whole.origin):
         return None
     if may_be_deleted(ctx, whole) and conflict_of(ctx, whole) is None:
         return None  # the stream is of another file, and the members have yet to record a guest's copy

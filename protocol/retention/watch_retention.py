@@ -242,9 +242,10 @@ def hourly(history: Sequence[Record], saves: Sequence[Record], now_ms: int) -> l
     recent_saves = {Summary.of(index).save for index in saves}
     hours: dict[int, Kept] = {}
     for index in history:
-        until_ms = stamp_ms(index.hlc) + HOURS * HOUR_MS
+        taken_ms = stamp_ms(index.hlc)
+        until_ms = taken_ms + HOURS * HOUR_MS
         if now_ms < until_ms and Summary.of(index).save in recent_saves:
-            hours.setdefault(stamp_ms(index.hlc) // HOUR_MS, Kept(index, Rule.HOURLY, until_ms))
+            hours.setdefault(taken_ms // HOUR_MS, Kept(index, Rule.HOURLY, until_ms))
     return list(hours.values())
 
 

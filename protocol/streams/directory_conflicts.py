@@ -35,7 +35,8 @@ def _are_same(one: tuple[str, str], other: tuple[str, str]) -> bool:
 def copy_names(ctx: Context, index: Record) -> tuple[str, str]:
     """Return the names for a snapshot's copy. The second is used if the first has something else."""
     node, lineage = writer_of(ctx, index)
-    return name_apart(called(index.name), node), name_apart(called(index.name), f"{node}~{lineage}")
+    stream = called(index.name)
+    return name_apart(stream, node), name_apart(stream, f"{node}~{lineage}")
 
 
 def copied_from(copy: Record) -> str:

@@ -171,9 +171,10 @@ async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
     """List the conflict copies of a name."""
     siblings = await agent.manifest.queries.beginning(f"{name}~")
     found = [record for record in siblings if record.conflict_of == name]
-    streams = await stream_names(agent, f"{escape(called(name))}~*") if "/" in name else []
+    original = called(name)
+    streams = await stream_names(agent, f"{escape(original)}~*") if "/" in name else []
     newest = filter(None, (newest_record(agent, stream) for stream in streams))
-    found += [index for index in newest if is_composite(index.name) and original_of(index) == called(name)]
+    found += [index for index in newest if is_composite(index.name) and original_of(index) == original]
     return [
         {"name": artifact_name(each.name), "size": described(agent, each)["size"], "origin": written_on(each)}
         for each in found

@@ -75,7 +75,8 @@ def _source_path(agent: Agent, record: Record) -> list[str]:
     """Return the source of a stream, or of a directory whose symlinks were followed. No digest leads to those."""
     name = record.conflict_of or record.name.removesuffix(f"~{INCOMPLETE}")
     if is_composite(record.name):
-        name = called(record.name) if marks.is_paged(record) else folder_name(called(record.name))
+        stream = called(record.name)
+        name = stream if marks.is_paged(record) else folder_name(stream)
     elif LINK_MARK not in record.meta or not is_folder(record.name):
         return []
     kind = agent.fleet.kind(record.kind)

@@ -140,10 +140,11 @@ class RangeRequests:
 
     def _in_reach(self, newest: Record) -> Record:
         """Return the newest snapshot that can be assembled. A writer that is lost leaves its last ones unfinished."""
+        stream = called(newest.name)
         if is_directory(newest):
-            snapshots = self._agent.directories.snapshots(called(newest.name))
+            snapshots = self._agent.directories.snapshots(stream)
         elif is_composite(newest.name) and newest.kind == WATCH_KIND:
-            snapshots = snapshots_of(self._agent.core.streams, called(newest.name))
+            snapshots = snapshots_of(self._agent.core.streams, stream)
         else:
             return newest
         return next((index for index in snapshots if is_reachable(self._agent, index)), newest)

@@ -209,10 +209,11 @@ class DirectoryReplicas(Assembler):
             return False
         if not self.trees.has(index):
             return repair or not core.policy.was_cleaned_up(index)
-        note = self.trees.notes.get(called(index.name))
+        stream = called(index.name)
+        note = self.trees.notes.get(stream)
         if note is not None and await self._needs_rebuilding(note):
             return True
-        return repair and not await self._in_thread(self.trees.is_whole, called(index.name))
+        return repair and not await self._in_thread(self.trees.is_whole, stream)
 
     async def check_paths(self) -> None:
         """Refresh the replicas that must be rebuilt because of the setting `replicas`."""

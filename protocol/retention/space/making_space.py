@@ -116,7 +116,8 @@ def is_freeing(view: StreamView, node: NodeId, waiting: Sequence[PendingReplicat
 
 
 def _run_of(part: Record) -> str:
-    return run_of(called(part.name)) if is_shared(part) else called(part.name)
+    stream = called(part.name)
+    return run_of(stream) if is_shared(part) else stream
 
 
 def sacrifice_for(

@@ -416,5 +416,6 @@ def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
     for index, entry in enumerate(layout.listing.entries):
         if entry.path == path and entry.type == "file":
             return entry, layout.contents[index]
-    listing = shell.command("spore", "ls", f"{called(record.name)}/")
-    raise ApiError(f"{called(record.name)} has no file {path}; `{listing}` lists it", code=Code.NOT_FOUND)
+    folder = called(record.name)
+    listing = shell.command("spore", "ls", f"{folder}/")
+    raise ApiError(f"{folder} has no file {path}; `{listing}` lists it", code=Code.NOT_FOUND)

@@ -151,8 +151,9 @@ class ResolveHandler:
         while len(found) < NAMED_MAX and (page := await list_artifacts(f"*/{escape(suffix)}/*", limit=1, after=after)):
             record = page[0].record
             prefix = record.name.partition(f"/{suffix}/")[0] + f"/{suffix}"
-            if record.kind != RESERVED_KIND and f"/{suffix}/" in called(record.name):
-                found.add(called(record.name).partition(f"/{suffix}/")[0] + f"/{suffix}")
+            visible = called(record.name)
+            if record.kind != RESERVED_KIND and f"/{suffix}/" in visible:
+                found.add(visible.partition(f"/{suffix}/")[0] + f"/{suffix}")
             after = f"{prefix}/{LAST}"
         return sorted(found)
 
