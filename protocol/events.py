@@ -517,7 +517,8 @@ class PrivateListed:
 class RootKnown:
     """The startup scan has matched every file in the root to the manifest or ingested it. Posted once per run.
 
-    Until then, a file may contain a version that the previous run wrote but did not commit.
+    Until then, a file may contain a version that the previous run wrote but did not commit, and the manifest may list
+    an original that a user has deleted.
     """
 
 

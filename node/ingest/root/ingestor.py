@@ -161,7 +161,7 @@ class Ingestor:
     unlink_held: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
     links: dict[str, set[str]] = field(default_factory=dict)  # the ingested symlinks, by their target's path
     missing_due_seconds: float = 0.0  # when `_find_missing` is next due; infinite while it runs
-    originals_checked: asyncio.Event = field(default_factory=asyncio.Event)  # users' missing files were withdrawn once
+    originals_checked: asyncio.Event = field(default_factory=asyncio.Event)  # set after the first check of originals
     pacing: CopyPacing = field(default_factory=CopyPacing)
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
@@ -376,13 +376,14 @@ class Ingestor:
     async def _find_missing(self) -> None:
         """Check all local copies. Users' files come first and at once, because no hard link protects their content."""
         budget = Budget(MISSING_PER_SECOND)
-        due_seconds = time.monotonic() + MISSING_SECONDS
+        due_seconds = 0.0  # if the check of users' files fails, the next scan repeats it
         try:
             after = ""
             while own := await self.manifest.queries.users_places(after, PLACES_PAGE):
                 await self.withdraw_if_missing(own)
                 after = own[-1].path
             self.originals_checked.set()
+            due_seconds = time.monotonic() + MISSING_SECONDS
             after = ""
             while page := await self.manifest.queries.places(after, PLACES_PAGE):
                 if not await self.withdraw_if_missing([place for place in page if place.published or place.private]):
@@ -495,7 +496,7 @@ class Ingestor:
         """Notify the core (`RootKnown`) once every file of the first scan is ingested or known to be stuck.
 
         Until then the core deletes no old version, because that version's file would then look like a user's new file.
-        It also must not take a deleted original for a write that outlives a tombstone, so those are withdrawn first.
+        Deleted originals are withdrawn first, or the core could treat one as a write that a tombstone had not seen.
         Polling avoids a wait for the next scan.
         """
         await self.originals_checked.wait()
