@@ -42,7 +42,7 @@ from protocol.values import (
 )
 
 COPIES_MAX = 100_000  # cached `min_copies` results: ten kinds from each of 10,000 members
-LOST_RECORDS_MAX = 10_000  # a question follows its records closely, so only the latest ones matter
+LOST_RECORDS_MAX = 10_000  # a `Confirm` arrives right after its records, so older ones are not needed
 
 Continuation = Callable[[], None]
 Failure = Callable[[str], None]
@@ -70,9 +70,9 @@ class Context:
     now_ms: int = 0
     out: list[Effect] = field(default_factory=list)
     last_durable: int = 0  # the sequence number up to which commits have completed
-    # The latest records whose commit has failed, or of which the manifest has rejected some, and when that last was.
+    # The records of recent commits that failed or had a row rejected.
     lost_records: deque[Record] = field(default_factory=lambda: deque(maxlen=LOST_RECORDS_MAX))
-    records_lost_ms: int = 0
+    records_lost_ms: int = 0  # the time of the last such commit
     _seq: int = 0
     _kinds: dict[str, Kind] = field(default_factory=dict)
     _routing: Routing | None = None

@@ -149,7 +149,7 @@ class Rumors:
         Those stay valid even if their origin has become ephemeral since.
         """
         self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
-        records = [record for record in rows.records if self._is_new_record(record, is_checked)]
+        records = [record for record in rows.records if self.is_new_record(record, is_checked)]
         holdings = [holding for holding in rows.holdings if self._is_new_holding(holding)]
         members = [member for member in rows.members if self._is_new_member(member)]
         return Rows(tuple(records), tuple(holdings), tuple(members))
@@ -208,7 +208,8 @@ class Rumors:
         self.anti_entropy.changed()
         self.on_committed(committed, backlog)
 
-    def _is_new_record(self, record: Record, is_checked: bool) -> bool:
+    def is_new_record(self, record: Record, is_checked: bool) -> bool:
+        """Whether we lack a record and would store it. `is_checked` skips the check of a deletion's origin."""
         if record.state is State.DELETED and not (is_checked or self._may_delete(record)):
             why = f"ignored a deletion: {record.origin} is ephemeral and may not remove {record.name}"
             self.ctx.report("warning", "delete_refused", why)

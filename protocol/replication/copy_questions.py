@@ -19,7 +19,7 @@ from protocol.messages import Confirm, Confirmed, RowsMessage
 from protocol.values import Batch, Digest, NodeId, Rows
 
 UNCHECKED = 0  # in place of a checksum: the holder compares no records
-LOST_MS = 120_000  # a record whose commit failed is missed this long; one that is obsolete by then never arrives again
+LOST_MS = 120_000  # after a failed commit, the holder checks for lost records this long
 
 
 def ask_with_records(ctx: Context, node: NodeId, digests: tuple[Digest, ...]) -> None:
@@ -55,7 +55,7 @@ def answer_after_commit(
         rumors.commit_deferred()
 
     def ended(_error: str = "") -> None:
-        if _has_lost_record(ctx, question):
+        if _has_lost_record(rumors, question):
             ctx.send(peer, Confirmed(question.digests, (), audit=question.audit))
         else:
             answer(peer, question)
@@ -66,13 +66,14 @@ def answer_after_commit(
         ended()
 
 
-def _has_lost_record(ctx: Context, question: Confirm) -> bool:
-    """Whether we still lack a record that may have preceded a question. A checksum would reveal that by itself."""
+def _has_lost_record(rumors: Rumors, question: Confirm) -> bool:
+    """Whether a failed commit has lost a needed record of a digest without a checksum. A checksum reveals a loss."""
+    ctx = rumors.ctx
     if ctx.now_ms - ctx.records_lost_ms > LOST_MS:
         return False
     stated = zip_longest(question.digests, question.checksums, fillvalue=UNCHECKED)
     unchecked = {digest for digest, checksum in stated if checksum == UNCHECKED}
-    return not all(ctx.catalog.record(record.key) for record in ctx.lost_records if record.digest in unchecked)
+    return any(rumors.is_new_record(each, is_checked=True) for each in ctx.lost_records if each.digest in unchecked)
 
 
 def differing_among(ctx: Context, held: Collection[Digest], question: Confirm) -> tuple[Digest, ...]:

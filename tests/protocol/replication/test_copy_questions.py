@@ -207,6 +207,15 @@ def test_a_failed_commit_delays_no_confirmation_once_the_holder_has_the_records(
     assert [answer.held for _, answer in sent(beta.effects, m.Confirmed)][-1] == (digest(1),)
 
 
+def test_a_lost_record_that_has_become_obsolete_delays_no_confirmation():
+    beta = holder("beta", INHERITED)
+    beta.hears("alpha", m.RowsMessage(Rows((SOURCE,))))
+    beta.fail()
+    beta.told("gamma", RETIREMENT)
+    assert list(beta.core.ctx.lost_records) == [SOURCE]
+    assert [check.stays for check in only(beta.hears("alpha", m.Confirm((digest(1),))), f.CheckHeld)] == [(digest(1),)]
+
+
 def test_a_holder_gets_every_name_of_content_with_too_many_records_for_one_lookup():
     names = [record(f"model/{number:03}.pt", 1, "gamma") for number in range(SHARERS_MAX + 1)]
     alpha = holder("alpha", *names)
