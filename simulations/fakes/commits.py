@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from protocol.effects import Commit, Entry, Log
 from protocol.events import Durable, DurableFailed, Event
-from protocol.values import Record, RecordKey
+from protocol.values import Batch, Record, RecordKey
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk
 from simulations.engine.meters import Meter
@@ -48,6 +48,7 @@ class SimCommitter:
         self.oracle = oracle
         self.queue: list[Log | Commit] = []
         self.unsynced: list[Entry] = []
+        self.unreported: list[Batch] = []  # committed to the manifest, but the core has not had their `Durable` yet
         self._busy = False
 
     def add(self, effect: Log | Commit) -> None:
@@ -98,6 +99,7 @@ class SimCommitter:
         batches = [effect.batch for effect in group if isinstance(effect, Commit)]
         self.owner.trash.committing(batches)
         self.disk.catalog.apply(batches)
+        self.unreported = batches
         self.owner.meter.commits += 1
         for batch in batches:
             self.owner.meter.rows += len(batch.rows.records) + len(batch.rows.holdings)
@@ -106,6 +108,7 @@ class SimCommitter:
         self.owner.later(between(self.random, 0, 2), self._told, group)
 
     def _told(self, group: list[Log | Commit]) -> None:
+        self.unreported = []
         for effect in group:
             if isinstance(effect, Log):
                 self.oracle.logged(self.owner.name, effect.entry)

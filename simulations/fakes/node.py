@@ -447,7 +447,9 @@ class SimNode:
         """Whether the manifest lists a copy on a connected persistent node. The oracle does not trust the effect."""
         members = self.core.members
         origin = members.row(record.origin)
-        holders = {(each.node, each.store) for each in self.disk.catalog.holdings(record.digest)}
+        unreported = {each for batch in self.committer.unreported for each in batch.rows.holdings}
+        known = {*self.disk.catalog.holdings(record.digest)} - unreported  # the core cannot know of that commit yet
+        holders = {(each.node, each.store) for each in known}
         rows = (row for node, row in members.alive.items() if node in members.sessions and (node, row.store) in holders)
         stores = {row.store for row in rows if not (row.ephemeral or row.failed)}
         return not is_shared(record) and bool(stores - {self.core.ctx.store, origin.store if origin else b""})
