@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import shutil
+import sqlite3
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -128,3 +130,21 @@ def test_an_original_that_was_deleted_while_the_agent_was_down_is_withdrawn_befo
     node.memory.queries.users_places = users_places
     node.live()
     assert node.withdrawn == [path]
+
+
+def test_a_failed_check_of_originals_is_due_again_at_the_next_scan(tmp_path: Path) -> None:
+    """Retention waits for that check, and would otherwise start without it after ten minutes."""
+    node = node_with(tmp_path, "flags/x")
+    failures = []
+
+    async def users_places(after: str, limit: int) -> list[Place]:
+        failures.append(after)
+        raise sqlite3.OperationalError("database is locked")
+
+    def has_check_ended() -> bool:
+        return bool(failures) and node.ingestor.missing_due_seconds != math.inf
+
+    node.memory.queries.users_places = users_places
+    node.live(known=False, until_then=has_check_ended)
+    assert node.root_known == 0
+    assert node.ingestor.missing_due_seconds == 0
