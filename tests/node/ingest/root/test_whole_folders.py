@@ -272,8 +272,9 @@ def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node, m
                 log.write_bytes(wandb_log(b"\x08\x01", b"\x08\x02", EXIT))
 
     def go_on() -> bool:
-        with log.open("ab") as file:
-            file.write(b"" if len(seen) > 1 else b"\x00")
+        if len(seen) < 2:  # a log that is open for writing shows a running program, whatever its last record says
+            with log.open("ab") as file:
+                file.write(b"\x00")
         return len(seen) >= 3
 
     monkeypatch.setattr(node, "_record", end_run_at_second_copy)
