@@ -356,7 +356,7 @@ class EffectExecutor:
     async def _check_files(self, effect: f.CheckFiles) -> None:
         context = self.context
         try:
-            await context.ingestor.withdraw_if_missing(list(effect.places))
+            await context.ingestor.missing.check(list(effect.places))
             await context.in_thread(context.blobstore.revalidator.withdraw_replaced, effect.places)
         finally:
             context.post(e.FilesChecked(effect.versions))

@@ -23,7 +23,7 @@ REST_SECONDS_MAX = 600.0
 async def withdraw_deleted(context: AgentContext, places: Iterable[Place]) -> None:
     """Tell the core which of these files were replicas in the root, and are missing."""
     replicas = [place for place in places if place.published and not place.private]
-    await context.ingestor.withdraw_if_missing(replicas)
+    await context.ingestor.missing.check(replicas)
 
 
 async def find_deleted(context: AgentContext, directories: DirectoryReplicas) -> None:

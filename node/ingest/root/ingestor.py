@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 import re
 import sqlite3
@@ -19,7 +18,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from node.base.files.budget import Budget
 from node.base.files.stability import FileIdentity, has_log
 from node.base.host.tasks import cancel_and_wait, run_in
 from node.ingest.files.inodes import Inodes
@@ -38,6 +36,7 @@ from node.ingest.root.group import Group
 from node.ingest.root.inotify import FileEvent
 from node.ingest.root.inventory import InventoryTask
 from node.ingest.root.live import LiveStreams
+from node.ingest.root.missing_files import PLACES_PAGE, MissingFiles
 from node.ingest.root.overwrites import Overwrites
 from node.ingest.root.preexisting import FACT, PreexistingFiles
 from node.ingest.root.rechecks import read_events, reveal_reported_writes, reveal_writes
@@ -54,7 +53,7 @@ from node.sqlite.succession import file_id
 from protocol.clock import modified_ns
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
-from protocol.events import Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
+from protocol.events import Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown
 from protocol.fleet import Fleet, Kind
 from protocol.links.tables import forget_oldest
 from protocol.log_events import LogEvent
@@ -79,9 +78,6 @@ WORKERS = 2  # files hashed concurrently: one per core of the smallest machines 
 TOGETHER_BYTES = 512 << 10  # per batch; a file too large to inline in the WAL is a batch by itself
 CHECKSUM_ENDING = ".sha256"  # such a file is recorded together with the file whose name it extends
 RETRY_SECONDS = 1.0  # before retrying a file that changed while it was read
-MISSING_SECONDS = 600.0  # between checks for files deleted without an event, which cost one stat each
-MISSING_PER_SECOND = 50  # files in such a check, while it finds none missing
-PLACES_PAGE = 500
 REPLICAS_FACT = "replica_folders"
 ROOT_POLL_SECONDS = 0.5  # between checks whether the pre-existing files are known; each stats one page of them
 NUMBER = re.compile(r"\d+")  # ignored when deduplicating messages, because the free space differs at each attempt
@@ -139,6 +135,7 @@ class Ingestor:
     queue: dict[str, Found] = field(default_factory=dict)  # files that await a worker, by path
     databases: SnapshotScheduler = field(init=False)
     folders: CheckpointIngestor = field(init=False)
+    missing: MissingFiles = field(init=False)
     overwrites: Overwrites = field(init=False)
     sources: SourceSync = field(init=False)
     torn: TornFiles = field(init=False)
@@ -158,16 +155,14 @@ class Ingestor:
     troubles: dict[str, str] = field(default_factory=dict)  # the last failure logged for each path
     failures: Failures = field(default_factory=Failures)
     changing: dict[str, None] = field(default_factory=dict)  # files that changed while read, awaiting a retry
-    unlink_held: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
     links: dict[str, set[str]] = field(default_factory=dict)  # the ingested symlinks, by their target's path
-    missing_due_seconds: float = 0.0  # when `_find_missing` is next due; infinite while it runs
-    originals_checked: asyncio.Event = field(default_factory=asyncio.Event)  # set after the first check of originals
     pacing: CopyPacing = field(default_factory=CopyPacing)
     put_at: float = 0.0  # the wall-clock time of the last ingestion
 
     def __post_init__(self) -> None:
         self.databases = SnapshotScheduler(self)
         self.folders = CheckpointIngestor(self, self.pacing, lambda: self.databases.is_final_flush)
+        self.missing = MissingFiles(self.blobstore, self.manifest, self.threads, self.post)
         self.overwrites = Overwrites(self.root, self.blobstore.revalidator.places, self._is_watched)
         self.sources = SourceSync(FileLayer(), lambda: self.databases.is_final_flush)
         self.torn = TornFiles(self, self.pacing, lambda: self.databases.is_final_flush)
@@ -357,71 +352,7 @@ class Ingestor:
         self.live.gone(gone)
         self.torn.note_settled(gone)
         self.folders.remainders.pop(gone, None)
-        self.spawn(self._withdraw_missing(gone))
-
-    async def _withdraw_missing(self, below: str) -> None:
-        """Unregister the local copies whose files no longer exist, at or under a path."""
-        known = (self.manifest.place(path) for path in (below, f"{below}/"))
-        await self.withdraw_if_missing([place for place in known if place is not None])
-        after = f"{below}/"
-        limit = 1  # most paths are files, and thousands may be deleted at once
-        while page := await self.manifest.queries.places(after, limit):
-            inside = [place for place in page if place.path.startswith(f"{below}/")]
-            await self.withdraw_if_missing(inside)
-            if len(inside) < len(page):
-                return
-            after = page[-1].path
-            limit = PLACES_PAGE
-
-    async def _find_missing(self) -> None:
-        """Check all local copies. Users' files come first and at once, because no hard link protects their content."""
-        budget = Budget(MISSING_PER_SECOND)
-        due_seconds = 0.0  # if the check of users' files fails, the next scan repeats it
-        try:
-            after = ""
-            while own := await self.manifest.queries.users_places(after, PLACES_PAGE):
-                await self.withdraw_if_missing(own)
-                after = own[-1].path
-            self.originals_checked.set()
-            due_seconds = time.monotonic() + MISSING_SECONDS
-            after = ""
-            while page := await self.manifest.queries.places(after, PLACES_PAGE):
-                if not await self.withdraw_if_missing([place for place in page if place.published or place.private]):
-                    await budget.spend(len(page))
-                after = page[-1].path
-        finally:
-            self.missing_due_seconds = due_seconds
-
-    async def withdraw_if_missing(self, places: list[Place]) -> bool:
-        """Unregister those of these local copies whose files are missing. Returns whether any is."""
-        if not places:
-            return False
-        missing = await self._in_thread(self.blobstore.missing, places)
-        by_root_peers = await self._removed_by_root_peers(missing)
-        for place in missing:
-            is_own_removal = self.blobstore.removed_by_spore(place.path)
-            why = f"{place.path} was deleted or moved by a user"
-            if is_own_removal and is_held(place.path):
-                why = f"{place.path} was released by the agent"
-                if place.path not in self.unlink_held:  # its remover posts the retraction; this is a fallback
-                    self.unlink_held.add(place.path)
-                    continue
-            self.unlink_held.discard(place.path)
-            is_users_removal = not is_own_removal and place not in by_root_peers
-            self.post(Withdrawn(place, why, vacated=is_users_removal))
-        return bool(missing)
-
-    async def _removed_by_root_peers(self, missing: list[Place]) -> set[Place]:
-        """Return the files that an agent of a shared root has removed. Their names may have been restored since."""
-        if not (missing and self.blobstore.store.shared):
-            return set()
-        removals = self.blobstore.revalidator.places.own_removals
-
-        def was_removed(place: Place) -> bool:
-            # An agent that publishes the file again deletes the marker.
-            return removals.by_any_agent(place.path) or os.path.lexists(self.root / place.path)
-
-        return await asyncio.to_thread(set, filter(was_removed, missing))
+        self.spawn(self.missing.check_below(gone))
 
     def is_known(self, path: str, status: os.stat_result) -> bool:
         """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""
@@ -461,7 +392,6 @@ class Ingestor:
 
     def _scanned(self) -> None:
         """After a full scan, record the pre-existing files and occasionally check for deleted ones."""
-        now = time.monotonic()
         self._share_removals()
         seen = self.started_watcher.provenance
         self.preexisting.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
@@ -471,11 +401,10 @@ class Ingestor:
             self.root_scanned = True
             self.spawn(InventoryTask(self).run())
             self.spawn(self._post_root_known())
-        is_check_due = now >= self.missing_due_seconds
+        is_check_due = self.missing.is_check_due
         self.spawn(self._recheck_all(is_full=is_check_due and not self.started_watcher.hides_writes))
         if is_check_due:
-            self.missing_due_seconds = math.inf
-            self.spawn(self._find_missing())
+            self.spawn(self.missing.check_all())
 
     def _share_removals(self) -> None:
         """Tell the other agents on the root what this one removes. A root can turn out to be shared at any time."""
@@ -499,7 +428,7 @@ class Ingestor:
         Deleted originals are withdrawn first, or the core could treat one as a write that a tombstone had not seen.
         Polling avoids a wait for the next scan.
         """
-        await self.originals_checked.wait()
+        await self.missing.originals_checked.wait()
         while waiting := self.started_watcher.provenance.undecided()[:PLACES_PAGE]:
             known: list[str] = await self._in_thread(list, filter(self.is_known_or_gone, waiting))
             for path in known:

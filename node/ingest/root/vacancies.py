@@ -21,8 +21,9 @@ from pathlib import Path, PurePosixPath
 
 from node.base.files.paths import parent_of
 from node.ingest.root.barrier import ingesting
-from node.ingest.root.ingestor import PLACES_PAGE, Ingestor
+from node.ingest.root.ingestor import Ingestor
 from node.ingest.root.inotify import LEAVING, Change, FileEvent
+from node.ingest.root.missing_files import PLACES_PAGE
 from node.ingest.root.removers import Removers
 from protocol.clock import stamp_ms
 from protocol.effects import Report
@@ -329,7 +330,7 @@ class Vacancies:
             arriving = [state for path in page for state in self._propagation.states_at(path)]
             while arriving := list(filter(self._propagation.ctx.is_naming, arriving)):  # noqa: ASYNC110 - rare
                 await asyncio.sleep(POLL_SECONDS)  # a location that is committed later would cancel the deletion
-            await ingestor.withdraw_if_missing(list(ingestor.manifest.places_at(page).values()))
+            await ingestor.missing.check(list(ingestor.manifest.places_at(page).values()))
             vacant = await asyncio.to_thread(self._vacant_among, page)
             destinations = {path: causes[path].destination_of(path) for path in vacant}
             destinations = await asyncio.to_thread(self._without_left, destinations)

@@ -18,14 +18,14 @@ def test_a_check_is_answered_after_its_withdrawals_even_if_it_fails(fails):
     versions = (record("shared/x", 1, "beta", NOW).key,)
     steps = []
 
-    async def withdraw_if_missing(places):
+    async def check_missing(places):
         await asyncio.sleep(0)
         steps.append(places)
         if fails:
             raise OSError("the disk has failed")
 
     context = MagicMock(post=steps.append, in_thread=asyncio.to_thread)
-    context.ingestor.withdraw_if_missing = withdraw_if_missing
+    context.ingestor.missing.check = check_missing
     context.blobstore.revalidator.withdraw_replaced = steps.append
     executor_of(context).perform(CheckFiles((file,), versions))
     (check,) = context.spawn.call_args.args

@@ -121,7 +121,7 @@ def test_a_deletion_is_reported_after_the_commit_of_its_replica(bench, monkeypat
     ingestor = MagicMock(root=bench.root, blobstore=bench.blobstore, committed=AsyncMock())
     ingestor.manifest.fact.return_value = '[["x", 0, false]]'
     was_early = []
-    ingestor.withdraw_if_missing = AsyncMock(side_effect=lambda _: was_early.append(any(is_naming)))
+    ingestor.missing.check = AsyncMock(side_effect=lambda _: was_early.append(any(is_naming)))
     collected = vacancies.Vacancies(ingestor, propagation, lambda: 0)
     asyncio.run(collected._report(collected._burst))
     assert was_early == [False]

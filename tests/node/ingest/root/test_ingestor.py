@@ -304,9 +304,9 @@ def test_a_deletion_reads_the_locations_below_its_path_and_few_others(tmp_path: 
         with Counting() as threads:
             taking = idle(Bench(tmp_path), events, threads)
             taking.manifest.queries.places = places
-            await taking._withdraw_missing("runs/a/007")
+            await taking.missing.check_below("runs/a/007")
             assert (len(read), threads.hops) == (1, 0)
-            await taking._withdraw_missing("runs/a")
+            await taking.missing.check_below("runs/a")
 
     run(story)
     assert [event.place for event in events] == known[:600]
@@ -320,9 +320,9 @@ def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: P
     async def story() -> None:
         with ThreadPoolExecutor(1) as threads:
             taking = idle(bench, events, threads)
-            await taking.withdraw_if_missing([held])
+            await taking.missing.check([held])
             assert events == []  # the code that removed it normally posts the event
-            await taking.withdraw_if_missing([held])
+            await taking.missing.check([held])
 
     run(story)
     assert events == [Withdrawn(held, f"{held.path} was released by the agent")]

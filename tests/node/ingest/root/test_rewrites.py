@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import shutil
 import sqlite3
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from node.ingest.root.ingestor import Ingestor
+from node.ingest.root.missing_files import MissingFiles
 from protocol.fleet import Kind
 from protocol.names import folder_name
 from protocol.values import Place
@@ -142,9 +142,32 @@ def test_a_failed_check_of_originals_is_due_again_at_the_next_scan(tmp_path: Pat
         raise sqlite3.OperationalError("database is locked")
 
     def has_check_ended() -> bool:
-        return bool(failures) and node.ingestor.missing_due_seconds != math.inf
+        return bool(failures) and node.ingestor.missing.is_check_due
 
     node.memory.queries.users_places = users_places
     node.live(known=False, until_then=has_check_ended)
     assert node.root_known == 0
-    assert node.ingestor.missing_due_seconds == 0
+
+
+def test_originals_do_not_count_as_checked_while_the_root_is_unreachable(tmp_path: Path) -> None:
+    node = node_with(tmp_path, "flags/x")
+    original = node.memory.places["flags/x"]
+    (node.root / original.path).unlink()
+    withdrawals = []
+
+    async def users_places(after: str, limit: int) -> list[Place]:
+        return [] if after else [original]
+
+    node.memory.queries.users_places = users_places
+    missing = MissingFiles(node.bench.blobstore, node.memory, None, withdrawals.append)
+
+    async def story() -> None:
+        unmounted = node.root.rename(tmp_path / "unmounted")
+        await missing.check_all()
+        assert (withdrawals, missing.originals_checked.is_set(), missing.is_check_due) == ([], False, True)
+        unmounted.rename(node.root)
+        await missing.check_all()
+        assert [each.place for each in withdrawals] == [original]
+        assert (missing.originals_checked.is_set(), missing.is_check_due) == (True, False)
+
+    asyncio.run(story())
