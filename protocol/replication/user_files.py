@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from protocol.clock import is_same_mtime, modified_ns
 from protocol.context import Context
@@ -45,6 +45,14 @@ def is_written_again(kind: Kind, file: Place, listed: Place | None, versions: Se
     is_outdated = versions[0].state is State.LIVE and versions[0].digest != file.digest
     is_unchanged = listed is not None and is_same_mtime(file.mtime_ns, listed.mtime_ns)
     return not (is_outdated or is_unchanged or any(is_copy_of(version, file) for version in versions))
+
+
+def stays_replica(listed: Place, file: Place, is_spores: Callable[[Place], bool]) -> bool:
+    """Whether a file with a new stat and the listed content is still a replica, which is deleted with its version.
+
+    Another modification time shows that a user has written it, unless `is_spores` shows that an agent has.
+    """
+    return listed.published and (is_same_mtime(file.mtime_ns, listed.mtime_ns) or is_spores(file))
 
 
 def counts_as_replica(file: Place, versions: Sequence[Record]) -> bool:

@@ -88,7 +88,9 @@ class BlobStore:
         self._hooks = hooks
         links = ReplicaLinks(store, self._files)
         # The revalidator is built on the next two objects, so their lambdas find it when they are called.
-        self._places = Places(lookups, hooks, lambda place: self.revalidator.proved(place), links.release)
+        self._places = Places(
+            lookups, hooks, lambda place: self.revalidator.proved(place), links.release, links.is_spores
+        )
         claims = Claims(store, self._files)
         self.trees = Trees(
             store,

@@ -12,7 +12,7 @@ import stat
 from dataclasses import dataclass
 
 from protocol.effects import Publication
-from protocol.names import PART_BYTES_MAX, PEERS_FOLDER, SQLITE_SIDECARS
+from protocol.names import PART_BYTES_MAX, SQLITE_SIDECARS
 from protocol.replication.user_files import counts_as_replica
 from protocol.values import Place
 from storage.blobstore.appends import Appends
@@ -105,7 +105,7 @@ class Destinations:
 
         Either a crash came between its rename and its commit, or a shared-root peer published it.
         """
-        alone = relpath.startswith((f"{PEERS_FOLDER}/", *self._store.replica_folders)) and not self._store.shared
+        alone = relpath.startswith(self._store.reserved_folders) and not self._store.shared
         if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):
             return None
         with opened(self._files, self._store.root / relpath, FILE_FLAGS) as fd:

@@ -110,7 +110,7 @@ class Inventory:
         self._unattached = _NameSet(entry.name for entry in _entries(self.links.folder))
         node = self.trees.store.node
         yield from self._walk("", [f"{kind}/{node}" if per_node else kind for kind, per_node in kinds.items()])
-        for folder in self._replica_folders():
+        for folder in self.trees.store.reserved_folders:
             yield from self._walk_replicas(folder, kinds)
         for folder in PRIVATE_FOLDERS:
             placed = self.records.placed_in(folder)
@@ -122,9 +122,6 @@ class Inventory:
         for name in [entry.name for entry in _entries(self.links.folder) if entry.name in self._unattached]:
             with suppress(OSError, StoreError):
                 yield from self._orphaned_link(self.links.folder / name)
-
-    def _replica_folders(self) -> tuple[str, ...]:
-        return f"{PEERS_FOLDER}/", *self.trees.store.replica_folders
 
     def _walk_replicas(self, folder: str, kinds: Mapping[str, bool]) -> Iterator[Copy]:
         """Yield unindexed copies below `<folder>/<origin>/`, and the fallback copies below `peers/<kind>/`."""
@@ -142,7 +139,7 @@ class Inventory:
             for entry in _entries(self.trees.store.root / folder):
                 self.pace(0)
                 path = folder + entry.name
-                if path == OWN_FOLDER or f"{path}/" in self._replica_folders() or not _is_nameable(path):
+                if path == OWN_FOLDER or f"{path}/" in self.trees.store.reserved_folders or not _is_nameable(path):
                     continue
                 names = [f"{prefix}/{entry.name}" for prefix in prefixes]
                 with suppress(OSError, StoreError):
@@ -181,7 +178,7 @@ class Inventory:
             return
         record, place = found
         is_live = record.state is State.LIVE
-        is_reserved = path.startswith(self._replica_folders())
+        is_reserved = path.startswith(self.trees.store.reserved_folders)
         if is_live and is_reserved and not counts_as_replica(place, self.records.versions(record.name)):
             return
         self._unattached.discard(link.name)

@@ -10,10 +10,11 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 
 from protocol.multimap import Multimap
+from protocol.replication.user_files import stays_replica
 from protocol.retention.collector.snapshots import ManifestRows
 from protocol.values import NO_DIGEST, Digest, Place, Record
 from storage.blobstore.hooks import BlobStoreHooks
@@ -61,11 +62,13 @@ class Places:
         hooks: BlobStoreHooks,
         prove: Callable[[Place], Place | None],
         release: Callable[[str], None],
+        is_spores: Callable[[Place], bool],
     ) -> None:
         self.lookups = lookups
         self.hooks = hooks
         self._prove = prove  # hashes a file whose stat changed (revalidation.py)
         self._release = release  # removes the hard link of a replica (replica_links.py)
+        self._is_spores = is_spores  # whether a file is spore's, whatever its mtime (replica_links.py)
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()
         self._by_digest: Multimap[Digest, Place] = Multimap()
@@ -136,6 +139,7 @@ class Places:
         """Record and report the new stat of verified content, unless the path has a newer location or a new write."""
         if self.at(place.path) != place or self.hooks.awaits_version(now):
             return
+        now = replace(now, published=stays_replica(place, now, self._is_spores))
         self.remember(now)
         self.hooks.on_recognised(place, now)
 

@@ -2,7 +2,8 @@
 
 A file with the recorded inode, size and mtime is assumed unchanged. If only the size matches (a restored backup, a
 copied disk, a mount that renumbers inodes, a `touch`), a few chunks are compared immediately and the scrubber hashes
-the rest later. Different content withdraws the location; identical content updates its stat.
+the rest later. Different content withdraws the location; identical content updates its stat. A
+replica with a new mtime then counts as the user's file, as it does if the watcher finds it first.
 
 Treating a renumbered file as new would withdraw every copy and let old files replace newer ones. Trusting size and
 mtime alone would be wrong too, because `cp -p` and `rsync -t` preserve them.
@@ -328,11 +329,14 @@ class Revalidator:
         self.on_withdrawn(place, why)
 
     def rescue(self, place: Place) -> None:
-        """Recover a replica that a user deleted or replaced from its hard link. Call before unregistering it."""
+        """Forget the cached location of a deleted or replaced file, and recover a replica from its hard link.
+
+        Call this before unregistering the file. A cached location would make a later reader report the loss again.
+        """
         rescued = self.links.rescue(place, self.trees)
+        if self.places.at(place.path) == place:
+            self.places.drop(place.path)
         if rescued is not None:
-            if self.places.at(place.path) == place:
-                self.places.drop(place.path)
             self.places.hooks.on_recognised(place, rescued)
 
     def found_damaged(self, place: Place) -> str:

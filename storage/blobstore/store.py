@@ -16,7 +16,7 @@ from pathlib import Path
 from uuid import UUID, uuid4
 
 from protocol.errors import NO_REASON, Code, Reason, reason_of
-from protocol.names import OWN_FOLDER, check_node
+from protocol.names import OWN_FOLDER, PEERS_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
 from storage import presence
 from storage.blobstore import detaching
@@ -65,6 +65,11 @@ class Store:
     def locked(self, key: str) -> AbstractContextManager[None]:
         """Keep the root's other nodes from changing one replica. Raises FileChangingError and OSError."""
         return self.member_locks.holding(key) if self.shared else nullcontext()
+
+    @property
+    def reserved_folders(self) -> tuple[str, ...]:
+        """The directories in which only replicas belong."""
+        return f"{PEERS_FOLDER}/", *self.replica_folders
 
     @property
     def own(self) -> Path:

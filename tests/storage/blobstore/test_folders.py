@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import tarfile
+from collections.abc import Callable
 from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
@@ -218,6 +219,23 @@ def test_a_restored_folder_with_other_times_still_counts(origin: Bench, receiver
     receiver.blobstore.trees.forget_opened(0)
     assert receiver.read(record.digest) == origin.read(record.digest)
     assert receiver.withdrawn == []
+
+
+@pytest.mark.parametrize(("copy", "is_replica"), [(shutil.copy2, True), (shutil.copy, False)], ids=["times", "written"])
+def test_a_directory_that_a_user_has_written_with_a_replicas_bytes_is_the_users(
+    origin: Bench, receiver: Bench, copy: Callable, is_replica: bool
+) -> None:
+    write_folder(origin.root / PATH)
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
+    receiver.publish(record, PATH)
+    folder = receiver.root / PATH
+    shutil.copytree(folder, receiver.root / "written", copy_function=copy)
+    shutil.rmtree(folder)
+    os.rename(receiver.root / "written", folder)
+    receiver.blobstore.trees.forget_opened(0)
+    assert receiver.read(record.digest) is not None
+    now = receiver.blobstore.place_at(PATH)
+    assert (now.inode, now.published) == (read_tree(folder).mark, is_replica)
 
 
 def test_a_removed_version_vanishes_and_a_changed_one_stays(origin: Bench, receiver: Bench) -> None:

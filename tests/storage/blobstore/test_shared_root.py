@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from protocol.values import MODIFIED
 from storage.archive.layout import Layout
 from storage.archive.tree import read_tree
 from storage.blobstore.blobs import whole
@@ -91,3 +92,45 @@ def test_the_check_for_replaced_files_changes_a_location_only_after_a_peers_publ
     second.blobstore.revalidator.withdraw_replaced([listed])
     assert second.blobstore.place_at(listed.path) == (None if by_peer else listed)
     assert [place for place, _ in second.withdrawn] == [listed] * by_peer
+
+
+def test_a_replica_that_a_peer_has_published_again_with_another_time_stays_a_replica(tmp_path: Path) -> None:
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    listed = second.blobstore.root_peers.index(record_of(OLD), "models/best.pth")
+    first.publish(first.arrive(NEW))
+    first.publish(first.arrive(OLD, replace(record_of(OLD, hlc=3), meta=((MODIFIED, 2 * 10**18),))))
+    assert second.blobstore.revalidator.is_intact(listed)
+    now = second.blobstore.place_at(listed.path)
+    assert (now.mtime_ns, now.published) == (2 * 10**18, True)
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["own root", "shared root"])
+@pytest.mark.parametrize(
+    ("path", "later_ns", "is_replica"),
+    [("models/best.pth", 10**12, False), ("models/best.pth", 0, True), ("peers/alpha/games/a.npz", 10**12, True)],
+    ids=["written", "restored with its time", "below peers"],
+)
+def test_a_read_does_not_turn_a_users_file_with_equal_bytes_into_a_replica(
+    tmp_path: Path, path: str, later_ns: int, is_replica: bool, shared: bool
+) -> None:
+    """The version's expiry would delete the file. In an NFS group, another member can read it before any scan."""
+    bench = Bench(tmp_path, shared=shared)
+    [(_, replica)] = bench.publish(bench.arrive(OLD), path).done
+    written = bench.write("written", OLD)
+    os.utime(written, ns=(0, replica.mtime_ns + later_ns))
+    written.rename(bench.root / path)
+    assert bench.read(replica.digest) == OLD
+    now = bench.blobstore.place_at(path)
+    assert (now.inode, now.published) == ((bench.root / path).stat().st_ino, is_replica)
+
+
+def test_a_read_does_not_report_a_missing_file_a_second_time(tmp_path: Path) -> None:
+    """The late report could count as a user's deletion of the version that was restored meanwhile."""
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    listed = second.blobstore.root_peers.index(record_of(OLD), "models/best.pth")
+    assert first.blobstore.unlink([first.blobstore.place_at(listed.path)]) == ()
+    assert second.blobstore.missing([listed]) == [listed]
+    assert second.read(listed.digest) is None
+    assert second.withdrawn == []

@@ -51,7 +51,9 @@ NO_HOOKS = BlobStoreHooks(
 
 
 def empty_places() -> Places:
-    return Places(NO_LOOKUPS, NO_HOOKS, prove=lambda place: None, release=lambda path: None)
+    return Places(
+        NO_LOOKUPS, NO_HOOKS, prove=lambda place: None, release=lambda path: None, is_spores=lambda file: False
+    )
 
 
 def some_bytes(size: int, seed: int = 1) -> bytes:
