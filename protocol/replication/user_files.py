@@ -47,12 +47,12 @@ def is_written_again(kind: Kind, file: Place, listed: Place | None, versions: Se
     return not (is_outdated or is_unchanged or any(is_copy_of(version, file) for version in versions))
 
 
-def stays_replica(listed: Place, file: Place, is_spores: Callable[[Place], bool]) -> bool:
-    """Whether a file with a new stat and the listed content is still a replica, which is deleted with its version.
+def stays_replica(replica: Place, file: Place, belongs_to_agent: Callable[[Place], bool]) -> bool:
+    """Whether a file that has a replica's path and content is still that replica, and is deleted with its version.
 
-    Another modification time shows that a user has written it, unless `is_spores` shows that an agent has.
+    Another modification time shows that a user has written the file, unless it `belongs_to_agent`.
     """
-    return listed.published and (is_same_mtime(file.mtime_ns, listed.mtime_ns) or is_spores(file))
+    return is_same_mtime(file.mtime_ns, replica.mtime_ns) or belongs_to_agent(file)
 
 
 def counts_as_replica(file: Place, versions: Sequence[Record]) -> bool:

@@ -89,7 +89,7 @@ class BlobStore:
         links = ReplicaLinks(store, self._files)
         # The revalidator is built on the next two objects, so their lambdas find it when they are called.
         self._places = Places(
-            lookups, hooks, lambda place: self.revalidator.proved(place), links.release, links.is_spores
+            lookups, hooks, lambda place: self.revalidator.proved(place), links.release, links.belongs_to_agent
         )
         claims = Claims(store, self._files)
         self.trees = Trees(

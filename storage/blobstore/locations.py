@@ -62,13 +62,13 @@ class Places:
         hooks: BlobStoreHooks,
         prove: Callable[[Place], Place | None],
         release: Callable[[str], None],
-        is_spores: Callable[[Place], bool],
+        belongs_to_agent: Callable[[Place], bool],
     ) -> None:
         self.lookups = lookups
         self.hooks = hooks
         self._prove = prove  # hashes a file whose stat changed (revalidation.py)
         self._release = release  # removes the hard link of a replica (replica_links.py)
-        self._is_spores = is_spores  # whether a file is spore's, whatever its mtime (replica_links.py)
+        self._belongs_to_agent = belongs_to_agent  # whatever the file's mtime is (replica_links.py)
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()
         self._by_digest: Multimap[Digest, Place] = Multimap()
@@ -135,13 +135,17 @@ class Places:
                 self._drop(next(iter(self._recent)))
         return before
 
-    def update_stat(self, place: Place, now: Place) -> None:
-        """Record and report the new stat of verified content, unless the path has a newer location or a new write."""
-        if self.at(place.path) != place or self.hooks.awaits_version(now):
-            return
-        now = replace(now, published=stays_replica(place, now, self._is_spores))
-        self.remember(now)
-        self.hooks.on_recognised(place, now)
+    def update_stat(self, place: Place, now: Place) -> Place:
+        """Record and report the new stat of verified content, unless the path has a newer location or a new write.
+
+        Returns `now`, which is no longer a replica if a user has written it.
+        """
+        is_replica = self.is_replica(place) and stays_replica(place, now, self._belongs_to_agent)
+        now = replace(now, published=is_replica)
+        if self.at(place.path) == place and not self.hooks.awaits_version(now):
+            self.remember(now)
+            self.hooks.on_recognised(place, now)
+        return now
 
     def note_removal(self, path: str) -> None:
         """Note that spore is about to delete or move the file at a path."""
@@ -174,6 +178,12 @@ class Places:
     def drop(self, path: str) -> None:
         with self._lock:
             self._drop(path)
+
+    def forget(self, place: Place) -> None:
+        """Drop an uncommitted location, unless a newer one has replaced it."""
+        with self._lock:
+            if self._recent.get(place.path) == place:
+                self._drop(place.path)
 
     def _drop(self, path: str) -> Place | None:
         place = self._recent.pop(path, None)

@@ -183,8 +183,8 @@ class ReplicaLinks:
         """Whether an agent has removed a replica. It releases only its own link, so ours proves nothing."""
         return self.store.shared and trees.places.own_removals.by_any_agent(place.path)
 
-    def is_spores(self, file: Place) -> bool:
-        """Whether a file is in a directory that only spore writes, or is a root peer's replica."""
+    def belongs_to_agent(self, file: Place) -> bool:
+        """Whether a file is private, is in a directory for replicas, or is a root peer's replica."""
         is_reserved = file.path.startswith(self.store.reserved_folders)
         return file.private or is_reserved or self.has_root_peers_replica(file.path)
 

@@ -2,8 +2,8 @@
 
 A file with the recorded inode, size and mtime is assumed unchanged. If only the size matches (a restored backup, a
 copied disk, a mount that renumbers inodes, a `touch`), a few chunks are compared immediately and the scrubber hashes
-the rest later. Different content withdraws the location; identical content updates its stat. A
-replica with a new mtime then counts as the user's file, as it does if the watcher finds it first.
+the rest later. Different content withdraws the location; identical content updates its stat.
+A replica with a new mtime becomes the user's file, whether a reader or the watcher finds the change first.
 
 Treating a renumbered file as new would withdraw every copy and let old files replace newer ones. Trusting size and
 mtime alone would be wrong too, because `cp -p` and `rsync -t` preserve them.
@@ -310,8 +310,7 @@ class Revalidator:
     def _recognised(self, place: Place, stamp: StatSignature) -> Place:
         """Update a location's stat, after its content was fully verified."""
         now = replace(place, device=stamp.device, inode=stamp.inode, mtime_ns=stamp.mtime_ns)
-        self.places.update_stat(place, now)
-        return now
+        return self.places.update_stat(place, now)
 
     def _revalidate(self, place: Place, why: str) -> None:
         self.is_intact(place, Confidence.SAME)
@@ -331,11 +330,10 @@ class Revalidator:
     def rescue(self, place: Place) -> None:
         """Forget the cached location of a deleted or replaced file, and recover a replica from its hard link.
 
-        Call this before unregistering the file. A cached location would make a later reader report the loss again.
+        Call this before unregistering the file. Once that is committed, no reader finds it and reports the loss again.
         """
         rescued = self.links.rescue(place, self.trees)
-        if self.places.at(place.path) == place:
-            self.places.drop(place.path)
+        self.places.forget(place)
         if rescued is not None:
             self.places.hooks.on_recognised(place, rescued)
 

@@ -154,8 +154,7 @@ class Trees:
                 self.withdraw(place, f"{place.path} was changed after it was accepted")
                 return None
             now = replace(place, device=tree.device, inode=tree.mark, mtime_ns=tree.mtime_ns)
-            self.places.update_stat(place, now)
-            found = found._replace(place=now)
+            found = found._replace(place=self.places.update_stat(place, now))
         self._keep(found)
         return found
 

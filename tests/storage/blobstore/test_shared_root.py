@@ -1,6 +1,7 @@
 """A node lists, reads and deletes the private copies that another node left in their shared root."""
 
 import os
+import shutil
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -125,7 +126,7 @@ def test_a_read_does_not_turn_a_users_file_with_equal_bytes_into_a_replica(
     assert (now.inode, now.published) == ((bench.root / path).stat().st_ino, is_replica)
 
 
-def test_a_read_does_not_report_a_missing_file_a_second_time(tmp_path: Path) -> None:
+def test_a_read_does_not_report_a_missing_file_once_the_manifest_has_forgotten_it(tmp_path: Path) -> None:
     """The late report could count as a user's deletion of the version that was restored meanwhile."""
     first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
     first.publish(first.arrive(OLD))
@@ -134,3 +135,14 @@ def test_a_read_does_not_report_a_missing_file_a_second_time(tmp_path: Path) -> 
     assert second.blobstore.missing([listed]) == [listed]
     assert second.read(listed.digest) is None
     assert second.withdrawn == []
+
+
+def test_a_read_does_not_turn_the_restored_file_of_a_local_put_into_a_replica(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    [(_, put)] = bench.publish(bench.arrive(OLD)).done
+    bench.manifest.places[put.path] = replace(put, published=False)
+    restored = shutil.copy2(bench.root / put.path, bench.root / "restored")
+    restored.rename(bench.root / put.path)
+    assert bench.read(put.digest) == OLD
+    now = bench.blobstore.place_at(put.path)
+    assert (now.inode, now.published) == ((bench.root / put.path).stat().st_ino, False)

@@ -52,7 +52,7 @@ NO_HOOKS = BlobStoreHooks(
 
 def empty_places() -> Places:
     return Places(
-        NO_LOOKUPS, NO_HOOKS, prove=lambda place: None, release=lambda path: None, is_spores=lambda file: False
+        NO_LOOKUPS, NO_HOOKS, prove=lambda place: None, release=lambda path: None, belongs_to_agent=lambda file: False
     )
 
 
