@@ -398,8 +398,11 @@ class Context:
 
     def is_newer(self, holding: Holding) -> bool:
         """Whether a node's statement about its copy is newer than the one that we have for that copy."""
-        key = holding.key
-        return newer(self._holdings.get(key) or self.catalog.holding(key), holding)
+        return newer(self._holding_at(holding.key), holding)
+
+    def _holding_at(self, key: HoldingKey) -> Holding | None:
+        """Return the statement about a copy that is in flight, or else the committed one."""
+        return self._holdings.get(key) or self.catalog.holding(key)
 
     def holds(self, digest: Digest) -> bool:
         """Whether our store counts as a holder of a digest, including in-flight commits. See `protocol.copies`."""
@@ -439,8 +442,7 @@ class Context:
 
     def states(self, digest: Digest) -> bool:
         """Whether this node itself, not a peer on its root, advertises a digest, counting in-flight commits."""
-        key = HoldingKey(digest, self.node, self.store)
-        ours = self._holdings.get(key) or self.catalog.holding(key)
+        ours = self._holding_at(HoldingKey(digest, self.node, self.store))
         return ours is not None and ours.present
 
     def has_stated(self, digest: Digest) -> bool:

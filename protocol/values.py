@@ -170,6 +170,11 @@ def text_in(meta: Meta, wanted: str) -> str:
     return ""
 
 
+def may_read(user: int, private_to: str) -> bool:
+    """Whether a user may read data whose private files belong to the users whose ids `private_to` lists."""
+    return not user or set(private_to.split()) <= {str(user)}
+
+
 def typed_fields(meta: Meta, fields: Iterable[Field[Any]]) -> dict[str, Any]:
     """Return the values that a record's metadata has for some fields of a dataclass, if they have the right type."""
     stated = dict(meta)
@@ -293,6 +298,16 @@ class Place:
     mtime_ns: int
     private: bool = False
     published: bool = field(default=False, compare=False)  # spore created it as a replica; it is not a user's file
+
+    @property
+    def is_users(self) -> bool:
+        """Whether the file is neither a replica nor a private copy."""
+        return not (self.published or self.private)
+
+    @property
+    def is_visible_replica(self) -> bool:
+        """Whether the file is a replica outside `.spore/`, where users see it."""
+        return self.published and not self.private
 
     def left_alone(self) -> Place:
         return replace(self, digest=NO_DIGEST, published=False)

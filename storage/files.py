@@ -225,6 +225,11 @@ def opened(files: FileLayer, path: Path, flags: int, mode: int = 0o600) -> Itera
         files.close(fd)
 
 
+def open_and_close(files: FileLayer, path: Path, flags: int) -> None:
+    """Open a file only for the effect of that: to create or truncate it, or to cause an event."""
+    files.close(files.open(path, flags))
+
+
 def write_synced(files: FileLayer, path: Path, content: bytes) -> None:
     """Create a world-readable file, which must not exist, and sync its content. Its name is not durable yet."""
     with opened(files, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644) as fd:

@@ -90,7 +90,7 @@ class ReplicaPaths:
 
     def is_unexplained(self, place: Place) -> bool:
         """Whether no name accounts for a replica, although this node has its peers' rows and their hosts file."""
-        if place.private or not place.published or path_rule.records_at(self.ctx, place.path):
+        if not place.is_visible_replica or path_rule.records_at(self.ctx, place.path):
             return False
         return self.streams.is_up_to_date() and self.streams.members.policies_agree()
 

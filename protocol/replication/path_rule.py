@@ -37,7 +37,7 @@ ANOTHER_NODE = ""  # differs from every origin
 
 def is_ours(place: Place) -> bool:
     """Whether spore made this file, as a private copy or as a replica. Any other file is a user's own."""
-    return place.private or place.published or place.path.startswith(f"{PEERS_FOLDER}/")
+    return not place.is_users or place.path.startswith(f"{PEERS_FOLDER}/")
 
 
 def files_of(ctx: Context, name: str) -> list[Place]:

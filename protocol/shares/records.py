@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from protocol.composites import Meta, Numbers, needs_of, parse_numbers, position_of
 from protocol.errors import Code, SporeError
 from protocol.names import NODE_PATTERN, called, short_hash
-from protocol.values import LANE, NodeId, Record, number_in, typed_fields
+from protocol.values import LANE, NodeId, Record, may_read, number_in, typed_fields
 
 HOST_NUMBERS = 1 << 16  # the record numbers of one host in a save
 HOSTS_MAX = 4_096  # every node has a few rows for each host of each kept save
@@ -144,7 +144,7 @@ class Share:
 
     def allows(self, user: int) -> bool:
         """Whether a user of the socket may read the share. The id is 0 for root and the agent's user."""
-        return not user or set(self.private_to.split()) <= {str(user)}
+        return may_read(user, self.private_to)
 
 
 _FIELDS = fields(Share)

@@ -13,7 +13,7 @@ from protocol.clock import stamp_ms
 from protocol.composites import Meta, position_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import OUTPUT_PREFIX
-from protocol.values import Record, typed_fields
+from protocol.values import Record, may_read, typed_fields
 
 TEXT_BYTES_MAX = 160  # per path; all fields together have 780 bytes
 OWNERS_MAX = 8
@@ -62,7 +62,7 @@ class Summary:
 
     def allows(self, user: int) -> bool:
         """Whether a user of the socket may read the snapshot. The id is 0 for root and the agent's user."""
-        return not user or set(self.private_to.split()) <= {str(user)}
+        return may_read(user, self.private_to)
 
 
 _FIELDS = frozenset(Summary.__slots__)

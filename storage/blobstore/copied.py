@@ -34,7 +34,7 @@ def seems_modified(root: Path, place: Place) -> bool:
 def identified(trees: Trees, place: Place, pace: Pace) -> Place | None:
     """Return a location with its current stat if it has the recorded content. It is hashed if its stat has changed."""
     with suppress(OSError):
-        if is_folder_path(place.path) and (place.private or place.published):
+        if is_folder_path(place.path) and not place.is_users:
             _restore_structure(trees, place)
     try:
         now = verified(trees, trees.store.root / place.path, place, pace)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from storage.blobstore.private import try_link
 from storage.blobstore.safe_paths import discard_temp_file, rename_new_folder
-from storage.files import FileLayer, opened, suppress_errno
+from storage.files import FileLayer, open_and_close, opened, suppress_errno
 from storage.portable.no_follow import FILE_FLAGS
 
 WRITE_FLAGS = FILE_FLAGS | os.O_RDWR
@@ -53,10 +53,10 @@ def _rename_new(files: FileLayer, link: Path, target: Path) -> None:
 
 def _close_as_writer(files: FileLayer, fd: int, mode: int, target: Path) -> None:
     if mode & stat.S_IWUSR:
-        files.close(files.open(target, WRITE_FLAGS))
+        open_and_close(files, target, WRITE_FLAGS)
         return
     files.fchmod(fd, mode | stat.S_IWUSR)
     try:
-        files.close(files.open(target, WRITE_FLAGS))
+        open_and_close(files, target, WRITE_FLAGS)
     finally:
         files.fchmod(fd, mode)

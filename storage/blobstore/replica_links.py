@@ -33,7 +33,7 @@ from storage.blobstore.safe_paths import ensure_folder, entry_status, matches_st
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, hash_blob
 from storage.errors import BlobChangedError, FileChangingError, StoreError
-from storage.files import FileLayer, opened
+from storage.files import FileLayer, open_and_close, opened
 from storage.portable.no_follow import FILE_FLAGS
 
 LINKS_FOLDER = f"{OWN_FOLDER}/links"
@@ -130,7 +130,7 @@ class ReplicaLinks:
 
     def is_vacated(self, place: Place, trees: Trees) -> bool:
         """Return whether a user has deleted a replica or an original, or has begun to delete that directory."""
-        if place.published or place.private:
+        if not place.is_users:
             return self.is_deleted(place.path, place.digest)
         if trees.places.removed_by_spore(place.path) or self._was_removed_in_shared_root(place, trees):
             return False
@@ -241,7 +241,7 @@ class ReplicaLinks:
         marker = Path(self._marker(place.path, place.digest))
         if not os.path.lexists(marker):
             ensure_folder(self.files, marker.parent)
-            self.files.close(self.files.open(marker, os.O_WRONLY | os.O_CREAT, 0o600))
+            open_and_close(self.files, marker, os.O_WRONLY | os.O_CREAT)
             self.files.fsync_dir(marker.parent)
 
     def _make_folder(self) -> None:

@@ -26,7 +26,7 @@ from storage.blobstore.safe_paths import discard_temp_file
 from storage.blobstore.staged_bytes import Part, StagedBytes, remove_parts
 from storage.blobstore.staging import Staging
 from storage.errors import storage_errors
-from storage.files import FileLayer
+from storage.files import FileLayer, open_and_close
 from storage.portable.headers import BLOCK
 
 PARTS_MAX = 128  # each needs a descriptor; further large files are copied out of the archive
@@ -116,7 +116,7 @@ class SpooledStream:
     def _opened(self) -> StagedBytes:
         if self.staged is None:
             self.temp_file = self._staging.temp_file()
-            self._files.close(self._files.open(self.temp_file, TEMP_FILE_FLAGS))
+            open_and_close(self._files, self.temp_file, TEMP_FILE_FLAGS)
             self.staged = StagedBytes(self._files, self.temp_file, None)
             self._paths |= {} if self._is_archive else {self.temp_file: 0}
         return self.staged

@@ -66,7 +66,7 @@ def _originals(agent: Agent, record: Record) -> list[str]:
     newest = agent.manifest.versions(record.name)[:1]  # an older version survives only as the agent's copy
     for version in (record, *newest):
         places = agent.core.ctx.places(version.digest)
-        if paths := [place.path for place in places if not (place.private or place.published)]:
+        if paths := [place.path for place in places if place.is_users]:
             return paths
     return []
 

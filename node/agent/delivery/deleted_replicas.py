@@ -22,7 +22,7 @@ REST_SECONDS_MAX = 600.0
 
 async def withdraw_deleted(context: AgentContext, places: Iterable[Place]) -> None:
     """Tell the core which of these files were replicas in the root, and are missing."""
-    replicas = [place for place in places if place.published and not place.private]
+    replicas = [place for place in places if place.is_visible_replica]
     await context.ingestor.missing.check(replicas)
 
 

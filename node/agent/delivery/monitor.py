@@ -351,7 +351,7 @@ class DeliveryMonitor:
         after = ""
         while page := await self._context.manifest.queries.places(after, PAGE):
             began = time.process_time()
-            await self._extra.check([place.path for place in page if place.published and not place.private])
+            await self._extra.check([place.path for place in page if place.is_visible_replica])
             after = page[-1].path
             if after.startswith(f"{OWN_FOLDER}/"):
                 after = f"{OWN_FOLDER}0"  # skips the private files, because "0" sorts after "/"

@@ -80,9 +80,8 @@ class ReplicaFolders:
         for place in places:
             with suppress(OSError, StoreError):
                 status = os.lstat(f"{self._context.store.root}/{place.path}")
-                is_doubtful = is_folder_path(place.path) or not matches_status(place, status)
-                if is_doubtful and (blob := self._context.blobstore.revalidator.open(place, Confidence.SAME)):
-                    blob.close()
+                if is_folder_path(place.path) or not matches_status(place, status):
+                    self._context.blobstore.revalidator.is_intact(place, Confidence.SAME)
 
     def is_received_only(self, path: str) -> bool:
         """Whether a path belongs to a kind that this guest only receives, and is not a user's symlink."""

@@ -63,7 +63,7 @@ class AbsentContent:
     async def _forget_deletions(self, missing: Sequence[Place]) -> None:
         """Files that vanished with the store are no user's clean-up: replicas return, and no deletion spreads."""
         context = self._context
-        replicas = (place for place in missing if place.published and not place.private)
+        replicas = (place for place in missing if place.is_visible_replica)
         paths = tuple(place.path for place in replicas if not context.pending.protects(place.digest))
         with suppress(ManifestFailedError):
             await context.manifest.set_fact(vacancies.FACT, None)

@@ -26,7 +26,7 @@ from protocol.streams.trash import DELETED
 from protocol.values import NO_DIGEST, Batch, Digest, Rows, State
 from storage.blobstore.safe_paths import ensure_folder, remove_if_there
 from storage.errors import StoreError
-from storage.files import FileLayer, opened
+from storage.files import FileLayer, open_and_close, opened
 from storage.manifest.file import CATALOG
 from storage.manifest.manifest import START
 
@@ -273,7 +273,7 @@ class CatalogKeeper:
             raise StoreError(trouble)
         ensure_folder(self._files, store.root / catalog.CATALOG)
         for path in catalog.copies_of(store.root, self._name):
-            self._files.close(self._files.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW))
+            open_and_close(self._files, path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW)
         self._files.fsync_dir(store.root / catalog.CATALOG)
 
     def _write(self, content: bytes) -> None:

@@ -68,7 +68,7 @@ class MissingFiles:
         budget = Budget(FILES_PER_SECOND)
         after = ""
         while page := await self.manifest.queries.places(after, PLACES_PAGE):
-            own = [place for place in page if place.published or place.private]
+            own = [place for place in page if not place.is_users]
             if not await self.check(own):
                 await budget.spend(len(page))
             after = page[-1].path

@@ -108,4 +108,4 @@ class Overwrites:
 
 def is_users_copy(place: Place) -> bool:
     """Whether a user wrote the file at a location. A replica that changes without a new mtime is damaged instead."""
-    return not (place.published or place.private) and place.digest != NO_DIGEST and place.size > 0
+    return place.is_users and place.digest != NO_DIGEST and place.size > 0

@@ -103,7 +103,7 @@ class TemporaryNames:
         oldest = standing_of(ctx, first.name)[-1]  # an empty version may precede it
         if first.name in self.acknowledged or oldest.hlc <= self.acknowledged[ALL_NAMES]:
             return
-        visible = (place for place in ctx.places(first.digest) if not (place.private or place.published))
+        visible = (place for place in ctx.places(first.digest) if place.is_users)
         paths = [place.path for place in visible if (NEW_FILE, identity_of(place)) in first.meta]
         old_path = ctx.fleet.path_of(first.name, ctx.node, ctx.node)
         if len(paths) != 1 or ctx.place(old_path) is not None:
