@@ -417,9 +417,10 @@ class Watcher:
             while True:
                 batch, unchanged = await self._in_thread(next_batch, entries, self._known.stats_at)
                 self._entries += len(unchanged)
-                self.awaits_scan |= any(isinstance(entry, FileSeen) and entry.is_link for entry in batch)
-                files = (entry for entry in batch if isinstance(entry, FileSeen) and entry.path not in unchanged)
-                with self._batch_lookup({file.path: file.status for file in files}):
+                files = [entry for entry in batch if isinstance(entry, FileSeen)]
+                self.awaits_scan |= any(file.is_link for file in files)
+                changed = {file.path: file.status for file in files if file.path not in unchanged}
+                with self._batch_lookup(changed):
                     for entry in batch:
                         self._known.take_own_link(entry.path)  # it may predate the watch, so its next event is a user's
                         if isinstance(entry, FileSeen) and entry.path in unchanged and self._skip_unchanged(entry):
