@@ -12,6 +12,7 @@ import time
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, overlap
@@ -19,6 +20,7 @@ from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.errors import reason_of
 from protocol.fleet import GIB, MIB
 from protocol.names import is_folder, is_folder_path, is_held
+from protocol.replication.user_files import stays_replica
 from protocol.values import ChunkRange, Digest, OfferItem, Place, Record
 from protocol.wire.codec import STRIPES_MAX
 from storage.archive.tree import Tree
@@ -89,7 +91,11 @@ class BlobStore:
         links = ReplicaLinks(store, self._files)
         # The revalidator is built on the next two objects, so their lambdas find it when they are called.
         self._places = Places(
-            lookups, hooks, lambda place: self.revalidator.proved(place), links.release, links.belongs_to_agent
+            lookups,
+            hooks,
+            prove=lambda place: self.revalidator.proved(place),
+            release=links.release,
+            stays_replica=partial(stays_replica, belongs_to_agent=links.belongs_to_agent),
         )
         claims = Claims(store, self._files)
         self.trees = Trees(

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 
 from protocol.multimap import Multimap
-from protocol.replication.user_files import stays_replica
 from protocol.retention.collector.snapshots import ManifestRows
 from protocol.values import NO_DIGEST, Digest, Place, Record
 from storage.blobstore.hooks import BlobStoreHooks
@@ -62,13 +61,13 @@ class Places:
         hooks: BlobStoreHooks,
         prove: Callable[[Place], Place | None],
         release: Callable[[str], None],
-        belongs_to_agent: Callable[[Place], bool],
+        stays_replica: Callable[[Place, Place], bool],
     ) -> None:
         self.lookups = lookups
         self.hooks = hooks
         self._prove = prove  # hashes a file whose stat changed (revalidation.py)
         self._release = release  # removes the hard link of a replica (replica_links.py)
-        self._belongs_to_agent = belongs_to_agent  # whatever the file's mtime is (replica_links.py)
+        self._stays_replica = stays_replica  # gets a replica's recorded and new locations (user_files.py)
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()
         self._by_digest: Multimap[Digest, Place] = Multimap()
@@ -140,7 +139,7 @@ class Places:
 
         Returns `now`, which is no longer a replica if a user has written it.
         """
-        is_replica = self.is_replica(place) and stays_replica(place, now, self._belongs_to_agent)
+        is_replica = self.is_replica(place) and self._stays_replica(place, now)
         now = replace(now, published=is_replica)
         if self.at(place.path) == place and not self.hooks.awaits_version(now):
             self.remember(now)

@@ -36,8 +36,8 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "lets a reader hide a rewrite with equal bytes from the watcher",
         "storage/blobstore/locations.py",
-        "        if self.at(place.path) != place or self.hooks.awaits_version(now):",
-        "        if self.at(place.path) != place:",
+        "        if self.at(place.path) == place and not self.hooks.awaits_version(now):",
+        "        if self.at(place.path) == place:",
         "-x tests/node/ingest/root/test_rewrites.py",
     ),
     Mutant(

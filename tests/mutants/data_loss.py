@@ -296,7 +296,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "evicts a user's own file",
         "protocol/replication/path_rule.py",
-        "    return place.private or place.published or",
+        "    return not place.is_users or",
         "    return True or",
         "tests/protocol/retention/space/test_eviction.py",
     ),

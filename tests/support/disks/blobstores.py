@@ -52,7 +52,11 @@ NO_HOOKS = BlobStoreHooks(
 
 def empty_places() -> Places:
     return Places(
-        NO_LOOKUPS, NO_HOOKS, prove=lambda place: None, release=lambda path: None, belongs_to_agent=lambda file: False
+        NO_LOOKUPS,
+        NO_HOOKS,
+        prove=lambda place: None,
+        release=lambda path: None,
+        stays_replica=lambda replica, file: True,
     )
 
 
