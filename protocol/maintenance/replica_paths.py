@@ -69,13 +69,16 @@ class ReplicaPaths:
         return False
 
     def keeps_path(self, version: Record, newest: Record) -> bool:
-        """Whether a superseded replica keeps its path until the newest version replaces it. That needs the space."""
+        """Whether a superseded replica keeps its path until the newest version replaces it. That needs the space.
+
+        A replica that a user has touched needs its version too: without that, the newest one could not replace it.
+        """
         if version.digest == newest.digest or not self.policy.wants(newest) or self.eviction.is_short():
             return False
         if self.policy.refusal(newest) or self.policy.was_written_here(newest) or self.ctx.holds(newest.digest):
             return False
         places = filter(None, map(self.ctx.place, self.policy.paths(newest)))
-        return any(place.published and place.digest == version.digest for place in places)
+        return any(place.digest == version.digest and self.policy.is_copy(place, newest) for place in places)
 
     def extra_version(self, place: Place) -> Record | None:
         """Return the dropped or displaced version in a file that must leave its path, or None if the file stays."""

@@ -290,14 +290,14 @@ class Policy:
         place = self.ctx.catalog.place(path)
         if place is None or place.digest == record.digest:
             return True
-        if place.digest == NO_DIGEST or not self._is_copy(place, record):
+        if place.digest == NO_DIGEST or not self.is_copy(place, record):
             return False
         # Names of two kinds can share a path. The first keeps it, or they would displace each other forever.
         sharers = self.ctx.catalog.sharers(place.digest)
         others = [sharer for sharer in sharers if sharer.name != record.name]
         return len(others) < len(sharers) or all(self.wished_path(other) != path for other in others)
 
-    def _is_copy(self, place: Place, record: Record) -> bool:
+    def is_copy(self, place: Place, record: Record) -> bool:
         """Whether a newer version may replace the file at its path. If not, the file belongs to a user.
 
         It may in any of these cases:

@@ -52,7 +52,7 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "treats any file at the path as a replica and overwrites a user's file",
         "protocol/replication/policy.py",
-        "        if place.digest == NO_DIGEST or not self._is_copy(place, record):",
+        "        if place.digest == NO_DIGEST or not self.is_copy(place, record):",
         "        if place.digest == NO_DIGEST:",
         "seeds swarm",
     ),

@@ -70,7 +70,7 @@ def test_a_put_replaces_an_earlier_put_on_its_shared_root(monkeypatch, first, se
     world = start(6)
     put(world, first, OLD)
     if has_bug:
-        monkeypatch.setattr(Policy, "_is_copy", lambda self, *_: self.ctx.node not in (A, C))
+        monkeypatch.setattr(Policy, "is_copy", lambda self, *_: self.ctx.node not in (A, C))
     put(world, second, NEW)
     assert world.verdict.has_outdated_paths() == has_bug
 

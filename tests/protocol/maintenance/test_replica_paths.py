@@ -196,6 +196,17 @@ def test_a_superseded_replica_keeps_its_path_until_its_successor_arrives_or_need
     assert unlinked(alpha) == (["nets/a"] if is_full else [])
 
 
+def test_a_touched_replica_gives_way_to_a_successor_that_arrives_late() -> None:
+    """It counts as a user's file, and only its version shows that another store has written those bytes first."""
+    alpha = node([A], [replace(replica("nets/a"), published=False)]).connect("delta")
+    for number in (6, 7, 8):
+        newest = record(A.name, number, at_ms=NOW + number)
+        alpha.told("beta", newest, *(holding(each, number) for each in ("beta", "gamma", "delta")))
+    alpha.tick()
+    policy = alpha.core.policy
+    assert policy.publication(newest, policy.paths(newest)).path == "nets/a"
+
+
 def test_the_files_of_many_equal_names_are_listed_once_and_the_list_follows_each_commit(monkeypatch) -> None:
     versions = [record(f"net/nets/{number:04}", 5) for number in range(40)]
     alpha = node(versions, [replica(each.name.removeprefix("net/")) for each in versions[1:]])
