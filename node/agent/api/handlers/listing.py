@@ -199,7 +199,7 @@ async def _files(queries: Queries, pattern: str, after: str, limit: int) -> list
         page = await queries.list_artifacts(pattern, limit=limit, after=after)
         kinds = [each.record.name.partition("/")[0] for each in page]
         files += [each for each, kind in zip(page, kinds, strict=True) if kind not in NO_FILES]
-        if len(page) < limit or not page:
+        if len(page) < limit:
             break
         after = f"{kinds[-1]}0" if kinds[-1] in NO_FILES else page[-1].record.name  # "/" < "0"
     return files
