@@ -34,6 +34,14 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
+        "lets a reader turn a user's file with equal bytes into a replica",
+        "protocol/replication/user_files.py",
+        "    return is_same_mtime(file.mtime_ns, replica.mtime_ns) or belongs_to_agent(file)",
+        "    return True",
+        "-x tests/storage/blobstore/test_shared_root.py",
+    ),
+    Mutant(
+        LOSING,
         "lets a reader hide a rewrite with equal bytes from the watcher",
         "storage/blobstore/locations.py",
         "        if self.at(place.path) == place and not self.hooks.awaits_version(now):",
