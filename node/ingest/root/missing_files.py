@@ -83,7 +83,7 @@ class MissingFiles:
         while page := await self.manifest.queries.places(after, limit):
             inside = [place for place in page if place.path.startswith(folder)]
             await self.check(inside)
-            if inside != page:
+            if page[-1] not in inside:
                 return
             after = page[-1].path
             limit = PLACES_PAGE

@@ -295,10 +295,10 @@ def test_a_deletion_reads_the_locations_below_its_path_and_few_others(tmp_path: 
     events: list[Event] = []
     read: list[Place] = []
 
-    async def places(after: str, limit: int) -> list[Place]:
+    async def places(after: str, limit: int) -> tuple[Place, ...]:
         page = [each for each in known if each.path > after][:limit]
         read.extend(page)
-        return page
+        return tuple(page)
 
     async def story() -> None:
         with Counting() as threads:
