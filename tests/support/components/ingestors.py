@@ -190,10 +190,11 @@ class Node:
         def is_done() -> bool:
             if not tasks:
                 tasks.append(asyncio.ensure_future(story(self.ingestor)))
+            if tasks[0].done():
+                tasks[0].result()  # here, or the tasks that a failed story has left would hide its error
             return tasks[0].done()
 
         self.live(known=False, until_then=is_done)
-        tasks[0].result()
 
     def _post(self, event: Event) -> None:
         if isinstance(event, RootKnown):
