@@ -513,15 +513,17 @@ class CheckpointIngestor:
                 await self._copy_running(waiting, inspection)
                 return
             waiting.copied = 0.0
-            waiting.why = _why_incomplete(inspection.lacks)
+            why = _why_incomplete(inspection.lacks)
             if wait_seconds <= 0:
+                waiting.why = why
                 await self._accept(waiting.found, inspection, take_over=waiting.orphaned)
                 return
         except FileChangingError:
             waiting.changed_after = waiting.began
             waiting.due = now + INSPECT_SECONDS_MIN
-            waiting.why = NO_REASON
-        await self._copy_if_busy(waiting, inspection)
+            why = NO_REASON
+        await self._copy_if_busy(waiting, inspection, why)
+        waiting.why = why  # a reason ends a final flush's wait for the directory, so the copy comes first
         if waiting.busy_copy_at and waiting.changed_after > self._asked:
             waiting.why = waiting.why or KEEPS_CHANGING
         if waiting.why:
@@ -530,7 +532,7 @@ class CheckpointIngestor:
             self._watcher.provenance.blocked(f"{path}/")
         self._again(path, waiting)
 
-    async def _copy_if_busy(self, waiting: PendingFolder, inspection: Inspection) -> None:
+    async def _copy_if_busy(self, waiting: PendingFolder, inspection: Inspection, why: Reason) -> None:
         """Copy a directory that is not ready as it is, if it has waited for long and the last copy's pause is over.
 
         Each request of a final flush gets one copy at once, except of a complete directory that may still settle.
@@ -538,7 +540,7 @@ class CheckpointIngestor:
         found = waiting.found
         tree = inspection.tree
         kind = self._ingestor.fleet().kind(found.kind)
-        may_settle = not waiting.why and waiting.changed_after <= self._asked
+        may_settle = not why and waiting.changed_after <= self._asked
         is_final = self._is_final_flush() and waiting.busy_copy_at <= self._asked and not may_settle
         if self._pacing.wait_seconds(found.path, is_final) or kind is None or inspection.rest_of or not tree.size_bytes:
             return

@@ -188,6 +188,33 @@ def test_only_a_final_flush_copies_at_once_and_it_does_so_for_each_request(tmp_p
         node.play(story)
 
 
+def test_a_final_flush_waits_for_the_copy_of_a_directory_whose_writer_appears_late(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first inspection finds no writer, as happens with a program that opens its file for each write."""
+    node = node_with(tmp_path)
+    games = write_folder(node.root / PATH, GAMES) / "games.dat"
+
+    def copy_slowly(*arguments: object) -> Accepted:
+        time.sleep(0.2)
+        return copies.copy_busy_folder(*arguments)
+
+    async def story(ingestor: Ingestor) -> None:
+        ingestor.databases.until_seconds = time.monotonic() + 60
+        asked = time.monotonic()
+        flush = asyncio.create_task(ask(ingestor))
+        folders = ingestor.folders
+        await until(lambda: PATH in folders._waiting and folders._waiting[PATH].why_since > folders._asked > asked)
+        with games.open("ab"):
+            folders._waiting[PATH].due = 0.0
+            folders._wake.set()
+            assert (await flush)[PATH].code is Code.CHECKPOINT_INCOMPLETE
+            assert len(node.puts) == 1
+
+    monkeypatch.setattr(ingest, "copy_busy_folder", copy_slowly)
+    node.play(story)
+
+
 def test_a_final_flush_lets_a_finished_save_settle(tmp_path: Path) -> None:
     node = node_with(tmp_path, settle_seconds=0.3)
 
