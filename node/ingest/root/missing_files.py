@@ -88,10 +88,10 @@ class MissingFiles:
             after = page[-1].path
             limit = PLACES_PAGE
 
-    async def check(self, places: list[Place]) -> bool:
-        """Unregister those of these local copies whose files are missing. Returns whether any is."""
+    async def check(self, places: list[Place]) -> list[Place]:
+        """Unregister those of these local copies whose files are missing, and return them."""
         if not places:
-            return False
+            return []
         missing = await run_in(self.threads, self.blobstore.missing, places)
         by_root_peers = await self._removed_by_root_peers(missing)
         for place in missing:
@@ -105,7 +105,7 @@ class MissingFiles:
             self._released.discard(place.path)
             is_users_removal = not is_own_removal and place not in by_root_peers
             self.post(Withdrawn(place, why, vacated=is_users_removal))
-        return bool(missing)
+        return missing
 
     async def _removed_by_root_peers(self, missing: list[Place]) -> set[Place]:
         """Return the files that an agent of a shared root has removed. Their names may have been restored since."""

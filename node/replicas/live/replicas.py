@@ -545,7 +545,8 @@ class Replicas(Assembler):
             return False  # a user's own file
         now_ms = self._context.now_ms()
         if whole.state is State.LIVE:
-            return occupant is not None and age_ms(index.hlc, now_ms) < VACATED_MS
+            may_be_there = occupant is not None or self._context.store.shared  # a root peer's file is listed late
+            return may_be_there and age_ms(index.hlc, now_ms) < VACATED_MS
         return age_ms(whole.hlc, now_ms) < VACATED_MS  # the file leaves the disk some time after its tombstone arrives
 
 

@@ -173,3 +173,15 @@ def test_the_file_waits_for_a_deleted_whole_version_to_leave_its_path(holder: Ho
     holder.refresh()
     assert holder.replicas.files.notes[STREAM].path == (f"peers/{STREAM}" if stays else "peers/beta/games/live.db")
     assert holder.path.read_bytes() == (b"the whole version" if stays else holder.copy.content())
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_the_file_waits_for_a_root_peers_replica_that_is_not_listed_yet(holder: Holder, is_shared: bool) -> None:
+    """A file below `peers/` would later replace that replica instead of continuing it, and a reader would miss that."""
+    holder.path.parent.mkdir(parents=True)
+    holder.path.write_bytes(b"the whole version")
+    holder.bench.told("beta", record(STREAM, 99))
+    index = holder.snapshot()[-1]
+    holder.context.store = SimpleNamespace(root=holder.store.store.root, shared=is_shared)
+    fallback = [] if is_shared else [f"peers/{STREAM}"]
+    assert holder.replicas._candidate_paths(index) == ["peers/beta/games/live.db", *fallback]
