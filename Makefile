@@ -34,8 +34,8 @@ help:            ## list the targets
 
 # Debian and Ubuntu ship Python without ensurepip. There, the system's pip or uv installs pip into the environment.
 $(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
-		{ echo "spore needs Python 3.14 or later; set PYTHON=python3.14"; exit 2; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+		{ echo "spore needs Python 3.15 or later; set PYTHON=python3.15"; exit 2; }
 	@if $(PYTHON) -c 'import ensurepip' 2>/dev/null; then $(PYTHON) -m venv $(VENV); \
 	elif command -v uv >/dev/null; then uv venv --quiet --seed --python $(PYTHON) $(VENV); \
 	else $(PYTHON) -m venv --without-pip $(VENV) && $(PYTHON) -m pip --python $(BIN)/python install --quiet pip || \
@@ -78,7 +78,7 @@ $(PROGRAMS): tests/setup/programs.sh | $(SYSTEM)
 $(CONDA_ENV)/.installed: pyproject.toml | $(RUNTIME)
 	@test -n "$(CONDA)" || { echo "this needs micromamba, mamba or conda; install one, or set CONDA=/path/to/it"; exit 2; }
 	rm -rf $(CONDA_ENV)
-	$(CONDA) create --quiet --yes --prefix $(CURDIR)/$(CONDA_ENV) --override-channels --channel conda-forge python=3.14 pip
+	$(CONDA) create --quiet --yes --prefix $(CURDIR)/$(CONDA_ENV) --override-channels --channel conda-forge python=3.15 pip
 	@PYTHONWARNINGS=ignore $(CONDA_ENV)/bin/python -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-compile --editable .
 	@touch $@
 

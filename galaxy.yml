@@ -4,7 +4,7 @@
 # The symlinks `playbooks`, `plugins` and `roles` give deploy/ansible the standard layout.
 namespace: spore
 name: fleet
-version: 0.9.0
+version: 0.10.0
 description: Installs, configures and upgrades spore, a replication agent for GPU fleets
 readme: README.md
 authors: [the project]

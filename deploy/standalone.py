@@ -1,5 +1,5 @@
 # /// script
-# requires-python = ">=3.14"
+# requires-python = ">=3.15"
 # dependencies = ["py-rattler>=0.30,<0.31"]
 # ///
 """Build the bundle: spore with its own Python from conda-forge, for Linux with glibc 2.28 or later.
@@ -11,8 +11,6 @@ directory, where `spore invite` finds it. Unpacked anywhere, `bin/spore` runs wi
 has nothing else, so it can be on a trainer's PATH. `client/` has the Python client's wheel for training environments.
 The first member, `release`, contains `<version>-<hash>`, so that the archive can be renamed.
 """
-
-from __future__ import annotations
 
 import argparse
 import asyncio
@@ -27,7 +25,7 @@ from hashlib import sha256
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PYTHON = "3.14"
+PYTHON = "3.15"
 GLIBC_MINOR = 28  # Debian 10, Ubuntu 20.04 and RHEL 8 have glibc 2.28
 OLDEST_GLIBC_MINOR = 17  # `manylinux2014`; older wheels do not exist for this Python
 EARLIEST_ZIP_TIME = 315532800  # 1980

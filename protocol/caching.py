@@ -1,7 +1,5 @@
 """A cache that is bounded by the estimated size of its content, for answers whose sizes differ widely."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -4,8 +4,6 @@
 tests both. The core reads it through `catalog_cache`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple, Protocol
 

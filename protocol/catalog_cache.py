@@ -12,8 +12,6 @@ Memory: five tables of at most `TABLE_BYTES`. Most entries are smaller than they
 during a burst. Unused entries expire, or the dropped rows of a busy stream would keep the tables full.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import filterfalse

@@ -4,8 +4,6 @@ Every chunk can be verified alone, in any order and from any source, and resumin
 hashes use different derive-key contexts, so a chunk can never pass for a root. An empty artifact has no chunks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import overload

@@ -5,8 +5,6 @@ A timestamp is one integer: 48 bits of milliseconds and 16 bits of counter (Kulk
 below every version whose write was observed (see `scanned`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from protocol.values import FIRST_STAMP, MODIFIED, SAVED, Hlc, Record, number_in, text_in

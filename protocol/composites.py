@@ -7,8 +7,6 @@
 STREAM is the name that users see. An epoch is one writer's session, and its parts and indexes share one numbering.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import bisect_left

@@ -5,8 +5,6 @@ Until then its rows are in an overlay: lookups here see them, so that a second p
 no peer learns of them. If the commit fails, the rows are discarded.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

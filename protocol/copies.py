@@ -13,8 +13,6 @@ They differ. An excluded node has bytes and announces none, and a small put is i
 shared root, the store holds a peer's private file that this node cannot read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 

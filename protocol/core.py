@@ -7,8 +7,6 @@ lambda or a method of `NodeCore`, which finds the later one when it is called.
 
 # ruff: noqa: PLW0108 - those lambdas cannot be inlined
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from random import Random

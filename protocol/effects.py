@@ -5,8 +5,6 @@ durable effects of any number of events, and answers with `Durable` or `DurableF
 disk before commits. Every other effect is executed in order, after the preceding ones have *started*.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.errors import NO_REASON, Reason

@@ -4,8 +4,6 @@ Programs branch on codes and people read messages. A message may change in any r
 its meaning; a release may add codes. docs/reference/error-codes.md is generated from the comments in `Code`.
 """
 
-from __future__ import annotations
-
 import errno
 from enum import IntEnum, StrEnum, auto
 from typing import Any, Self

@@ -3,8 +3,6 @@
 They are grouped by their usual sender.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.effects import Entry, Source

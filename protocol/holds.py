@@ -8,8 +8,6 @@ A run's input has a hold with the label `INPUT_LABEL`. If it is stored in one pi
 A protection that has ended keeps its record for months, so that no node makes the same decision again.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

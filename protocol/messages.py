@@ -27,8 +27,6 @@
 Membership messages are in `swim.claims`. Encoding and bounds are in `wire.codec`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Maps keys to several values. `Multimap` is compact when nearly every key has one, as in a burst of artifacts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
 

@@ -12,8 +12,6 @@ from it.
 | `spore-part/<name>/<16 hex>/<8 hex>` | a part of a stream; `spore-index/` is an index |
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from functools import lru_cache

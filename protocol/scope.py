@@ -5,8 +5,6 @@ artifact that is the directory itself. A guest may read what it may write. In a 
 own names.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable, Sequence

@@ -5,8 +5,6 @@ count epochs and another batches. Thinning in a root uses `retention.versions.se
 every release must agree on.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Mapping

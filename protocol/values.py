@@ -4,8 +4,6 @@ A *record* says that a version of a name exists, a *holding* says which store ha
 node. These three kinds of row are replicated to every node; nothing else is.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import Field, dataclass, field, replace

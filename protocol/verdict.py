@@ -5,8 +5,6 @@ agent's exit code all report its result. It fails closed: every field of `Eviden
 means no.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Reads the records under a list of name prefixes, one page at a time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

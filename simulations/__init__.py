@@ -14,8 +14,6 @@ From the lowest layer up:
 - `remedies` and `shrink` repeat a run with other settings or a smaller case.
 """
 
-from __future__ import annotations
-
 from simulations.reporting.report import Report
 from simulations.scenarios import SCENARIOS, Case, run, run_case, run_sampled
 from simulations.workloads.script import Request

@@ -3,8 +3,6 @@
 Each candidate changes one setting of the hosts file and repeats the run with the same seed, artifacts and faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """The named scenarios, and the functions that run a case and return its report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random

@@ -1,7 +1,5 @@
 """Shrinks a failing case to fewer nodes and faults, for as long as it fails in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ In the safety phase, users work and faults are injected, and no promise may be b
 are healed and the users stop, and the cluster must converge within a time limit and stay converged.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Hides spore's directories from git, so that `git clean -fd`, `git stash -u` and `git add -A` leave them alone."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

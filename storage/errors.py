@@ -4,8 +4,6 @@ Each message says what failed and, if a person can help, what to do. The blob st
 `StorageFailedError`, so callers need not interpret errno values.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

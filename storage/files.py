@@ -8,8 +8,6 @@ Methods raise `OSError` as the kernel reports it. Child processes do not inherit
 no state and is thread-safe; threads that share a descriptor must use `pread` and `pwrite`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

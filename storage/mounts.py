@@ -4,8 +4,6 @@ There, SQLite's locks and shared memory are unreliable, and fsync depends on the
 `/proc/self/mountinfo`; without that file, every path counts as local.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

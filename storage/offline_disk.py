@@ -4,8 +4,6 @@ Both are copied first, because recovery writes to them and the disk may be mount
 is reported in `troubles`, and the other parts are still used.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing, suppress
 from dataclasses import dataclass, field

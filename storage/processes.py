@@ -4,8 +4,6 @@ psutil's `open_files` is no substitute. It calls stat on every open file, which 
 directories and deleted files.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

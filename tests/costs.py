@@ -3,8 +3,6 @@
 The report never fails a run, because times depend on the machine. `--costs FILE` writes every test's time.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

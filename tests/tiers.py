@@ -12,8 +12,6 @@ A marker with `cases=["s3-*"]` applies only to the cases whose ids match. Write 
 a tier decides from a file's text whether to import it, because collecting is slow and libraries may be absent.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from fnmatch import fnmatchcase

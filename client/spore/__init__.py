@@ -13,7 +13,7 @@ the repository and copies in the wheel.
 
 from importlib import import_module
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 TYPE_CHECKING = False  # type checkers treat this name as true; importing `typing` would be slower than this package
 

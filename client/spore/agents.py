@@ -114,7 +114,7 @@ def _command(given: Location | Sequence[str] | None) -> list[str]:
     words = [os.path.expanduser(named)] if isinstance(named, (str, os.PathLike)) else list(named)
     if shutil.which(words[0]) is None:
         raise Refused(
-            f"the program `{words[0]}` is not found; install the agent in its own environment (Python 3.14 or "
+            f"the program `{words[0]}` is not found; install the agent in its own environment (Python 3.15 or "
             "later), and name its bin/spore with command="
         )
     return words

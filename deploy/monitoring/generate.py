@@ -8,8 +8,6 @@ whole. Metrics are scraped over mTLS: `--identity` is a node's identity director
 has its own scrape job, because a job verifies one server name and each certificate names its node.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

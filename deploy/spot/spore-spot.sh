@@ -29,7 +29,7 @@
 #   SPORE_PACKAGE    what pip installs if there is no bundle, such as git+https://HOST/REPOSITORY@COMMIT
 #   SPORE_INDEX      your own index, with spore-agent and its dependencies. No other index is used, because anyone who
 #                    registered that name there could steal the token
-#   SPORE_PYTHON     the Python (3.14 or later) for SPORE_PACKAGE and SPORE_INDEX
+#   SPORE_PYTHON     the Python (3.15 or later) for SPORE_PACKAGE and SPORE_INDEX
 #
 # As root under systemd, it lets the agent delay a shutdown (`spore service delay`), and `start` runs in a transient
 # unit that stops before the network. SYSTEMD_OFFLINE=1 turns both off.
@@ -117,11 +117,11 @@ hand_over() {
 
 # --- interpreter, node name and address ---
 
-# Prints the first Python 3.14 or later among SPORE_PYTHON and the usual names from newest to oldest.
+# Prints the first Python 3.15 or later among SPORE_PYTHON and the usual names from newest to oldest.
 find_python() {
-    for name in ${SPORE_PYTHON:-} python3.15 python3.14 python3; do
+    for name in ${SPORE_PYTHON:-} python3.16 python3.15 python3; do
         if command -v "$name" >/dev/null 2>&1 &&
-            "$name" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; then
+            "$name" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; then
             printf '%s\n' "$name"
             return 0
         fi
@@ -280,7 +280,7 @@ install_tree() {
 # Installs a package into a virtual environment.
 install_package() {
     remedy="use the bundle of \`make bundle\`, which includes Python"
-    python=$(find_python) || fail "there is no Python 3.14 or later; name one with SPORE_PYTHON, or $remedy"
+    python=$(find_python) || fail "there is no Python 3.15 or later; name one with SPORE_PYTHON, or $remedy"
     # pip picks the highest version across all its indexes, so override the machine's extra indexes.
     [ -n "${SPORE_PACKAGE:-}" ] || export PIP_EXTRA_INDEX_URL="$SPORE_INDEX"
     set -- ${SPORE_INDEX:+--index-url "$SPORE_INDEX"} "${SPORE_PACKAGE:-spore-agent}"

@@ -4,8 +4,6 @@ Events reach the core only through `AgentContext.post`, and `EffectExecutor` per
 runs on the event loop and never blocks: executors do the disk I/O, and bulk transfers have their own threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor

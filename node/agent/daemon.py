@@ -4,8 +4,6 @@ It exits with 0 if all data was replicated at shutdown (see `lifecycle.shutdown`
 and with 2 if the node cannot start as configured. After an internal fault, the agent restarts itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@
 even if the work fails, because the core would otherwise wait forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

@@ -1,7 +1,5 @@
 """Tracks whether this node can use one bucket. A probe distinguishes an outage from a problem with one version."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The queue of artifact versions that this node has yet to upload to, or verify in, one bucket."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -9,8 +9,6 @@ A key per version beside the readable one would store everything twice, and buck
 store without conditional writes gets both keys, because a slow writer can overwrite any version there.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 The object store client is imported only if the hosts file names a bucket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Opens an artifact's content for a backup, fetching it from a peer if necessary and verifying it as it is read."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Confirms many earlier uploads with one request per page of a bucket's listing."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping

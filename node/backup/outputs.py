@@ -1,7 +1,5 @@
 """Creates the local directory that is backed up to a bucket, and the symlink through which jobs write to it."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

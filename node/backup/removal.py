@@ -1,7 +1,5 @@
 """Deletes stored content from a bucket or an SSH host. No other module does. Everything here blocks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

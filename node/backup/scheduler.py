@@ -3,8 +3,6 @@
 `protocol.placement.backup` chooses the node. `ssh_copy` copies over SSH, and `uploads` to a bucket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

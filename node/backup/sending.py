@@ -1,7 +1,5 @@
 """Performs one bucket's I/O for the agent: runs requests in threads, applies the rate limit, and reads the blobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

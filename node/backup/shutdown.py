@@ -4,8 +4,6 @@ Sending to peers has priority, because a peer can upload later. A version that n
 matching bucket, regardless of schedule. If the machine will be destroyed, continuous backups are flushed too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A remote file name is the artifact's name plus a digest prefix, so no version re
 listed in the index (`node.reader.backups.ssh_index`) and not sent again. Everything here blocks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

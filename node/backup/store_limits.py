@@ -1,7 +1,5 @@
 """Decides whether an object store can hold a backup, and words the guarantees that are weaker there."""
 
-from __future__ import annotations
-
 from node.objectstore.features import Features
 from node.objectstore.locations import NEWER, OWN_FOLDER, Location
 from node.objectstore.values import BucketUnusableError

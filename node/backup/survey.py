@@ -4,8 +4,6 @@ One node lists the bucket, and reads only the objects that its manifest does not
 directories are left out, because no node delivers them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tracks which nodes upload to one bucket from their status records, and publishes this node's record."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@
 other gets only the versions requested. Nothing else in the agent waits for these uploads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The cache only saves requests, so it is never fsynced. If it is unusable, it is 
 `keep_only` removes the rows of versions that the manifest has dropped.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection
 from contextlib import suppress

@@ -11,8 +11,6 @@ so that `spore --help` and a `put` in a loop start quickly.
 - `demo/`: the local cluster and the workloads of `spore demo`
 """
 
-from __future__ import annotations
-
 import io
 import sys
 

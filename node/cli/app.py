@@ -1,7 +1,5 @@
 """The `spore` command group, its help, and the handler that turns every failure into a message and an exit code."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,11 +1,10 @@
 """The `command` decorator, and the options and parameter types that several commands share."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -123,7 +122,9 @@ def command(*examples: str, wide: bool = False) -> Callable[[Callable[..., Any]]
     """
 
     def define(function: Callable[..., Any]) -> Subcommand:
-        made, parameters = click.command(cls=Subcommand)(function), inspect.signature(function).parameters
+        made = click.command(cls=Subcommand)(function)
+        # Evaluating the annotations would load the modules that they name.
+        parameters = inspect.signature(function, annotation_format=Format.STRING).parameters
         made.examples = examples
         shared = (
             (folder_option, "directory" in parameters),

@@ -1,7 +1,5 @@
 """The option `--store`, with which a command reads directories instead of asking an agent."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Parses the options with which a user describes a workload to `spore simulate`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

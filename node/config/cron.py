@@ -1,7 +1,5 @@
 """Cron schedules, evaluated in UTC so that all nodes agree. Only this module imports cronsim."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from cronsim import CronSim, CronSimError

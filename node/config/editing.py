@@ -5,8 +5,6 @@ replaces the span between the marks of the composed nodes. Every result is parse
 tree, so an unusual layout causes an error and never a wrong file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 The meanings come from that system's reader, `ai-service/app/config/cluster_config.py` in RingRift.
 """
 
-from __future__ import annotations
-
 import json
 import os.path
 import re

@@ -4,8 +4,6 @@ Only `spore check --convert` does this. An agent that reads a legacy file itself
 across upgrades.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from node.config.checks import SELFPLAY, TRAINING

@@ -3,8 +3,6 @@
 The config hash stays that of the file. Other nodes learn the effective values through membership gossip.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import replace

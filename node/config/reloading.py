@@ -1,7 +1,5 @@
 """Finds the changes in a reloaded hosts file that the running agent cannot apply."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from node.config.schema import ENVIRONMENT, FIELD_NAMES, HOST_ENVIRONMENT

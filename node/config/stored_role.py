@@ -1,7 +1,5 @@
 """Keeps the role of an ephemeral node's token in `DIR/role`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.base.host.atomic_files import replace_file

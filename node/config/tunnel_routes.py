@@ -4,8 +4,6 @@ Both ends compute the ports from the hosts file, so the tunnel follows changes o
 different releases, so the computation must not change. The machine keeps its token's `TunnelEnd` in `DIR/tunnel`.
 """
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple

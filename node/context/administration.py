@@ -3,8 +3,6 @@
 `node.peers.pki.administration` has the rules.
 """
 
-from __future__ import annotations
-
 from node.peers.pki.administration import signed
 from node.peers.pki.certificates import CertificateError
 from node.peers.pki.identity import Identity

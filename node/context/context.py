@@ -5,8 +5,6 @@
 An exception in the core restarts the agent from disk, because the core's state may be half updated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

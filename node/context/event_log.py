@@ -1,7 +1,5 @@
 """Keeps the agent's recent log events in memory for `spore events`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

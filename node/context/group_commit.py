@@ -5,8 +5,6 @@ applies the batches in one transaction, and posts `Durable(upto)`. Effects that 
 a slower disk gets larger groups. The WAL is written first: this node's manifest rows never exist without their entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ If the agent kept running, other nodes would count its copies and wait for its r
 WAL on that disk, or on other nodes. The agent refuses to start until the disk works again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Waiting on the event loop. Periodic tasks wake together, because waking an idle process costs more than a check."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

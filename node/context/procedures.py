@@ -1,7 +1,5 @@
 """Executes the procedures of `protocol.streams` on the agent's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, replace

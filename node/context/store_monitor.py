@@ -4,8 +4,6 @@ A system call on a stalled mount (NFS, sshfs) can block for hours and cannot be 
 a daemon thread of their own, which blocked disk threads cannot starve, and at most one probe runs at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

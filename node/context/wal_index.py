@@ -4,8 +4,6 @@ The contents of the oldest entries are cached until their release, because most 
 are read from the WAL, with read-ahead if they are requested in order.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, deque
 from collections.abc import Iterable

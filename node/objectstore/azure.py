@@ -5,8 +5,6 @@ have the same length (https://learn.microsoft.com/rest/api/storageservices/put-b
 call to begin an upload, so a block ID consists of a hash that identifies the upload, the part number and the MD5.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Iterator, Mapping, Sequence

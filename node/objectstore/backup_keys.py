@@ -3,8 +3,6 @@
 An object's metadata holds the whole artifact record, so both appear atomically and suffice to restore the artifact.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import time

@@ -1,7 +1,5 @@
 """Builds botocore's S3 clients from the AWS settings, and connects them to spore's transport."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The interface of every object store: stat, list, read, conditional write and multipart upload."""
 
-from __future__ import annotations
-
 import base64
 import re
 from abc import ABC, abstractmethod

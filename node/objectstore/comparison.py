@@ -1,7 +1,5 @@
 """Compares an object with a source by content. Equal sizes or times are never sufficient."""
 
-from __future__ import annotations
-
 import hashlib
 
 from node.objectstore.bucket import COMMON_PARTS_MAX, Bucket

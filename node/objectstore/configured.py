@@ -1,7 +1,5 @@
 """Completes a bucket URL with its settings from the hosts file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

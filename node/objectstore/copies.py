@@ -1,7 +1,5 @@
 """Copies objects within one bucket."""
 
-from __future__ import annotations
-
 from node.objectstore.bucket import Bucket
 from node.objectstore.uploads import VERSION, WHOLE_BYTES_MAX
 from node.objectstore.values import (

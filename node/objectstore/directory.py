@@ -4,8 +4,6 @@ It needs only fsync and atomic renames, because network volumes often lack file 
 times. An unmounted volume leaves another directory at its path, so a result counts only if its ID is still there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Tests which optional features an object store has. It writes two small objects, and may run on many nodes at once."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from dataclasses import dataclass, replace

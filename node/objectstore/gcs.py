@@ -4,8 +4,6 @@ Multipart uploads support no preconditions and produce objects without an MD5
 (https://cloud.google.com/storage/docs/multipart-uploads). The headers are in …/docs/xml-api/reference-headers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

@@ -1,7 +1,5 @@
 """Parses bucket URLs: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` and `az://CONTAINER/PREFIX`, and directories."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, replace

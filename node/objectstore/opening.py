@@ -1,7 +1,5 @@
 """Builds a `Bucket` from a location and the environment. No network access happens before the first request."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

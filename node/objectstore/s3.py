@@ -8,8 +8,6 @@ If encryption makes ETags opaque, the sizes of four extra parts, which are never
 0.2 labels every upload that way. A store that rejects such parts (Ceph) gets none after its first rejection.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time

@@ -4,8 +4,6 @@ The SDKs make one attempt per call. Their own retries end after a count instead 
 not continue a download. Every call can be repeated, because each write has a condition or a part number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import random

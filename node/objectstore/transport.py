@@ -4,8 +4,6 @@ The SDKs' own transports cannot limit a rate, count bytes or abort a request, an
 authorities that they use.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

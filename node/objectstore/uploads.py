@@ -5,8 +5,6 @@ The limits are S3's (https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfact
 If a store rejects the number of parts, the object is cut into 1,000 larger ones.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

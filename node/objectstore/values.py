@@ -1,7 +1,5 @@
 """The types of the object store client: object attributes, byte sources, errors and request control."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@
 - Colab's Drive shows no progress, and only an unmount waits for it (github.com/googlecolab/colabtools/issues/659).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ A *journal* mirrors some rows of one node's manifest, and is stored twice. Each 
 The highest number decides about a row, so the intact lines of both copies can be read in any order.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

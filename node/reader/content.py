@@ -1,7 +1,5 @@
 """Reads and hashes one stored copy of some content."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

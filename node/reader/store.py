@@ -1,7 +1,5 @@
 """Combines the records and the content of roots, copies of roots, and downloaded backups."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

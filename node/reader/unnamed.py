@@ -4,8 +4,6 @@ An index lists its own parts, so only the name is lost. Each such snapshot becom
 and has the time of its newest file.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Completes the made-up records of unnamed snapshots, so that a cluster can store them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from blake3 import blake3

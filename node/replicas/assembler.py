@@ -1,7 +1,5 @@
 """Schedules the updates of the plain files and directories that a node assembles from streams, on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ After the store was deleted, only the spare notes say which state each surviving
 note that does not match its file merely makes that file a user's.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

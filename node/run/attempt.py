@@ -1,7 +1,5 @@
 """One attempt at a run: from finding the agent to the exit code. `_Attempt._continue_run` has the steps."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

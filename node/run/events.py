@@ -1,7 +1,5 @@
 """Writes the events of an attempt as lines of JSON, for `spore run --events`."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Prints the output of a run, for `spore logs RUN`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Prints the messages of `spore run` itself."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 

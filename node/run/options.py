@@ -1,7 +1,5 @@
 """The options of `spore run`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Takes the leases, restores the directories and the inputs, and begins the watches, before the command starts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Everything that an attempt holds, and the order in which it is released."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 

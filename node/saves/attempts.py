@@ -4,8 +4,6 @@ The record is a file in `attempts/` of the data directory. Its content is the at
 advancing its modification time and holds a lock on it. The end is thus known even if the machine lost power.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

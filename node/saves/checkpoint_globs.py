@@ -1,7 +1,5 @@
 """Applies the globs of `spore run --checkpoints`, with which the user says which paths are checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.base.files.paths import name_of, with_parents

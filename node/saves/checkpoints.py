@@ -1,7 +1,5 @@
 """Finds the checkpoints in a watched directory and says whether they are whole."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Records on a run's directory what its attempts have left to store, until their results are safe."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each check reads little, whatever the file's size, and executes nothing. A false
 snapshot, so a check that is in doubt answers `UNKNOWN`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

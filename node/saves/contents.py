@@ -1,7 +1,5 @@
 """Framework-independent checks of a directory's files: databases, symlinks and the time of the save."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.clock import modified_ns, saved_stamp

@@ -5,8 +5,6 @@ The artifact's digest cannot prove that, because its chunks span files. The hash
 aligns them, so the artifact's chunk hashes are theirs too.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

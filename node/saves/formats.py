@@ -4,8 +4,6 @@ Files are untrusted: nothing that they name is imported, and every length is che
 follow the file name, as in "model.safetensors is cut off".
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

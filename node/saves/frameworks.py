@@ -4,8 +4,6 @@ A restart fails on a partial checkpoint, and each framework signals completion d
 framework's behavior cite its source. A rule only says what is missing; the caller checks for open and changing files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -5,8 +5,6 @@ text, has grown at its end, and has not changed otherwise. Binary formats do not
 index or a header last.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

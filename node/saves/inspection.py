@@ -1,7 +1,5 @@
 """Decides whether a checkpoint directory is whole, for the root, for watched directories and for shares."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A label is an extended attribute, which stays on a volume when its container is 
 and a command may recreate its directory, so the private directory has a copy.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Says from a file's path whether it may be a save of a model's state, or a log."""
 
-from __future__ import annotations
-
 import re
 
 from protocol.names import INCOMPLETE

@@ -3,8 +3,6 @@
 The framework's rules would call them incomplete forever, so a run would start again without them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -4,8 +4,6 @@ Nothing that a pickle names is imported or run, but a few bytes can still demand
 process therefore has resource limits, and the agent survives its death. It prints the result of `extract` as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -7,8 +7,6 @@ share the disk. Otherwise `BASE` is the data directory. Every release excludes `
 `spore run` chooses the base, because only it knows the command's directories. Other processes find the one that exists.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -4,8 +4,6 @@ The host of rank 0 *lists* the files that must exist on some host, and every hos
 save is whole when both sides are equal. No rule depends on which ranks a host has, because not every launcher tells.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

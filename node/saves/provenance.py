@@ -1,7 +1,5 @@
 """Records which run wrote the files in a directory, so that another run does not take them for its own."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass, field

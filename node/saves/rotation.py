@@ -7,8 +7,6 @@ A user who removes one file leaves the same timestamps. The result may therefore
 whether a run can resume from a checkpoint.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Says from a path which saves of a run it belongs with. A name alone never keeps a file out of a snapshot."""
 
-from __future__ import annotations
-
 import re
 
 from node.base.files.paths import name_of

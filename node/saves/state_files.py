@@ -4,8 +4,6 @@ Hosts that fill one directory put a rank, a host name or a random id into each f
 fixed name such as `model.pt`, or one that only a framework uses.
 """
 
-from __future__ import annotations
-
 import re
 
 from node.saves.frameworks import FRAMEWORKS

@@ -4,8 +4,6 @@ Only `spore run` sees the command's processes and the order of their writes. It 
 both `spore run` and the agent. The last line about a path counts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -7,8 +7,6 @@ content. If it comes too late, the evidence says so, and the reader scans the fi
 On NFS, the thread opens no journal. `DatabaseFiles.open_journal` explains why that could undo a commit.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """Queries the immutable database copies that this node stores. It never opens a live database."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

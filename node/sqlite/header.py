@@ -1,7 +1,5 @@
 """Reads the header of a database file (https://www.sqlite.org/fileformat2.html#the_database_header)."""
 
-from __future__ import annotations
-
 from protocol.composites import Meta
 from protocol.values import USED
 from storage.portable.sqlite_files import SQLITE_MAGIC

@@ -10,8 +10,6 @@ It consists of segments. Each has a header that is padded to a sector, followed 
 On NFS, an open journal can undo a commit, so only `DatabaseFiles.open_journal` opens a user's journal.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

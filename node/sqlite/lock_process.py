@@ -14,8 +14,6 @@ It is a separate process so that it ends its work properly while the agent is pa
 Its working directory is the database's. Its standard input is a socket, which the agent closes to end it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

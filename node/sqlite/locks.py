@@ -4,8 +4,6 @@ These are open file description locks. They conflict with SQLite's POSIX locks, 
 another descriptor of the file does not release them. Testing a lock does not take it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -8,8 +8,6 @@ log, as it does after a crash.
 With `journal_mode=MEMORY` or `OFF` there is no log, so a locked file may contain half a transaction and is not copied.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -5,8 +5,6 @@ root, only the host that runs the database's program may therefore open it. The 
 the locks of all users (a WAL connection always holds one), and the readable entries of `/proc/<pid>/fd`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ in its page or in another changed one. The old pages are kept in memory, because
 See https://www.sqlite.org/fileformat2.html#b_tree_pages for the format.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 

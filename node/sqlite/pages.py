@@ -6,8 +6,6 @@ hash. The scan goes on, around the end of the file, until it has covered every p
 rereads the changed pages until one round of them is known to belong to a single commit.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ The sample does not suffice in two cases, in which the caller opens the earlier 
   table.
 """
 
-from __future__ import annotations
-
 import math
 import sqlite3
 import time

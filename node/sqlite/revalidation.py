@@ -5,8 +5,6 @@ or its directory (nfs(5), "Close-to-open cache consistency" and "Directory entry
 database that the agent has locked, so closing it needs the same care.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

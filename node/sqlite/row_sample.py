@@ -4,8 +4,6 @@ A reset in place leaves no trace but in the rows, so those of the largest table 
 rowids are only hints, because VACUUM may renumber them. This module reads only immutable copies.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import struct

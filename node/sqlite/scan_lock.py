@@ -1,7 +1,5 @@
 """Starts and ends the process that holds a database's read lock for one scan of last resort (`lock_process`)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

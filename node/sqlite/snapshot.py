@@ -13,8 +13,6 @@ source runs at a time, and other code calls `try_exclusive_use` first. Not all c
 during a copy, the locks were lost, and the copy is discarded and retried.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -10,8 +10,6 @@ log explains is a *gap*, after which the reader scans the whole file (`node.sqli
   `journal_mode=TRUNCATE`, `PERSIST`, `MEMORY` or `OFF`, or `locking_mode=EXCLUSIVE`, every write is therefore a gap.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -5,8 +5,6 @@ numbers show that a file was overwritten, as by `cp`: SQLite never lowers the ch
 without auto-vacuum it shrinks a file only by VACUUM, which raises the cookie.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """Tells whether a database has every row of an earlier state. This takes one pass and constant memory."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from node.sqlite.checks import execute

@@ -1,7 +1,5 @@
 """Takes a whole snapshot of a database without locking it, so that its writer never waits for the agent."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -16,8 +16,6 @@ frame, the frames in between stay zero. The writer's connections see such a comm
 discards them. Only a wal-index tells them from leftovers, and `locking_mode=EXCLUSIVE` keeps the index in memory.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -5,8 +5,6 @@ A log has a header, followed by frames. A frame has a header of six words and th
     page number | size of the database in pages if the frame ends a commit, else 0 | two salts | two checksum words
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Detects writes to a database file, and collects the evidence that explains them."""
 
-from __future__ import annotations
-
 import os
 import time
 import weakref

@@ -1,7 +1,5 @@
 """Says which policies work only for ordinary artifacts, and not for the parts of a stream."""
 
-from __future__ import annotations
-
 from protocol.fleet import Kind
 
 

@@ -1,7 +1,5 @@
 """Records the protections of a live database or a directory artifact, and logs retirements. Runs on the event loop."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

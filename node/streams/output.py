@@ -1,7 +1,5 @@
 """Writes one session of a command's output to its stream. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Sequence

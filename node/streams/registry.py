@@ -1,7 +1,5 @@
 """The stream writers of one agent, and the periodic retirement of what no writer prunes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Posts the events that protect and retire snapshots, and logs each decision with its rule."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from node.context.context import AgentContext

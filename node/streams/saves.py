@@ -1,7 +1,5 @@
 """Retires multi-host saves, and logs each retirement with its rule."""
 
-from __future__ import annotations
-
 from node.context.context import AgentContext
 from node.streams import retiring
 from node.streams.writer import ask_all

@@ -1,7 +1,5 @@
 """Adds parts and snapshots to a stream, waits for their copies and prunes old ones. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lists the problems that the replicated rows show, so that every node finds the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

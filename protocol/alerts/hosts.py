@@ -1,7 +1,5 @@
 """Finds a lost host of a run on several hosts. The run's own lease speaks only for the first."""
 
-from __future__ import annotations
-
 import json
 
 from protocol.alerts.cluster import is_answering

@@ -1,7 +1,5 @@
 """Decides when a node reports that the commits of its databases are not becoming durable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Collects the conditions that one node observes, and applies their thresholds on that node's own clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol

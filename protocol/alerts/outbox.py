@@ -5,8 +5,6 @@ first one normally delivers a notice and records that, so the others drop it. If
 the webhook, the second delivers it, without having to know why.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A *player* writes a per-node kind that its role does not receive. Members see it
 reports only a change of its models. Holdings do not show which version is at a model's path.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from hashlib import blake2b

@@ -7,8 +7,6 @@ A node whose certificate is about to expire adds `expires` to `spore/renewed/NOD
 `reports` describes the other problems in that record.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ They are in the metadata of `spore/renewed/NODE`, because members accept no othe
 `problems` is a JSON list with one row of six strings per code.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

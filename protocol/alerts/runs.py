@@ -1,7 +1,5 @@
 """Turns the health of a run into alerts."""
 
-from __future__ import annotations
-
 from protocol.alerts.outbox import KEPT_MAX
 from protocol.alerts.values import (
     SUBJECT_BYTES_MAX,

@@ -4,8 +4,6 @@ A driver repeats these steps: execute `publish` and ignore a failed write, execu
 notice and call `conclude`, or pause for `POLL_MS`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.alerts import cluster, records

@@ -1,7 +1,5 @@
 """The codes of problems and alerts, their thresholds, and the values that describe one of each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

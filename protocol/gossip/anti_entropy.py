@@ -21,8 +21,6 @@ If one side rejects a row, for example by a retention rule that the other does n
 forever. Repeated exchanges of a row therefore back off, and are logged after minutes, which no slow peer needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from random import Random
 from typing import NamedTuple

@@ -13,8 +13,6 @@ anti-entropy brings them again. The holders of the durable copies depend on none
 and a receipt contains the holding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from protocol.context import Context

@@ -8,8 +8,6 @@ A refused agent may still have sessions with members of 0.8.0, which report it a
 For 0.1.0, which may have written none, those members create `spore/older/NODE`. A node's own record overrides that one.
 """
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.errors import Code, Reason
 from protocol.events import Declare

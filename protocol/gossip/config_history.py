@@ -10,8 +10,6 @@ create a fork. The longer branch wins, or else the later one, and the issuer of 
     spore/config/again/ISSUER   the current version again, if no valid copy of it was left in the manifest
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

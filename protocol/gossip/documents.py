@@ -8,8 +8,6 @@ Every node stores and forwards such records, and anti-entropy delivers them to n
 write them too, so a reader must verify the signature in a document before it uses the content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

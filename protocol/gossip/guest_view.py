@@ -3,8 +3,6 @@
 Members ignore a guest's SWIM messages, so a node that a guest had declared dead could never refute that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from protocol.swim.claims import Changed, Claim, Claims, Message, Output, Standing, Verdict

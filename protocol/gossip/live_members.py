@@ -4,8 +4,6 @@ A node needs these values for every record, and computing one reads all rows. Th
 comes up, goes down, or changes one of its `placement_fields`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from protocol.context import Context

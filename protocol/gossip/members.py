@@ -16,8 +16,6 @@ A *rental* is a guest, or an ephemeral member that the hosts file does not list.
 on the rings only while it is alive. After an hour's absence it is *gone*: only its row remains, which no loop reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain

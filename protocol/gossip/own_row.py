@@ -10,8 +10,6 @@ is therefore advertised:
 - otherwise after it has lasted for `ADVERTISE_DELAY_MS`, so that a change that reverts quickly costs nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.clock import age_ms

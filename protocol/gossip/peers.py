@@ -4,8 +4,6 @@ A node cannot stay connected to every member of a large cluster. It keeps sessio
 others on demand, and closes those when they are idle. Failed dials back off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ without a pause for the next `HURRY_MS`. It answers once its own neighbours have
 commits its deferred rows. Further reads need only that commit for as long as the fleet does not pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -19,8 +19,6 @@ Only persistent nodes may create these records (see `node.peers.pki.administrati
 A removal is a value and not a time, because the timestamps of a node that still runs would overtake any time.
 """
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.effects import Hangup
 from protocol.fleet import RESERVED_KIND

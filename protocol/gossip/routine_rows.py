@@ -10,8 +10,6 @@ a node that learns of them late only keeps more data. They are the recent rows a
 Every other row is *urgent*: models, tombstones, leases, members, and the retraction of a copy that still counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from protocol.caching import BoundedCache

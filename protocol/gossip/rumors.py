@@ -11,8 +11,6 @@ Anti-entropy reaches the nodes that this misses. A row whose commit fails does n
 outdated row gets the newer one in reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from itertools import batched
 from typing import Protocol

@@ -14,8 +14,6 @@ Anti-entropy finds whatever remains.
 This module only decides which page to request from whom. `protocol.maintenance.snapshot_apply` applies the rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from protocol import messages as m

@@ -7,8 +7,6 @@ A player uploads to many hubs, and would get each row from all of them. It there
 chooses them itself, because no other node knows which hubs it can reach.
 """
 
-from __future__ import annotations
-
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.messages import Hello, Subscribe
 from protocol.values import NodeId

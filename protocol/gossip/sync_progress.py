@@ -5,8 +5,6 @@ cannot wait until two nodes have equal rows, because that may never happen in a 
 weaker fact for each peer: the node has received the rows that the peer had at some earlier time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Any, NamedTuple
 

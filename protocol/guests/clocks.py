@@ -3,8 +3,6 @@
 A hybrid clock never goes back, so a guest's timestamps stay ahead after its wall clock has been corrected.
 """
 
-from __future__ import annotations
-
 from protocol.values import NodeId
 
 MINUTE_MS = 60_000

@@ -11,8 +11,6 @@ a postponed record until that is committed, dropped or too old.
 In the rules, `stated` is the content of the guest's record, and `known` is what this member has under the same name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum

@@ -10,8 +10,6 @@ therefore accepted only if the guest could read its content before, or has just 
 `node.peers.content.possession`). `records` and `custody` keep a guest from ending the history of a stream.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

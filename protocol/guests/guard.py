@@ -4,8 +4,6 @@ The policy reads steps, times and ancestry from records, and a guest may state a
 rules that depend only on who wrote a snapshot, and on when the members received it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 

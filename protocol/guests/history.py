@@ -1,7 +1,5 @@
 """Presents every sort of stream alike, as the retention policy sees it in this member's records."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

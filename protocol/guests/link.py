@@ -6,8 +6,6 @@ change. Before a decision about a run, every connected member lists that run aga
 Members enforce the scope. `screen` only saves sending what they would ignore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -5,8 +5,6 @@ dropped versions. A token that seems to be over its quota is therefore counted a
 A token without a quota is never counted.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field

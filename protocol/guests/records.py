@@ -1,7 +1,5 @@
 """Refuses the records with which a guest could damage, hide or outrank a stream's snapshots without retiring them."""
 
-from __future__ import annotations
-
 from protocol.clock import COUNTER_BITS, stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, index_name, is_index, part_name, position_of
 from protocol.gossip.members import Membership

@@ -7,8 +7,6 @@ A procedure is a generator, so the agent and the simulator execute the same step
 - a pause in milliseconds
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Protocol
 

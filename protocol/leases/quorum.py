@@ -5,8 +5,6 @@ names the store with which a node votes, and a node with another store abstains 
 that record is new, and votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

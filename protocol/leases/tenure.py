@@ -6,8 +6,6 @@ A writer that finds another token in the lease stops its command. Two writers th
 sides of a partition, therefore become one as soon as their nodes can talk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 

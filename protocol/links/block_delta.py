@@ -10,8 +10,6 @@ rsync's rolling checksums would find moved data. Databases and logs keep their p
 search in Python costs more than the transfer. The receiver compares, so that any holder can serve the blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from blake3 import blake3

@@ -12,8 +12,6 @@ trial ends without a result, or after `TRY_MS_MAX`. A new session with the peer 
 The core cannot count these failures, because it sees transfers but not their connections to several sources.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, replace
 from random import Random

@@ -6,8 +6,6 @@ the origin sends to it directly, unless it is only a *follower*: a node that wan
 its durability. Followers come last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.values import NodeId

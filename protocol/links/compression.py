@@ -4,8 +4,6 @@ A block is compressed only if the link would need longer for the saved bytes tha
 receiver decompresses faster than that, and both work while the link carries another block.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from math import inf

@@ -13,8 +13,6 @@ therefore waits up to `HOLD_SECONDS` for a priority that it has just served. No 
 accumulate meanwhile. The wait ends when the bucket is half full, so that a slow receiver delays nobody.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field

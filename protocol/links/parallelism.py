@@ -5,8 +5,6 @@ window to about 3 MiB by default (`tcp_wmem` in ip-sysctl.rst). Clouds limit eac
 encrypts it. The faster a connection is, the likelier one of these is its limit, and the more connections are used.
 """
 
-from __future__ import annotations
-
 CONNECTIONS_MAX = 8  # each has a thread and a 1 MiB buffer at both ends
 NEAR_CONNECTIONS = 2  # one receives while the other waits for its disk or its next response
 FAR_CONNECTIONS = 4  # a lost packet slows only one of them

@@ -5,8 +5,6 @@ scalars from other ranks' files, however, and a chunk for each would exceed its 
 alone, and a second holder confirms them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Bounds the tables in which a node remembers facts about its peers and their transfers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

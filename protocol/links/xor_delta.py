@@ -5,8 +5,6 @@ compresses well. Compression takes longer the less it gains. The receiver theref
 that pays off on its link, and the sender tests a sample of each chunk against it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from protocol.chunks import CHUNK_BYTES

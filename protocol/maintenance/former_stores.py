@@ -5,8 +5,6 @@ old store held. Only the node itself can withdraw those holdings. It does so as 
 then counts fewer copies and begins repair.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from protocol.context import Context

@@ -5,8 +5,6 @@ version, but a user's hold and a run's input must outlast it. The origin copies 
 and tries again in each sweep. Uploads do not wait for the copy.
 """
 
-from __future__ import annotations
-
 from protocol.holds import Hold, hold_of, version_hold
 from protocol.names import is_held
 from protocol.replication.lookups import whole_versions

@@ -1,7 +1,5 @@
 """Decides what a starting node does with a journal in its root that its manifest does not cover."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 

@@ -11,8 +11,6 @@ version of a directory. It then gets a copy of its own in the background, and `t
 A file that is known to be overwritten in place is copied while it is read instead, in the root as in a watch.
 """
 
-from __future__ import annotations
-
 from protocol.events import VolumeMeasured
 from protocol.names import is_folder, is_held
 from protocol.replication.pending import PendingReplication

@@ -4,8 +4,6 @@ It keeps all small parts, and the large parts of the newest snapshot. It evicts 
 does with a trainer's saves, because a trainer needs room for only one more checkpoint.
 """
 
-from __future__ import annotations
-
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import needed_numbers, position_of
 from protocol.names import called

@@ -4,8 +4,6 @@ The work is bounded: it reads the members, the newest version below each prefix 
 record. It changes nothing, and marks the actions that the nodes take automatically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

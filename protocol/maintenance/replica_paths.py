@@ -4,8 +4,6 @@ Retention reports each dropped version at once. The sweep reports the tombstones
 any other difference. If another name needs the content of a file that must leave, a private copy is made first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import islice

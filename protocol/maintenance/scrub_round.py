@@ -3,8 +3,6 @@
 An interrupted round resumes where it stopped. A late round catches up, but never faster than `rate_bytes_per_second`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 DAY_MS = 86_400_000

@@ -6,8 +6,6 @@ manifest in every sweep. A page that is skipped by mistake thus delays a repair 
 durability depends on the sweep.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from math import inf

@@ -8,8 +8,6 @@ through gossip/rumors.py after the plain rows of their page, so no rule is imple
 Plain rows are not forwarded, because a node that lacks them runs its own snapshot sync.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from itertools import repeat

@@ -9,8 +9,6 @@ In a long stretch of unread records, as after a start, one old record stands for
 on such a page needs attention, the sweep reads the whole page.
 """
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 from math import inf
 

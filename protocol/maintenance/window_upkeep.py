@@ -4,8 +4,6 @@ A kind's records are read once, and then each commit updates its own names. This
 empties a displaced replica's path, and `eviction` frees its space.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -15,8 +15,6 @@ A bucket is not a holder, because nodes would count it and try to fetch from it.
 manifest.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ repeats the decision of `ranking` with a reason for each node, for `spore plan N
 `spore plan --hosts FILE` (a hypothetical one). All nodes with the same state give the same explanation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b

@@ -10,8 +10,6 @@ Ordinary placement would cause two problems:
 A record has no space for the names of all hosts, so it describes them with a Bloom filter, `job_nodes`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
 from hashlib import blake2b

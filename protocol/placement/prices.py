@@ -4,8 +4,6 @@ Providers bill outgoing traffic, so the sender's price applies; traffic within o
 price is per 10^9 bytes, in any single currency.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

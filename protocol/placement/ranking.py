@@ -12,8 +12,6 @@ A store is eligible if its node is alive, accepting, not excluded, and receives 
 The first K are spread over as many failure domains as exist. Priorities order transfers, but do not affect placement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

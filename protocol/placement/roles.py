@@ -3,8 +3,6 @@
 Such a node joins and looks healthy, but the files of those kinds never arrive on it.
 """
 
-from __future__ import annotations
-
 from protocol import shell
 from protocol.fleet import ROLE_DEFAULT, Fleet, Host, Kind
 from protocol.placement.ranking import wanted_by_role

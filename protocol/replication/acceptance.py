@@ -4,8 +4,6 @@ The WAL entry and the manifest rows are on disk before any answer, offer or row 
 newer version: a file of unknown history becomes a version *below* all known ones.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import replace

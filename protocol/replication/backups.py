@@ -4,8 +4,6 @@ A node without peers can never replicate a version, so a verified backup takes t
 reports backups with `BackupVerified` and retracts them with `BackupLost`. The core keeps them in memory only.
 """
 
-from __future__ import annotations
-
 from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.events import BackupLost, BackupVerified

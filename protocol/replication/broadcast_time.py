@@ -1,7 +1,5 @@
 """The lower bound on the time to broadcast an artifact."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

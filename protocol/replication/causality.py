@@ -10,8 +10,6 @@ no conflict copy. That applies to a directory that only gained files, and to all
 other kinds, two unrelated runs may merely have used one name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

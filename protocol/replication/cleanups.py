@@ -7,8 +7,6 @@ The record belongs to the store, so it applies to all nodes on a shared root and
 Each node drops it without a tombstone once the artifact is gone, so a store has at most one for each kept artifact.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from itertools import takewhile

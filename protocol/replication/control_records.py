@@ -6,8 +6,6 @@ Each is a control record: a replicated record without data under the reserved ki
     spore/broadcast/NAME   meta hlc, origin: every eligible node should hold this version; holdings show the progress
 """
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.values import NodeId, Record, State

@@ -8,8 +8,6 @@ checksum of each digest's records, as `wait` does, and sends them only if the ho
 its commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from itertools import zip_longest
 

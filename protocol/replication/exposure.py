@@ -4,8 +4,6 @@ The bytes at risk should stay below notice period times uplink rate, and near ze
 replication is urgent and takes priority over all other uploads.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterable
 from dataclasses import dataclass

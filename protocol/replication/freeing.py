@@ -4,8 +4,6 @@ A member learns of a deletion from the holder's retraction. A guest gets no retr
 started does not know which parts were retired. Both therefore ask the other nodes which records they still have.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Such a part must not block a flush. It must not count as durable when a holder r
 not acknowledged its record, and the writer would then retire the only record that the holder knows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

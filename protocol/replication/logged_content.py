@@ -1,7 +1,5 @@
 """Finds small content that is only in its origin's WAL, for which no node states a holding yet."""
 
-from __future__ import annotations
-
 from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.effects import INLINE_BYTES_MAX

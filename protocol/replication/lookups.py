@@ -1,7 +1,5 @@
 """Finds the records behind a name that users see."""
 
-from __future__ import annotations
-
 from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.context import Context
 from protocol.names import INDEX_KIND, called, folder_name

@@ -6,8 +6,6 @@ A sender uses one such node as the last resort, once no eligible persistent stor
 ordinary one: it counts like any other, and is evicted only after other holders have confirmed theirs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from protocol.errors import NO_REASON, Code, Reason

@@ -6,8 +6,6 @@ them. A new index is therefore durable only once the holders of its parts have a
 usually chooses those holders anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 

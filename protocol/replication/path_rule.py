@@ -11,8 +11,6 @@ store, but never at this path.
 | none has a record | leaves if it has expired, and is otherwise reported | stays |
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.clock import COUNTER_BITS

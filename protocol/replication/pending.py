@@ -7,8 +7,6 @@ Receipts are counted by digest and store. For a new artifact, a store counts onl
 very record: a peer that holds the same data under another name would delete it with that name.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field

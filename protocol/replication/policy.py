@@ -4,8 +4,6 @@ A copy never moves because the placement has changed. The first K stores change 
 up, so following them would cause needless transfers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from protocol.clock import SCANNED_MAX

@@ -8,8 +8,6 @@ started repair is an ordinary pending replication.
 Repair has its own queue, so that a new artifact never waits behind a hundred thousand repairs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The large parts of saves, which are uploaded one save at a time. `protocol.streams.upload_order` has the order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.chunks import CHUNK_BYTES

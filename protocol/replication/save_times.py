@@ -5,8 +5,6 @@ checkpoints at once and in any order, so their timestamps do not tell which one 
 therefore uses the modification time. Where that would mislead, the accepting node stores a correction in the record.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.clock import COUNTER_BITS, FUTURE_MS_MAX, modified_ns, saved_stamp

@@ -8,8 +8,6 @@ upload never counts as a copy and is never written to the WAL.
 The origin hashes the whole file again after its close, because writers patch headers and no stat says where.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b

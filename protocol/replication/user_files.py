@@ -1,7 +1,5 @@
 """Distinguishes files that users wrote from those that spore created, so that a deleted file is not recreated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from protocol.clock import is_same_mtime, modified_ns

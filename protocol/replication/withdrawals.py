@@ -9,8 +9,6 @@ A rental that is gone cannot retract its holdings, so each node does that for it
 rental returns with the content, it corrects that row too. A guest hears of no retraction, and forgets the rows at once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice

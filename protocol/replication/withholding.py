@@ -18,8 +18,6 @@ as the log `x.db.wal` of an open `x.db`, becomes `x.db~incomplete.wal`, where it
 See torn_copies.py for how long such a copy stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -13,8 +13,6 @@ The names of the records that describe a stream have these forms:
     spore/runs/watch/RUN/…           other records of the run, such as the reports of its attempts
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from protocol.composites import position_of, retired_epoch

@@ -4,8 +4,6 @@ A backup follows the stream's retirements, after a grace period. It stores one *
 snapshot's parts as separate objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

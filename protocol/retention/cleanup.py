@@ -3,8 +3,6 @@
 A cluster and a bucket use the same plan. A part stays for as long as any other snapshot needs it, also a fork's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Confirms a user's hold. A retirement may be on its way, so a hold is reliable only once the holders have it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
 

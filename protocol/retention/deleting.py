@@ -1,7 +1,5 @@
 """Builds the events that delete a run or a watched directory, undo that, and finally retire its snapshots."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

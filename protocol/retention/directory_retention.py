@@ -1,7 +1,5 @@
 """The rules that keep and delete the snapshots of a directory artifact. Snapshots are always listed newest first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise

@@ -5,8 +5,6 @@
 An erasure deletes nothing that the manifest keeps. That of a run also covers the streams below the run's name.
 """
 
-from __future__ import annotations
-
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.context import Context
 from protocol.events import Declare

@@ -3,8 +3,6 @@
 It omits the conditions that only delay an expiry, such as a pending upload or an absent writer.
 """
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.fleet import Fleet, Kind
 from protocol.gossip.anti_entropy import AntiEntropy

@@ -10,8 +10,6 @@ retracts the departed rentals' holdings of content that other nodes have.
 Artifacts, tombstones, pins, removals and revocations stay. A rental that returns announces itself like a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -4,8 +4,6 @@ A policy describes its snapshots as `Point`s, and `choose` says which of them st
 Live files and directory artifacts have no saves or attempts, so they use it only for regressions (see `shrinking`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -4,8 +4,6 @@ Each node drops an expired version by itself, so a wrong clock or an outdated ma
 retired by one node for all. That node therefore needs all rows of its peers, and another node's clock must agree.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.clock import written_ms

@@ -1,7 +1,5 @@
 """The rules that keep and delete the snapshots of a live database or log."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

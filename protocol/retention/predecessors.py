@@ -9,8 +9,6 @@ Hosts with one store id have equal sessions if their agents started in the same 
 states apart. Their copies share a stream, in which the same rule keeps the outranked one again, with the label twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise

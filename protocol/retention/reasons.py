@@ -1,7 +1,5 @@
 """Says why each snapshot of a run or a watched directory is kept, for users."""
 
-from __future__ import annotations
-
 from protocol.multimap import first_position
 from protocol.retention.keeping import Kept, Rule
 from protocol.retention.watch_retention import WatchPolicy

@@ -3,8 +3,6 @@
 Only the writer sees the others (`protocol.holds.Cause`), and it records their protections itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Assembles a run's retired snapshots and multi-host saves from the records that the trash and the backups have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ the *cells*, which are rows and index entries. Each snapshot lists the earlier o
 their direct successors.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The saves of one step, such as `model/step-6` and `optimizer/step-6`, are one checkpoint, and stay together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise

@@ -4,8 +4,6 @@ Saves replace each other within a series: the names in one directory that differ
 world sizes do not matter, so any node can prune after the hosts have died.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the multi-host save that a user means, and builds the events that take a run back to a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.events import Declare

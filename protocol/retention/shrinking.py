@@ -1,7 +1,5 @@
 """Protects the snapshot that preceded the loss of half of a live database or a directory artifact."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 

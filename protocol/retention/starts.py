@@ -4,8 +4,6 @@ No observation proves that a command has resumed: it may read its checkpoint, fa
 Every start is therefore kept. Any node derives the starts from the snapshots' records, so they need no holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from itertools import groupby, pairwise

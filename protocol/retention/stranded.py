@@ -1,7 +1,5 @@
 """Decides whether a version or a snapshot in a backup is *stranded*: no running node can deliver it without `adopt`."""
 
-from __future__ import annotations
-
 from protocol.composites import is_index
 from protocol.names import called
 from protocol.replication.causality import has_seen

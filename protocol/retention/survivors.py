@@ -5,8 +5,6 @@ A user can adopt it as a whole version that directly follows its state. That hap
 taken the writer's name, because the new machine's data needs the survivor's path.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import Enum, auto
 

@@ -5,8 +5,6 @@ becomes the conflict copy `NAME~restored-<digest>`, unless the user asks to repl
 only one of a new epoch. The driver submits the records like adopted ones (see transfers/adoption.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -9,8 +9,6 @@ A writer prunes only the history that it continues, and only while it runs. That
 Each `index` is the record that stands for one snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """Divides stored content among the runs that need it, for `spore du`."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Mapping
 

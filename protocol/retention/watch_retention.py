@@ -3,8 +3,6 @@
 Each rule is one function. A history is one snapshot followed by its ancestors, newest first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache

@@ -1,7 +1,5 @@
 """Compares the size and frequency of a run's saves with the uplink, the holders' space and a guest's quota."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

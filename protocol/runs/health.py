@@ -1,7 +1,5 @@
 """Decides how a run is doing, from replicated rows. Every command, metric and alert about a run uses `health_of`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 

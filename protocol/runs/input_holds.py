@@ -4,8 +4,6 @@ They are users' holds with a reserved label, so every node keeps their snapshots
 many runs use it. A user's own hold replaces it, and it returns when the user releases theirs.
 """
 
-from __future__ import annotations
-
 from protocol.clock import age_ms
 from protocol.composites import is_index
 from protocol.events import Declare

@@ -5,8 +5,6 @@
 The record is below the run's name, so a guest needs only a read scope for the inputs. `input_holds` keeps the versions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Identifies the `spore run` line that wrote a snapshot. The field `command` of its summary has the text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A later modification time never decides, because a copy or a wrong clock makes a
 which attempt wrote a file. Two sources tell: this node's record of the directory, and a label in the directory itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Finds a run's newest checkpoint and its newest durable one, and why they differ, from the records that a node has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from zlib import crc32

@@ -6,8 +6,6 @@ Members do not know a guest's snapshot until it is uploaded, and only the writer
 has both. It is for display and alerts: no rule that deletes data or says "safe" reads it. A guest may state anything.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 They may be the last copy of a state that the cluster has lost, or of one from before a restart from zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

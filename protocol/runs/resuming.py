@@ -4,8 +4,6 @@ Each checkpoint has a *depth*. A command that has loaded the newest checkpoint s
 it. `newest_of` compares depths first, because a trainer may count from 1 at each start, and clocks may differ.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Keeps the report of one attempt up to date on its writer's node, and decides when to replicate it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.errors import NO_REASON, Code, Reason

@@ -4,8 +4,6 @@ A per-node file has one name, whichever member records it. A database has one *r
 progress in a `Turn` on the root. Every member compares that statement with the file and with the records that it knows.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from protocol.composites import RETIRED

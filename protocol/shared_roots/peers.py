@@ -10,8 +10,6 @@ A file that a shared-root peer holds is indexed at once from its claim file, so 
 private files are indexed only while it is down (takeover.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random

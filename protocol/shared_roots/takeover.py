@@ -10,8 +10,6 @@ After a grace period, the successor also announces the published files that it h
 which it has no file, so that they stop counting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from protocol.effects import Index, ListPrivate

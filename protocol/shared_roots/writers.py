@@ -5,8 +5,6 @@ store and is a separate writer, whatever the hosts file says. Nodes that share a
 writer. For a node that has never been heard from, the hosts file decides.
 """
 
-from __future__ import annotations
-
 from protocol.fleet import Fleet
 from protocol.values import NodeId, StoreId
 

@@ -4,8 +4,6 @@ The checkpoint's name is a stream, and each save is one epoch of it. The hosts d
 save, so they need not talk to each other, and each has its own range of numbers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields

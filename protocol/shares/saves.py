@@ -1,7 +1,5 @@
 """Decides from records alone whether the shares of one save make a whole checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property

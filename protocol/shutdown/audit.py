@@ -17,8 +17,6 @@ copies are confirmed.
 The *ending* nodes are this node and those that will be destroyed with it. Their copies never count.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ An audited node still counts in another node's audit, though not for evictions. 
 without destroying any, and the later ones would all get a no. `spore safe --with` names the nodes that end together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

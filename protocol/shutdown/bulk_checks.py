@@ -4,8 +4,6 @@ That is nearly every digest, so their records are not read. If a holder denies h
 digest returns to the audit's detailed path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Asking other nodes, in batches, whether they still have the data that they are recorded to hold."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

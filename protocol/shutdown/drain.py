@@ -12,8 +12,6 @@ that for all records before any is enqueued. On a shared root the other nodes ke
 node's pending artifacts depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from protocol import shell

@@ -9,8 +9,6 @@ dead or slow peer delays only its share, which is then reassigned. An artifact t
 The schedule is updated after every event and at least every `STEP_MS`. It ends with a report (`Farewell`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from hashlib import blake2b

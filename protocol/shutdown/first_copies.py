@@ -8,8 +8,6 @@ therefore *race* for a moment, and the one that would finish first becomes the l
 bandwidth, so none begins while the leaders could just finish at the rate that the uplink has sustained before.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 It asks the questions of an audit, but counts by the rules of replication, and sends no copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from protocol.effects import Answer

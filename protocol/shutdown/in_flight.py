@@ -1,7 +1,5 @@
 """Tracks the offers in flight during an evacuation, and how long peers take to answer them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from protocol.transfers.outbound import Outgoing

@@ -5,8 +5,6 @@ local puts. A flush with `leave` is final: the node accepts nothing, and exits o
 reachable, or the deadline has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -3,8 +3,6 @@
 Such a holder answers an offer with BUSY and then fetches the artifacts, so no open offer shows their progress.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 

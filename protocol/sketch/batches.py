@@ -4,8 +4,6 @@ numpy takes 0.1 s and 25 MiB to load, so it is imported for the first large batc
 and `differences` bit for bit; tests compare them.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any

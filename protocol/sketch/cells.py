@@ -12,8 +12,6 @@ single item contains plus or minus its tag, which tells which set has the item.
 All arithmetic is exact, and gives the same results on every platform and in `batches`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ peer's own set, which the peer could do anyway. The caller verifies an item repo
 work is bounded for any input.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import isqrt
 

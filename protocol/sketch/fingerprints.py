@@ -9,8 +9,6 @@ digest order is fingerprint order. The other 40 bits are keyed, which is plenty 
 row without live data has 64 keyed bits.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 

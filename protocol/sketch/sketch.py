@@ -6,8 +6,6 @@ subtracts its own and usually decodes the difference (`differences`), or else re
 A sketch cannot test membership, so its owner must add and remove each item exactly once.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from array import array

@@ -4,8 +4,6 @@ Every rewritten page is sent again. Small segments are therefore merged once, or
 and the results stay until there are hundreds of them. A snapshot has at most about 400 parts.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Collection
 from itertools import accumulate

@@ -3,8 +3,6 @@
 A writer is one machine: its replacement has the same node name, but another lineage.
 """
 
-from __future__ import annotations
-
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED
 from protocol.context import Context
 from protocol.names import called, name_apart

@@ -4,8 +4,6 @@ Every command that waits for a snapshot or lists one asks `is_durable`. Without 
 pruning uses. A writer keeps each snapshot that was reported on its node until a later one is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Builds the events that hold, protect and release snapshots. `protocol.holds` has the records."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ The writes of a node that was cut off can replace that announcement, so the run'
 node's time as its timestamp, so only a later clock replaces it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.clock import COUNTER_BITS, FOLLOWED_MAX, SCANNED_MAX

@@ -1,7 +1,5 @@
 """The metadata that the retention rules read from the snapshots of live files and directory artifacts."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

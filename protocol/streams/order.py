@@ -4,8 +4,6 @@ A directory that continues a snapshot writes a higher *generation*, so a descend
 of `spore run` takes the term of its lease as its generation. Times order only the snapshots of one generation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.composites import Position, parent_of, position_of

@@ -5,8 +5,6 @@ process has received. It continues no other session, so two machines that write 
 segment of text, and needs the session's earlier segments as its parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice

@@ -4,8 +4,6 @@ A writer retires only its own snapshots and those that it descends from. The sna
 unfinished uploads that a durable snapshot has replaced. Missing content alone never retires a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 

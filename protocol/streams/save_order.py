@@ -6,8 +6,6 @@ only the saves of one generation. A rollback gives a new generation to an earlie
     spore/runs/watch/NAME/rollback   the ids of its `saves`, their `generation`, the `watch_generation`, and `at`
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Builds the events with which one host adds its share of a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

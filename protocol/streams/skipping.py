@@ -4,8 +4,6 @@ A slow uplink finishes the save that it has begun and then sends the newest (see
 would only occupy the trainer's disk, count as unsafe, and displace durable ones from the last saves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 

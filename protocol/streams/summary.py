@@ -1,7 +1,5 @@
 """Describes the snapshots of a watched directory from their records, which every node has."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace

@@ -6,8 +6,6 @@ A deletion names lines and jobs, and not snapshots, so it also hides those that 
 snapshots keep their records and copies until `deleting.purge` retires them.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, fields
 
 from protocol.clock import stamp_ms

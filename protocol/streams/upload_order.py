@@ -11,8 +11,6 @@ The hosts of a job must all send the same save, so they send the oldest, and `sa
 Only first copies wait for their turn: a part that has one is always offered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache

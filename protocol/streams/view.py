@@ -1,7 +1,5 @@
 """Reads streams from the manifest: their snapshots, the parts of each, and whether the whole has copies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache

@@ -5,8 +5,6 @@ same digest under a number of its own, and the holders acknowledge that record. 
 nothing that another writer retires can affect this epoch's snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from dataclasses import replace
 from random import Random

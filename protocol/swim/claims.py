@@ -18,8 +18,6 @@ the random id of one run of the agent. It distinguishes two machines that run un
 | ViewPage | a node that received different buckets; then the other side | ViewPage, if `wanted` is set |
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

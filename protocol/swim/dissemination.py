@@ -11,8 +11,6 @@ forwards a claim only if the claim changed its view, and sends claims in batches
 `view_comparison` finds the updates that a node has missed anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import batched
 

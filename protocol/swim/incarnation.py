@@ -11,8 +11,6 @@ that has just started stops. An older twin logs an error and raises its incarnat
 A higher boot number does not decide between a clone and its original, because a clone has one after its first restart.
 """
 
-from __future__ import annotations
-
 from protocol.errors import SAME_TOKEN
 from protocol.swim.claims import Claim, Standing, Twin
 from protocol.swim.dissemination import Dissemination

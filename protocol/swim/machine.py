@@ -19,8 +19,6 @@ use. When idle, a node sends and receives one probe and one ack per second and o
 fleet of any size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random

@@ -10,8 +10,6 @@ node is probably cut off, which worsens its health and lengthens its timeouts.
 A closed session counts as a failed direct probe: the helpers are asked at once, while a new session is dialled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -10,8 +10,6 @@ Dead rentals are not on the rings, and take no dial from the nodes that are. The
 Ephemeral nodes that stay down are reaped from the view. Their unreplicated artifacts are tracked elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

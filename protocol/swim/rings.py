@@ -14,8 +14,6 @@ A node keeps sessions with its k next and k previous live nodes on each ring, wh
 total. Both ends of a pair derive the same answer from the same view. The node with the smaller id dials first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

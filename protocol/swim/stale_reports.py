@@ -6,8 +6,6 @@ The subject refutes the report, and any node that knows of the death or of a lat
 report is believed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ More Accurate Failure Detection", 2018). It starts at 0, rises on signs that thi
 helpers, suspicions against it), and falls with each answered probe. It scales all timeouts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

@@ -7,8 +7,6 @@ is scaled by local health. Unlike the paper, only a node that got no answer itse
 merely hears of one probes the suspect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ A simulation has up to ten thousand views in one process, so each view stores on
 In an agent the base is empty, and every listed host starts as `NEVER_CONNECTED`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache

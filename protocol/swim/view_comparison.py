@@ -8,8 +8,6 @@ cost 450 kB in a cluster of 10,000. Two nodes therefore narrow the difference do
 3. A sends its claims in the buckets that differ (`ViewPage`), and B answers with its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from protocol.swim.claims import BUCKETS, Claim, ViewBuckets, ViewChecksum, ViewPage

@@ -6,8 +6,6 @@ may be a diverged copy. Only two things matter: whether the fleet has the data, 
 version that other writers have superseded returns as a conflict copy (conflicts.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Computes the upload rate that the per-peer and per-provider limits allow to the current placement candidates."""
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.fleet import Routing
 from protocol.gossip.members import Membership

@@ -7,8 +7,6 @@ The large versions of one name follow each other (`version_order`).
 New artifacts may keep coming. After `OVERTAKES_MAX` of them, a lane therefore continues its way down the backlog.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 No node can dial a guest, so the holders cannot share its uplink as they share a member's (see `swarm`).
 """
 
-from __future__ import annotations
-
 from protocol.chunks import CHUNK_BYTES
 from protocol.context import Context
 from protocol.gossip.members import Membership

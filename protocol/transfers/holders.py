@@ -1,7 +1,5 @@
 """Finds the nodes that can send us an artifact."""
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.gossip.members import Membership
 from protocol.replication.logged_content import logging_origins

@@ -9,8 +9,6 @@ until `pump` starts it, and then continues with `on_reserved`. A node without an
 cannot receive uploads and fetches everything.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import replace

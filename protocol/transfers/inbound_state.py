@@ -1,7 +1,5 @@
 """The state of incoming transfers and queued fetches, used by `inbound`."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ answer.
 A query also replaces the offer that such a store cannot get: if the record lacks copies, the store fetches it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import islice

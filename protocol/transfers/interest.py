@@ -1,7 +1,5 @@
 """Tells gossip how soon this node needs the routine rows that it could batch. Implements `gossip.rumors.Interest`."""
 
-from __future__ import annotations
-
 from protocol.transfers.inbound import Inbound
 from protocol.values import Holding, Rows
 

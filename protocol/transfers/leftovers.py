@@ -3,8 +3,6 @@
 The list is in memory. The agent's sweep of staging deletes the pieces that a restart or the limit leaves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from protocol.effects import Discard

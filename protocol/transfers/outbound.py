@@ -9,8 +9,6 @@ After a refusal or failure, the next eligible store is tried at once and the fir
 The offer costs a round trip. Sending the content at once would save it, but waste bandwidth on every refusal.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace

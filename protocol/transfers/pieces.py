@@ -3,8 +3,6 @@
 A piece is a run of chunks. Downloaders report their progress in pieces, which takes a few hundred bytes at most sizes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

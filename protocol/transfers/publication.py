@@ -4,8 +4,6 @@ The steps are: fsync, rename, fsync the directory, commit the file's location to
 peers. Files that were moved aside, overwritten or left unreferenced are recorded in the same commit or right after it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 

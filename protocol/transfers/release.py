@@ -16,8 +16,6 @@ A durable entry leaves the WAL even if its local file cannot be written, because
 Otherwise an unwritable root would fill the WAL and block new artifacts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 

@@ -4,8 +4,6 @@ A replica moves by being published again. Its former file is deleted only after 
 In a fleet that does not use the setting, this module does nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from protocol.fleet import MIB

@@ -20,8 +20,6 @@ nodes learn of a piece, copy it and report that only several round trips later.
 Sources only serve ranges. A holder of any release can therefore help, and a source's death invalidates no plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from random import Random

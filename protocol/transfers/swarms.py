@@ -4,8 +4,6 @@
 holder, it introduces fetchers to each other (`Fetchers`). No state is persisted except the verified chunks in staging.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

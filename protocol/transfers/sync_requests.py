@@ -5,8 +5,6 @@ places here are fetched. With a target, each artifact is offered to it regardles
 final. Every item ends, either successfully or with a reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ by the elapsed time. The estimate is the limit, clamped to these bounds. Single 
 share the link.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 SEEN_MS_MIN = 500  # a shorter period measures round trips and fsyncs instead of the link

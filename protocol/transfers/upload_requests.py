@@ -4,8 +4,6 @@ This is the fallback if no holder can be dialled or fetching failed. The request
 is served from staging, and becomes a holding only if policy wants it here anyway.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.context import Context

@@ -4,8 +4,6 @@ A program may save a name faster than the link carries it. Versions that share t
 ever further behind. The versions in between are sent once the link has caught up, if retention still keeps them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container
 
 from protocol.clock import age_ms

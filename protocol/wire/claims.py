@@ -1,7 +1,5 @@
 """The wire format of SWIM messages (see swim/claims.py). They share their type numbers with codec.py."""
 
-from __future__ import annotations
-
 from protocol.swim import claims as c
 from protocol.wire.fields import Pack, Packed, Unpack, WireError, as_fields, as_int, as_node, as_tuple
 

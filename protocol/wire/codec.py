@@ -5,8 +5,6 @@ Data that must pass through older nodes goes into a record's `meta`, which every
 `version` is rejected, because the rest of the message cannot be interpreted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import starmap
 from typing import cast

@@ -1,7 +1,5 @@
 """Validates the type and bounds of each field of a received message. Any violation raises `WireError`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import starmap

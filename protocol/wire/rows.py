@@ -4,8 +4,6 @@ Rows arrive in thousands, so they are validated column by column. If that fails,
 accept fields of a later release or to report the error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.clock import HLC_MAX

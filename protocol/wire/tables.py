@@ -3,8 +3,6 @@
 The bounds are those of `rows`. The keys must ascend, so that none repeats and every page makes progress.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

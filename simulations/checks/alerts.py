@@ -1,7 +1,5 @@
 """Checks the messages that reach the webhook against the incidents that the workload has caused."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from protocol.alerts.values import Event, Notice

@@ -1,7 +1,5 @@
 """Remembers what the programs of a what-if run have written, and reads from the disks when it arrived where."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

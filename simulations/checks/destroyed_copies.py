@@ -1,7 +1,5 @@
 """Decides whether faults destroyed the remote copies of content faster than any repair could replace them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import pairwise
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 They repeat the product's rules on purpose, and must not call them: an error there would otherwise pass as expected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from posixpath import splitext
 

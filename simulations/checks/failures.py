@@ -1,7 +1,5 @@
 """The classes of the oracle's violations, and which of them block a release."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

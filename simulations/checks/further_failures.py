@@ -5,8 +5,6 @@ The sum over all artifacts is the expected loss, and the number with at most `d`
 outlives its machines, so its artifacts are not at risk.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from math import comb

@@ -1,7 +1,5 @@
 """The oracle's rule for a save that a node gives up, so that its trainer's next save finds space."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from protocol.values import Digest, Place

@@ -1,7 +1,5 @@
 """Lists the accepted artifacts that were lost to scripted faults or mass preemption, each with the reason."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@
 4. Speculative uploads go only to nodes that support them and may store replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from protocol.effects import Publication

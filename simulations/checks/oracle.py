@@ -5,8 +5,6 @@ It sees responses, messages and the actual disks, never a node's beliefs. The `r
 cluster would converge trivially.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

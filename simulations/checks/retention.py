@@ -5,8 +5,6 @@ newer one. A checkpoint that is superseded within its series needs only one remo
 A torn copy may be dropped once a later one by its writer has left its machine.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace

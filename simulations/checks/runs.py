@@ -12,8 +12,6 @@
 A snapshot need not stay if faults destroy all remote copies of a part before they can be repaired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ the disks until it is retired or faults destroy those copies. It may be retired 
 A run of `spore run` also keeps a replicated save with the most progress that it was ever promised.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from protocol.composites import retired_epoch

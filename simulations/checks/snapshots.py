@@ -5,8 +5,6 @@ writer that descends from it prunes it and has a replicated snapshot. A promised
 whole on the disks, unless faults destroyed all remote copies of a part before they could be repaired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 

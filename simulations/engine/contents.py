@@ -3,8 +3,6 @@
 That is enough to compare samples, XOR two versions and detect a wrong chunk. All other content is only a digest.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

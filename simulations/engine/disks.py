@@ -5,8 +5,6 @@ digest represents the content. The seed decides which unsynced writes a power lo
 once, as if copies within a store were reflinks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 The cache is keyed by `id`, and keeps each row alive so that its id is not reused.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, member_fingerprint, record_fingerprint

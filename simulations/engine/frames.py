@@ -4,8 +4,6 @@ A broadcast is encoded once. If the decoded message equals the original, the rec
 thousand nodes share one record in memory. Rows that have survived one round trip are not decoded again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -4,8 +4,6 @@ Latency is drawn once per pair of domains, and each message adds jitter. Session
 loss therefore appears as a delay (`packet_loss`) or, if retransmission fails, as a broken session (`loss`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -4,8 +4,6 @@ All iteration is in sorted or insertion order, so a seed gives the same trace ev
 simulate machine images.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import copy

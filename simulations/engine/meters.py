@@ -1,7 +1,5 @@
 """Counts the work of each simulated node. Counting draws no random numbers, so it does not change the trace."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

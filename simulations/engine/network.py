@@ -4,8 +4,6 @@ A session delivers in order or not at all. A lost message breaks it, and each en
 its own view of the current session, as real processes do. Messages pass through the real codec.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Seeded random numbers that are fast enough for thousands of nodes."""
 
-from __future__ import annotations
-
 from random import Random
 
 

@@ -4,8 +4,6 @@ Actions that are due in the same millisecond run in the order in which they were
 seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from heapq import heappop, heappush

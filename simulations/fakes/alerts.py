@@ -1,7 +1,5 @@
 """A simulated webhook, and the list of runs that an agent gives to `protocol.alerts`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

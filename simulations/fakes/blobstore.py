@@ -5,8 +5,6 @@ that does not match the manifest belongs to a user and is never overwritten. Spa
 first byte. Speculative uploads and cached delta bases are dropped before any space decision that they could affect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

@@ -4,8 +4,6 @@ The bucket's contents are in the oracle, which counts them as real copies. As in
 upload: it hears of the result through `BackupVerified` and `BackupLost`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.events import BackupLost, BackupVerified

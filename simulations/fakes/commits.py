@@ -4,8 +4,6 @@ One group is written at a time: the WAL is synced, the manifest is committed, an
 arrive meanwhile form the next group. A disk failure fails the whole group.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Protocol
 

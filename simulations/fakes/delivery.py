@@ -3,8 +3,6 @@
 Like the real ones, they ask the core what to expect. `inspection.paths` judges the result independently.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.events import Published, ReviewPaths

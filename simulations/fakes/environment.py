@@ -1,7 +1,5 @@
 """The surroundings of the simulated nodes: their shared state, and the transfers between them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from simulations.fakes.shared_state import SharedState

@@ -4,8 +4,6 @@ The node may crash between any two effects: `planned_crash` counts down at each 
 or publication, and the process dies at zero. Only the state on its disks survives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

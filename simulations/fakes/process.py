@@ -1,7 +1,5 @@
 """The part of a simulated node that its components use. `node.SimNode` implements it."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Protocol
 

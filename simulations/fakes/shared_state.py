@@ -1,7 +1,5 @@
 """The objects that all simulated nodes share: time, network, cluster config and oracle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

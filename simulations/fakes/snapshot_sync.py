@@ -1,7 +1,5 @@
 """Copies metadata tables to a simulated node that is far behind, as `node.agent.transfers.snapshot_sync` does."""
 
-from __future__ import annotations
-
 from protocol.effects import Send, ServeTable, TakeRows
 from protocol.events import RowsTaken
 from protocol.gossip.rumors import pages

@@ -4,8 +4,6 @@ This models `node.agent.transfers.speculative_upload` and `node.peers.content.sp
 request. All decisions come from the real `protocol.replication.speculative`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from protocol.chunks import CHUNK_BYTES

@@ -1,7 +1,5 @@
 """Receives speculative uploads on a simulated node, as `storage.blobstore.speculative` does."""
 
-from __future__ import annotations
-
 from protocol.chunks import CHUNK_BYTES
 from protocol.names import kind_in
 from protocol.replication.speculative import LEASE_SECONDS, Waste, are_alike, is_like, proved

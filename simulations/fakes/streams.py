@@ -4,8 +4,6 @@ A stream is a list of steps, each of which delivers some chunks after a delay. E
 and connected. Chunks that arrived before a failure stay in staging.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

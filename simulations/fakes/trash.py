@@ -4,8 +4,6 @@ The trash shrinks to the free space at each disk check, and is not a part of the
 that it is evicted before a replica would be refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from protocol.effects import Unlink

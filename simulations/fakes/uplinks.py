@@ -4,8 +4,6 @@ A sender requests its next piece when the previous one has left, as the agent's 
 checks that no five-second window exceeds the rate limit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

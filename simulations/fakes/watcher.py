@@ -4,8 +4,6 @@ A change is noticed after a delay or by a rescan, never immediately. A file that
 NFS, the first node to claim a file ingests it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from protocol.chunks import CHUNK_BYTES

@@ -4,8 +4,6 @@ Chunks from a speculative upload are skipped. The others are sent as deltas if b
 cheaper. Both ends read the base when the chunk arrives, by which time it may be corrupt or deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A shortfall that follows from the hosts file, the workload or the faults is an *
 cause. Any other shortfall must end in time, or it is a violation.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

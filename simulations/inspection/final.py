@@ -1,7 +1,5 @@
 """The liveness and safety checks that must pass after all faults are healed."""
 
-from __future__ import annotations
-
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, position_of, retired_epoch
 from protocol.holds import HELD, Hold, hold_of

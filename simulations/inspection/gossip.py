@@ -1,7 +1,5 @@
 """Bounds the lag of new rows in a healed cluster. Convergence alone would not: anti-entropy hides a skipped node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from simulations.fakes.node import SimNode

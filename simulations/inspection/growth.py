@@ -4,8 +4,6 @@ Sizes alone are too noisy for random seeds. A table leaks if it still grows in t
 entries from several early rounds beyond every retention period.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from enum import Enum

@@ -5,8 +5,6 @@ timestamps are unique, and nodes request only rows that they lack. At the end, m
 that of an idle cluster.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ The expectation comes from the hosts file, the oracle's history and the users' a
 version of each name at its path. Any other root may have a live name's replica or not, and none has a deleted name's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import takewhile
 

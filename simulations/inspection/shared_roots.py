@@ -1,7 +1,5 @@
 """Checks that a copy on a shared root can be served after the node that stored it was destroyed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.values import Holding

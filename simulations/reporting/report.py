@@ -1,7 +1,5 @@
 """The report of a run: its measurements, its violations, and the command that reproduces it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from protocol.errors import Code, Reason

@@ -1,7 +1,5 @@
 """Samples a run at regular intervals. Sampling draws no random numbers, so it does not change the trace."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

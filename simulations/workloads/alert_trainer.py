@@ -1,7 +1,5 @@
 """A simulated `spore run` that saves regularly and reports on its attempt. The workload changes its attributes."""
 
-from __future__ import annotations
-
 from random import Random
 
 from protocol.runs.progress import progress_of, why_waiting

@@ -1,7 +1,5 @@
 """One incident in a small cluster with a run, while the first sender of alerts or the webhook may fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -4,8 +4,6 @@ Uplinks differ by a factor of five, nodes are in three domains, and some die. Ev
 artifact, in little more than the minimum time and with little more than the minimum traffic.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

@@ -3,8 +3,6 @@
 The oracle's other checks apply too: no eviction may leave too few copies, and no accepted version may be lost.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from hashlib import blake2b
 from random import Random

@@ -4,8 +4,6 @@ They never destroy the last copies of an accepted artifact, because the oracle w
 file that was too large for spore to copy locally, where such a loss is documented behaviour.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import blake2b
 from random import Random

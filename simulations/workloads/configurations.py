@@ -4,8 +4,6 @@ It drives `protocol.gossip.config_history` as `node.agent.enrollment.configurati
 which becomes the setting `wal_bytes_max`. A document is valid if it was created here, which stands for its signature.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@ at the end of the run. The oracle excuses a version only if a user or another fa
 the check.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Injects random faults during the safety phase, and heals them at its end."""
 
-from __future__ import annotations
-
 from random import Random
 
 from protocol.events import Flush

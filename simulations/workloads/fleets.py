@@ -1,7 +1,5 @@
 """Generates cluster configs from a seed, with several domains, roles and every type of host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from random import Random

@@ -10,8 +10,6 @@ ignore that checkpoint, crash after each first save, or follow a rollback.
 A seed's result depends on the order of the calls to `Jobs.random`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from random import Random

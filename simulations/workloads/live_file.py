@@ -3,8 +3,6 @@
 The stream writer, the compaction and the retention are the agent's own. A test compares the pace with the agent's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from random import Random

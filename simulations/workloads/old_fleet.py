@@ -4,8 +4,6 @@ In each round, an ephemeral member and a guest with new names join from behind N
 jump by weeks, so the retention periods are the shipped ones. The permanent hosts and one guest never restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 from string import ascii_lowercase

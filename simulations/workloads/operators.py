@@ -4,8 +4,6 @@ Each answer is checked against the simulated disks. `shutdowns` and `destruction
 of service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

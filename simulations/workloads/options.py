@@ -1,7 +1,5 @@
 """The options of each scenario: its workload, and its faults with their rates, drawn from the seed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any

@@ -4,8 +4,6 @@
 its name is written again, and it does not return to its writer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

@@ -1,7 +1,5 @@
 """The real retention policies of the streams that `stream_writers` writes, and the metadata that they read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.composites import Meta

@@ -3,8 +3,6 @@
 A program is a generator that yields events, and receives their answers, or yields a pause in milliseconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
 from typing import cast

@@ -1,7 +1,5 @@
 """One simulated `spore run` with its trainer, from the lease to the exit code."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from random import Random

@@ -1,7 +1,5 @@
 """The directory of a simulated trainer: its checkpoints, a pack of other files, and a log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from random import Random

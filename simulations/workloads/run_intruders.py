@@ -1,7 +1,5 @@
 """A guest that ignores the history rules. It writes every record that its scope allows, to end a run's history."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

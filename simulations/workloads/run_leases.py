@@ -1,7 +1,5 @@
 """One simulated attempt's use of a run's lease, with the procedures of `protocol.leases.tenure`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from protocol.events import Declare

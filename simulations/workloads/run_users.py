@@ -1,7 +1,5 @@
 """Users who hold and release the snapshots of a run, roll it back and delete it, between its attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

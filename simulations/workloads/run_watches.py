@@ -1,7 +1,5 @@
 """Commits and prunes the snapshots of a simulated run's directory, as `node.capture.watch.watch` and its pruner do."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from random import Random

@@ -3,8 +3,6 @@
 Hours and days pass between saves. After the faults have healed, another day or week passes, and the nodes tidy up.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from protocol.events import CatchUp

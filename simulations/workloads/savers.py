@@ -5,8 +5,6 @@ headers, truncate, restart, abandon files and crash mid-write. Meanwhile delta b
 end of a transfer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

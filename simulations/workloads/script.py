@@ -1,7 +1,5 @@
 """Scripted faults at fixed times: the kills, partitions and full disks that a user or a scenario specifies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 

@@ -4,8 +4,6 @@ Every node has all member rows, sees all peers as alive and has its ring session
 nodes, which dominates a run with thousands of nodes.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from protocol.clock import COUNTER_BITS

@@ -4,8 +4,6 @@
 users did: an intended deletion spreads, no other does, and none covers a write that its host had not seen.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

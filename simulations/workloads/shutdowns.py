@@ -1,7 +1,5 @@
 """Simulated commands that take a node out of service, and the checks of what their answers promise."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """The data that simulated stream writers protect: directories and live databases, as lists of pieces."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from random import Random
 from typing import NamedTuple

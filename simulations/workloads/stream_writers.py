@@ -3,8 +3,6 @@
 A program ends with its agent's process, and a new one continues the stream when the agent is back.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -5,8 +5,6 @@ trainer completed may become an artifact. Other trainers save outside the watche
 usually as `rotated`, so that the origin also deletes its copy once newer ones are durable.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from protocol.effects import INLINE_BYTES_MAX

@@ -4,8 +4,6 @@ Any loss is therefore caused by the specified faults. The artifacts depend only 
 other settings are comparable.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import blake2b
 from random import Random

@@ -3,8 +3,6 @@
 `storage.portable.tar_format` defines the format.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 `read_tree` follows no symlinks. `with_link_targets` adds the files that symlinks out of the directory lead to.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -7,8 +7,6 @@ recorded mode is unchanged, because it is part of a directory artifact's digest 
 Directories above the root are ignored. They protect everything on one node and are its operator's choice.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable

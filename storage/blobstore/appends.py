@@ -5,8 +5,6 @@ path and size. While the note exists, no node ingests the replica. After a crash
 never undoes one, because a reader may already have the bytes.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

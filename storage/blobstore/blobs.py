@@ -4,8 +4,6 @@ A file is trusted while its stat is unchanged. Callers check the stat after read
 file is never served under the old digest.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

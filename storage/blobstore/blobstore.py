@@ -6,8 +6,6 @@ decisions. Methods block and may be called from any thread except the event loop
 
 # ruff: noqa: PLW0108 - two lambdas refer to an object that is built later
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ The map is replaced atomically, and only after the chunks are synced. After a cr
 never lists a missing one. A map with a wrong checksum is ignored.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -8,8 +8,6 @@ them may replace it with a newer version. Every other file belongs to a user. Cl
 file is ingested twice, which is harmless.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Identifies stored content by its hash after a copy of the root has lost inodes, times, symlinks or modes."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 from contextlib import suppress

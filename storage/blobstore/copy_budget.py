@@ -4,8 +4,6 @@ They may use the space that is otherwise left to programs, or a full writer coul
 down, they would then fill the disk.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ differs only in its numbers (`step-1.pt`, `epoch=3-step=900.ckpt`, `checkpoint-5
 the base by digest. A poor choice costs little, because each chunk is sampled before it is encoded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -11,8 +11,6 @@ Durability does not depend on the cache. It is emptied when disk space is short 
 entry is dropped when the user deletes its file.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

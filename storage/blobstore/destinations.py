@@ -5,8 +5,6 @@ at one of its parents belongs to a user, and is never replaced, moved or read. A
 spore, so there a changed file is set aside.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ fails (nfs_unlink in fs/nfs/dir.c). Other names of the file do not count. To *de
 through a hard link in a directory of spore's. That changes the file's ctime. After an error, it stays as it was.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

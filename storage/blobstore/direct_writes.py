@@ -4,8 +4,6 @@ The disk reads each chunk from the buffer in which it was verified. This avoids 
 and does not evict a trainer's cached data. The file is still synced as usual. open(2) lists O_DIRECT's constraints.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

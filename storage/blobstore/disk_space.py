@@ -12,8 +12,6 @@ Speculative uploads and cached delta bases use space only far from every limit, 
 they could affect. The trash is evicted before them, and only as far as needed.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ it always matches its digest.
 Files are read and never mapped. Mapping saves nothing, and a truncated file would kill the agent with SIGBUS.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Reads a directory as an archive, without writing the archive to disk."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -5,8 +5,6 @@ then deletes the checkpoint removes only its own links. Files that allow neither
 are copied up to a limit; beyond it, the directory is referenced in place.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -5,8 +5,6 @@ are exchanged in one system call, which leaves the older one at its private path
 user, and the artifact is published at its next alternative path.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

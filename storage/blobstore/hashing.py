@@ -4,8 +4,6 @@ Each thread takes the next chunk, reads it once, computes the chunk digest, and 
 order. Both hashes, and a copy if one is made, thus see the same bytes while these are still in the core's cache.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import threading

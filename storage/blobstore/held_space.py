@@ -1,7 +1,5 @@
 """Measures the file systems on which spore keeps unreplicated saves, and the space that their files take."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What the blob store tells its owner, and what it asks before it moves or distrusts a user's file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

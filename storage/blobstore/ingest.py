@@ -12,8 +12,6 @@ The caller raises `copy_max_bytes` for a file that its program overwrites in pla
 that its upload begins sooner. It is linked before it is hashed, because trainers may delete it during those minutes.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -6,8 +6,6 @@ copies, `peers/`, and files and directories that were added with `put`. It reads
 and the size of a known version, and reports it only if the digest matches. `replica_links` explains links and markers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -4,8 +4,6 @@ It adds to `storage.portable.writers` what only the agent can find: mappings on 
 members of an NFS group tell each other.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

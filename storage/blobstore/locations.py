@@ -4,8 +4,6 @@ Between a publication and its commit, a scan could mistake the replica for a use
 each location here first. A reader waits for `renames`, or it would find the file missing and withdraw the location.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict

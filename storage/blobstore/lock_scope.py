@@ -4,8 +4,6 @@ Two nodes that have found each other's marker run a test. Each locks a file of i
 the other's file is locked. Without a result, the mount's type and options decide.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

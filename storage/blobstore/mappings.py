@@ -8,8 +8,6 @@ times of a file that had no writer when it was read therefore reveal every later
 * A file system in memory does not update the times at all. `hides_writes` detects it, and callers compare the content.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

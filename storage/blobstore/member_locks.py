@@ -5,8 +5,6 @@ reboots (nfs(5), "Using file locks with NFS"). A lock is therefore a file that i
 renews its modification time, and another node deletes it once that time has stopped changing. No clocks are compared.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

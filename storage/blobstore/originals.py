@@ -4,8 +4,6 @@ A program can open or replace the file right after any check. The file therefore
 no program opens it by its path, and is checked again there. If that check fails or the agent dies, it moves back.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ The first of these that works is used:
 A reflink or a copy is made only if the trainer's next save still fits afterwards.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass, replace

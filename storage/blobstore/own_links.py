@@ -4,8 +4,6 @@ Without this record, each large save would be read again once it is durable. A w
 the file a ctime that the record does not have.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Remembers which paths spore itself has emptied, because those deletions must not spread to other nodes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict

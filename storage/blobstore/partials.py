@@ -6,8 +6,6 @@ which survives `kill -9`; they are hashed again after a restart. A killed proces
 and a power loss at most 128 MiB.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

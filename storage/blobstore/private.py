@@ -8,8 +8,6 @@ Once a put is durable, its copy is published by a hard link and then deleted. Us
 a copy is linked only if no other put has used it, and no put uses a copy that is linked.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -7,8 +7,6 @@ A user's file is never replaced, moved or read; the artifact is published at its
 The rename to an unused path fails if a user creates a file there concurrently.
 """
 
-from __future__ import annotations
-
 import stat
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

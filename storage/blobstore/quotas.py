@@ -1,7 +1,5 @@
 """Notices a quota when a write exceeds it. `statvfs` shows the whole pool on NFS, Lustre and MooseFS."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

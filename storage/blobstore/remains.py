@@ -1,7 +1,5 @@
 """Reads a private copy that no longer matches its digest."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Content that the collector keeps is moved to the trash instead. If that fails, the file stays until a retry works.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass

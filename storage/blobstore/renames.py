@@ -1,7 +1,5 @@
 """Gives a finished file its path, so that a program which watches the directory gets one inotify event for it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -11,8 +11,6 @@ that spore wrote the file. A link without a file and without a row proves no del
 A link does not protect against writes into the file.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -10,8 +10,6 @@ version's files are therefore rearranged by the new listing before chunks are co
 There is no index of chunks, because it would cost a write and 60 bytes per MiB on every node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import batched, islice

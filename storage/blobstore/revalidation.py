@@ -9,8 +9,6 @@ Treating a renumbered file as new would withdraw every copy and let old files re
 mtime alone would be wrong too, because `cp -p` and `rsync -t` preserve them.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import threading

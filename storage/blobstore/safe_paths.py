@@ -4,8 +4,6 @@
 directory before an operation and compare its `identity` afterwards, to detect a swap for a symlink.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

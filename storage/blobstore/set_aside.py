@@ -4,8 +4,6 @@ The trash entry is a directory with the file and its SQLite sidecars. Each file'
 that globs the root does not find it. The entry has no record, because its content is no version of any artifact.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

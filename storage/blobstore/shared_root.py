@@ -4,8 +4,6 @@ A node's marker, `.spore/members/<node>`, contains the nonce of its current run 
 check reopens it, which makes an NFS client ask the server once its directory cache has expired.
 """
 
-from __future__ import annotations
-
 import stat
 import time
 from collections.abc import Callable, Collection

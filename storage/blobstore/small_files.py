@@ -4,8 +4,6 @@ Each directory is opened and checked once. A file that is unusual in any way is 
 `accept_file`, which handles every case and explains every failure.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ The agent must record a file in its WAL and its manifest before it can send it. 
 needs it, because a program that is still writing would otherwise take it first.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -10,8 +10,6 @@ Uploads use only spare disk space (see `DiskSpace.register_caches`), and expire 
 the receiver sees that an upload was dropped unused, so the receiver rejects origins that waste too much.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

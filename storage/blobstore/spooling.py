@@ -5,8 +5,6 @@ its own temp file (a *part*, see `staged_bytes`), which is later renamed into th
 If the stream has a descriptor of a file, the temp file becomes its reflink where possible, and is read to be hashed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -7,8 +7,6 @@ The record's `parts` field lists them, because the archive's listing comes last.
 is verified, and a part that matches no file is copied like the rest.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from bisect import bisect_right

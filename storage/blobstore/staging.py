@@ -8,8 +8,6 @@ A file's name never proves its content: a small file is hashed again, and a larg
 only after any stale map of the same name is durably deleted, so a map never describes another file.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -6,8 +6,6 @@ and reads the new one. Per-node directories, and the files in a shared `versions
 node removes only its own files.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import AbstractContextManager, nullcontext

@@ -7,8 +7,6 @@ A version is `<id>.json` (the record), `<id>` (the file or directory, moved here
 `DiskSpace` evicts from the trash before every decision that its size could change.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The JSON form of the trash's records and retired snapshots, on disk and between nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from protocol.composites import is_index

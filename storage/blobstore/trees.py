@@ -8,8 +8,6 @@
 A directory's location has a path that ends in "/", and `Tree.mark` in place of the inode.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Lets readers wait for a short operation of another thread, during which they would see an inconsistent state."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager

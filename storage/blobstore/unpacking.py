@@ -7,8 +7,6 @@ extracted files may be discarded at any time.
 Unchanged files are not hard-linked from an older version, because a write into one would damage both.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

@@ -10,8 +10,6 @@ short. Their owner may only be stopped, and they may have the only copy of a sav
 attempt has saved in the same directory, because they would take its room under a hidden quota.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

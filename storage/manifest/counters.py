@@ -8,8 +8,6 @@ Two alternatives were rejected. Reading the old rows before each batch would dup
 the effects of earlier rows in the batch. Calling Python from triggers would wait for the GIL several times per row.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ These functions block, and run before the agent serves requests or while it is s
 never deleted. Its replacement lacks the `scanned` flag, which makes the agent fill it again.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

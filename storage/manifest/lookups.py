@@ -12,8 +12,6 @@ Conventions in the statements:
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

@@ -6,8 +6,6 @@ a whole.
 
 # ruff: noqa: S608 - steps are put together from this module's own text
 
-from __future__ import annotations
-
 import sqlite3
 
 from protocol.errors import Code, SporeError

@@ -5,8 +5,6 @@ They may read many rows, so they run in the aiosqlite reader's thread. User inpu
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

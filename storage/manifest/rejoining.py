@@ -14,8 +14,6 @@ Only a join clears the metadata, because it proves that a node with current meta
 absence would lose everything in a cluster that was switched off for half a year.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

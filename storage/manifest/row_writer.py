@@ -7,8 +7,6 @@ run. COMMIT, ROLLBACK and a contended BEGIN run in a dedicated thread. The inter
 
 # ruff: noqa: S608 - statements are put together from this package's own constants; values are always bound
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

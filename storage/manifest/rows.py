@@ -1,7 +1,5 @@
 """Converts between values and manifest rows, and defines the column order."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ holdings. Rows without content (tombstones, control records, members) are scanne
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Iterable, Sequence
 from itertools import batched

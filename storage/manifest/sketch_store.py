@@ -5,8 +5,6 @@ shutdown, a transaction saves the whole sketch and empties that table. Startup l
 All rows are read only if there is no usable sketch.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from collections.abc import Iterator, Sequence

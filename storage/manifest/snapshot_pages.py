@@ -9,8 +9,6 @@ an untrusted file.
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import struct

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - statements are put together from this package's own fragments
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path

@@ -9,8 +9,6 @@ the steps that can block run in a thread.
 
 # ruff: noqa: S608 - statements are put together from this package's own constants; values are always bound
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Awaitable, Callable, Sequence

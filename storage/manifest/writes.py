@@ -10,8 +10,6 @@ them:
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 

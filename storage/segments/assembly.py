@@ -1,7 +1,5 @@
 """Assembles a database or a log from the segments of one snapshot, in 10 bytes of memory per page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple

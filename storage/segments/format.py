@@ -5,8 +5,6 @@
 The table comes last, so that a writer can stream pages without knowing how many will follow.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from array import array

@@ -1,7 +1,5 @@
 """The format of a segment of a command's output: zlib data with one line of JSON, followed by UTF-8 text."""
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

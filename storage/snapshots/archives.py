@@ -1,7 +1,5 @@
 """Maps the listing of a directory artifact's snapshot to the archive that the directory would have been."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from storage.archive.layout import Layout, check_entries

@@ -1,7 +1,5 @@
 """The entries of a snapshot's listing, and their encoding as JSON rows. Decoding treats its input as untrusted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The index of a snapshot: a JSON object that lists its parts, the layers of its listing, and its checkpoints."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A snapshot stores only the rows that changed. The newest ones are in its index. 
 layer of gzipped pages, and a layer is merged into the one below it once it has a quarter of that one's rows.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

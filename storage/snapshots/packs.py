@@ -1,7 +1,5 @@
 """Builds packs, which are tar archives of small files, and chooses the packs to rewrite."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The stamp of a listing's entry, by which its writer recognizes an unchanged file."""
 
-from __future__ import annotations
-
 import os
 
 STAMP_MASK = (1 << 53) - 1  # every JSON parser keeps such an integer exact

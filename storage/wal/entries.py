@@ -4,8 +4,6 @@ The format is msgpack `[1, record, source, path, device, inode, size, mtime_ns, 
 inline content, 1 for a private copy and 2 for a referenced file. Unused fields are empty.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from protocol.effects import Entry, Inline, PrivateCopy, Referenced

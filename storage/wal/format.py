@@ -5,8 +5,6 @@ its own position. A scan that resynchronizes after corruption thus never accepts
 archived WAL.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 import zlib

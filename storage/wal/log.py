@@ -16,8 +16,6 @@ All methods are thread-safe. `append`, `sync`, `release`, `compact` and `close` 
 `read`, `live`, `space`, `usage` and `damaged` never wait for a write: they use only the in-memory table and `pread`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -8,8 +8,6 @@ records the predecessor and its length; an OLDEST frame is durable before earlie
 in the entry's segment or a later one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ This is the only state that several threads share. The lock is never held during
 counted, and the last reader closes a segment that was removed meanwhile.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -10,8 +10,6 @@
 Prints the medians and the hardware. It asserts nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@
 Clusters have 100 nodes. `--large` adds runs with 1,000 nodes, which take about 15 minutes on one core.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

@@ -8,8 +8,6 @@ same line. With `--kill`, a machine is destroyed while its command runs, so the 
 Without `--bundle` and `--root`, this builds the bundle and runs debootstrap.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -10,8 +10,6 @@ traffic in excess of the run without one. The bound is that run's duration with 
 every run and the medians, and asserts only that everything arrived.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

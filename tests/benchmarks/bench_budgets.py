@@ -4,8 +4,6 @@ Real agents run in separate network namespaces. Four nodes each `spore get` one 
 reads their interface counters. Needs root: `make bench-budgets`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

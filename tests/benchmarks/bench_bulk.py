@@ -4,8 +4,6 @@ Run it with `pytest tests/benchmarks/bench_bulk.py -s`. Like agents, the sender 
 interpreter. Each figure covers reading, encrypting, sending, decrypting, verifying, writing and publishing.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import shutil
 import time

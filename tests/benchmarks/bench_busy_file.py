@@ -13,8 +13,6 @@ from the page cache, but not its mappings. "Written" counts the bytes that it ha
 the peak of each disk's use, without the program's own file.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

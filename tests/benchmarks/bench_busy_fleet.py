@@ -13,8 +13,6 @@ spread over the minute. The whole cost of a pull counts, and memory is measured 
 Prints the table of a shape again after each contender, and asserts no times.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import os

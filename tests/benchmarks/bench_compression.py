@@ -9,8 +9,6 @@ same size, and rsync without `-z` shows what the link alone needs. Asserts only 
 their own namespaces and are stopped afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import json

@@ -8,8 +8,6 @@ The records and nodes are written directly into one real agent's manifest. The n
 down. "Drawn" is the time from navigation to the first frame that shows the verdict, the map and the artifacts.
 """
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import statistics

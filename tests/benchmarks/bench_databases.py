@@ -1,7 +1,5 @@
 """The `database` part of `bench_peers`: replicates changes to a SQLite database over 200 Mbit/s."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import time

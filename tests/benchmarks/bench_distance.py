@@ -9,8 +9,6 @@ packets in each direction. It is a member, or with `--guest` a guest. The rows a
 The filter handles each packet in user space and needs much of a core, so compare with `--round-trip 0 --loss 0`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -6,8 +6,6 @@ A row is named `SCENE INTERFACE TEXT`. ROW selects the names that contain it, as
 README.md describes the method, and `interface_rows` lists the rows. Exits 1 if a row could not be measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

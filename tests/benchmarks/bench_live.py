@@ -17,8 +17,6 @@ The lag of a game runs from its commit until its bytes are in a synced file of b
   many        the memory of a node with 64 live databases
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -7,8 +7,6 @@ days. A third of the runs are those of guests. Commands are timed as whole proce
 "First" is the first call after the agent's start. The clusters idle side by side, and are timed in turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

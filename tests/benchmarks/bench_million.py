@@ -6,8 +6,6 @@ The default is 1,000,000 records with three holdings each. The rows are written 
 then two real agents run.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -5,8 +5,6 @@
 All nodes and sshd run on this machine. lsyncd gets its best settings: no delay and a persistent SSH connection.
 """
 
-from __future__ import annotations
-
 import argparse
 import getpass
 import json

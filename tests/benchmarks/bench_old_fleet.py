@@ -9,8 +9,6 @@ Each run gets a throwaway copy of a planted history. Rentals join as the self-pl
 Prints the table again after each run, and asserts no times.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import os

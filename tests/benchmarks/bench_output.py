@@ -9,8 +9,6 @@ The speed of a shared machine varies by more than the difference. The second fig
 program spent writing or waiting: its elapsed time minus its CPU time in user mode.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -11,8 +11,6 @@ asserted. Servers run on loopback or in their own namespaces and are stopped aft
 and `--db-mib` make the run smaller.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -3,8 +3,6 @@
 python tests/benchmarks/bench_queries.py [records]        (default 1,000,000; each with three holdings)
 """
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import sys

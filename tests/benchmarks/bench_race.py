@@ -18,8 +18,6 @@ With `--mbit`, which needs root, each machine is a network namespace whose uplin
 also has the bytes that all machines sent for spore and for rsync.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

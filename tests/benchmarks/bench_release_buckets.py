@@ -6,8 +6,6 @@ The runs alternate, and each is timed from the start of the process. Prints the 
 work tree is faster. The server is one that tests/setup/stores.sh installs.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -12,8 +12,6 @@ The last row times `spore run` on a new machine, where it also joins and starts 
 `bench_run_rivals` compares a run with rclone and restic.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import statistics

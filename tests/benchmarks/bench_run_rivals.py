@@ -18,8 +18,6 @@ Lost training is the time for which the trainer did not have its cores, so it ex
 rclone and restic do not run between saves, so their figure there is the noise of the measurement.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Three local agents hold every artifact. The command runs in turns on their origi
 reads the metadata of all three roots, which is the least that any such proof has to do.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -11,8 +11,6 @@ sends a database's backup, because a copy of a live file can be damaged. Both se
 Prints every run and a summary, and asserts no times.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

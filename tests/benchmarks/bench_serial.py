@@ -10,8 +10,6 @@ CPU times, so other load on the machine changes them little. It needs a C compil
     run          `spore run` of a program that moves a directory of two files into its output directory
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import struct

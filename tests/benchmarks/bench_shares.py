@@ -13,8 +13,6 @@ Times run from the first request to the response of `wait`, and include hashing.
 every run and the medians, and asserts only that the ranks loaded the right values.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ after the last, without the work of an idle node. They cover sent messages and c
 Exits with 1 unless every game is durable within 2 s and on every trainer within 10 s, without a violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

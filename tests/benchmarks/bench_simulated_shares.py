@@ -6,8 +6,6 @@ bytes that the busiest holder received are printed as a time too, at the same sp
 bound, or if the oracle found a violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ Prints every run and the medians, with the bytes that the origin has sent as a m
 the copies match the file.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import os

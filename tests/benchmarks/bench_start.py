@@ -6,8 +6,6 @@ The rounds alternate between the two versions. Each starts a new node whose two 
 whether a cost has only moved behind the first answer.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import os

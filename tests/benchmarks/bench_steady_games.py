@@ -7,8 +7,6 @@ ten seconds after the last arrival. Both tools use TLS, verify each file and syn
 Needs the program `syncthing`. Prints every round and the medians, and asserts no times.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -10,8 +10,6 @@
 are the total sent on all interfaces, including headers and ACKs. Prints every run and the median, and asserts nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@
 With 1,000 nodes and 870 seconds (ten node-days), this takes about twenty minutes on one core.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import astuple
 from pathlib import Path

@@ -5,8 +5,6 @@
 Each row comes from another benchmark module and alternates with the tool that it is compared to. Figures are medians.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -7,8 +7,6 @@ printing a batch's first line until the home can read it. It is measured afterwa
 All machines share this one's cores, which adds to the lag.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -9,8 +9,6 @@ Two local agents run each build in turns. TMPDIR needs 2.5 times the size of the
   bytes that reached the holder, and those that a restore returns. One count should fit, and one should not.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ deleted as in the core: a replaced record immediately, and retracted holdings af
 second (100 machines, one snapshot every 5 s), ten minutes are 12,000 versions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -11,8 +11,6 @@ disk. Every round has new files and a new cluster. The rows are:
 `--files 200000 --rounds 1` shows how time and the agent's peak memory grow.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

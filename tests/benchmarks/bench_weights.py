@@ -6,8 +6,6 @@ the old ones, which shows the cost of trying a delta in vain. Asserts only that 
 own namespaces and are stopped afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import os

@@ -4,8 +4,6 @@ A row's text may use `{source}`, the names of its scene, `{out}` for a path that
 number that differs in each round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The data sets of `bench_interfaces`, each on a player and a trainer, and what a program does with plain files."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -4,8 +4,6 @@ Its server is started for one measurement and then stopped. As with spore, a mea
 on the receiver.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -11,8 +11,6 @@ mode), `journal` (spore, with a rollback journal) and `litestream`. Each makes o
             then looked up in the holders' plain files, or in Litestream's files.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

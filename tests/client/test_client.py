@@ -1,7 +1,5 @@
 """Tests the Python client's public API against three real agents."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

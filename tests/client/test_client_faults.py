@@ -1,7 +1,5 @@
 """Tests the Python client with an agent that is missing, inaccessible or restarting."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

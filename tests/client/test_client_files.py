@@ -1,7 +1,5 @@
 """Tests the client's local file handling: archives, downloads, snapshots of open databases, and comparisons."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Tests that the client installs without dependencies, imports quickly, and matches its documentation."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests the hooks with the real frameworks, in an environment that has the client but not the agent."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

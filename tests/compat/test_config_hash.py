@@ -1,7 +1,5 @@
 """The last release and this tree compute the same config hash."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

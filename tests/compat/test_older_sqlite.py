@@ -1,7 +1,5 @@
 """Tests compatibility with SQLite 3.34.1 (RHEL 9), by emulating its behaviour or by searching the source."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """spore runs on builds of Python that lack optional features, as conda-forge's does."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

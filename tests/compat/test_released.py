@@ -3,8 +3,6 @@
 tests/released/README.md describes the archives. The agents' clock begins an hour after the archives were written.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 import tempfile

@@ -4,8 +4,6 @@ The same function extracts each table from the release and from this tree, so no
 are allowed. An existing entry must not disappear, change its type, or require more arguments.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

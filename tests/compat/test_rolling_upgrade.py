@@ -1,7 +1,5 @@
 """A working fleet is upgraded from the last release host by host, with default settings, and loses nothing."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A run that moves between nodes of the last release and upgraded ones."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

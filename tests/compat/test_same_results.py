@@ -3,8 +3,6 @@
 Each difference must be in `CORRECTIONS`, with the words in which the upgrade page tells users of it.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Helm chart: its validation, and its containers' commands as processes, started and stopped as a kubelet would."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The commands of the spot guide, with real SSH servers and a home that accepts no connection."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

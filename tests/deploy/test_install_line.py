@@ -1,7 +1,5 @@
 """The line of `spore invite` installs spore from the issuer, or installs nothing."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

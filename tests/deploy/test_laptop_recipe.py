@@ -1,7 +1,5 @@
 """The recipe with tunnel.sh for a laptop and one rented machine, over a real SSH connection."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The container image, the Compose file, the SkyPilot task, and the start command for RunPod and Vast.ai."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """deploy/spot/slurm.sbatch on a real single-node Slurm, in network and PID namespaces of its own."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

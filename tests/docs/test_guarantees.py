@@ -1,7 +1,5 @@
 """Every guarantee in tests/guarantees.md names tests that exist."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Every exception of the simulator's oracle names code that exists, and quotes the guarantee that permits it."""
 
-from __future__ import annotations
-
 import ast
 import re
 

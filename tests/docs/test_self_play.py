@@ -1,7 +1,5 @@
 """Runs the commands and the Python code of docs/guides/self-play.md on real agents with the example's kinds."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Plays the file operations of KataGo and of a learner on real agents, with the kinds of docs/guides/self-play.md."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """CI runs only a selection of the system tests. It has a test for each guarantee, each mutant and each feature."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

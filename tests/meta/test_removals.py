@@ -1,7 +1,5 @@
 """Only the collector's modules remove stored content. Any other removal in an agent needs a reason here."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

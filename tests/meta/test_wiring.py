@@ -1,7 +1,5 @@
 """An object gets its callbacks from its constructor. One that is assigned later has a default until then."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Mutants of gossip that would spread false records or deletions."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 AGREEMENT_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of the automatic resume under `spore run`."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 INJECTED = "node/run/checkpoint/injected/spore_auto_resume/"

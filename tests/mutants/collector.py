@@ -1,7 +1,5 @@
 """Mutants of the collector."""
 
-from __future__ import annotations
-
 from mutant import Mutant, caught_by
 
 HEADING = "The collector"

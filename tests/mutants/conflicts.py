@@ -1,7 +1,5 @@
 """Mutants of file ingestion, and of conflicts between several writers of one name."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 CAUSALITY = "protocol/replication/causality.py"

@@ -1,7 +1,5 @@
 """Mutants that would corrupt data."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, Mutant
 
 CORRUPTION_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants that would lose data."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of the data path: direct writes, chunk verification and block comparison."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, Mutant
 
 DATAPATH_MUTANTS: tuple[Mutant, ...] = (

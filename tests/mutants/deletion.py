@@ -1,7 +1,5 @@
 """Mutants of the checks before a deletion."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 DELETION = "Deleting data"

@@ -1,7 +1,5 @@
 """Mutants of compression and of XOR deltas between versions of weights."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, Mutant
 
 _WIRE = "-x tests/node/peers/content/test_xor_delta.py"

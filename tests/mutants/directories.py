@@ -1,7 +1,5 @@
 """Mutants for directory artifacts that are stored as snapshots."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 _SOURCE, _TREES = "node/capture/directories/source.py", "node/replicas/directories/replica_trees.py"

@@ -1,7 +1,5 @@
 """Mutants of the shared configuration."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 ENROLLMENT_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of what is reported as durable, and of checks before a file is published or deleted."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 FEATURE_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of tombstones and of retracted replica records."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 GOSSIP_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of guest uploads and of the history that members keep."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 ROUTES = "tests/e2e/fleet/test_guest_routes.py"

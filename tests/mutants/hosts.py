@@ -1,7 +1,5 @@
 """Mutants of runs on several hosts."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 PROOFS, UNIT = "-x tests/node/saves/test_checkpoint_proofs.py", "-x tests/node/run/test_run_launchers.py"

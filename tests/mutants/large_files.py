@@ -1,7 +1,5 @@
 """Mutants of the large-file path of `put` and `get`."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 LARGE_FILE_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of `spore stop` and `leave`, and of the alarms for spot nodes."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 LIFECYCLE = "Lifecycle"

@@ -1,7 +1,5 @@
 """Mutants of the replication of live databases and logs."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 LIVE = "Live databases"

@@ -1,7 +1,5 @@
 """Mutants of mirrors."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 MIRRORS = "Mirrors"

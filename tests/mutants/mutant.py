@@ -4,8 +4,6 @@ Each other module in this directory lists mutants in a tuple whose name ends in 
 if its bug would lose, corrupt or wrongly delete data, or would call data safe that is not.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Mutants of short names, and of how streams are counted and deleted."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 NAMES = "Names and listings"

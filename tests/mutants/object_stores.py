@@ -1,7 +1,5 @@
 """Mutants of the object store client and of backups in buckets."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 CONTRACT = "-x tests/node/objectstore/test_store_contract.py -k "

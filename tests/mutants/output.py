@@ -1,7 +1,5 @@
 """Mutants of the recording of a command's output."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 RULES = "-x tests/protocol/streams/test_output.py"

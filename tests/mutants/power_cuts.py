@@ -1,7 +1,5 @@
 """Mutants for power cuts: the syncs of a user's files, and the checks after a crash."""
 
-from __future__ import annotations
-
 from mutant import Mutant, caught_by
 
 HEADING = "Power cuts"

@@ -1,7 +1,5 @@
 """Mutants of byte-range reads and of the reader for torch.distributed.checkpoint."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, Mutant
 
 READS, READ_TESTS = "node/peers/content/holder_reads.py", "tests/node/peers/content/test_remote_ranges.py"

@@ -1,7 +1,5 @@
 """Mutants for the root's catalog and the reader."""
 
-from __future__ import annotations
-
 from mutant import Mutant, caught_by
 
 HEADING = "The reader"

@@ -1,7 +1,5 @@
 """Mutants of restores."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 RESTORE = "Restoring data"

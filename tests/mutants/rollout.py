@@ -1,7 +1,5 @@
 """Mutants of draining and node removal."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 ROLLOUT_MUTANTS: tuple[Mutant, ...] = (

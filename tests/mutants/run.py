@@ -9,8 +9,6 @@ A command runs only the tests that CI runs, and must also pass on the unmodified
 survives. The simulator must report a violation in two seeds, because a single one may be chance.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Mutants of the rules that say how a run is doing."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 HEALTH, TRACKING = "protocol/runs/health.py", "protocol/runs/tracking.py"

@@ -1,7 +1,5 @@
 """Mutants of `spore run`."""
 
-from __future__ import annotations
-
 from mutant import LOSING, Mutant
 
 E2E, SUPERVISOR = "-x tests/e2e/runs/test_run.py -k ", "-x tests/node/run/test_run_supervisor.py"

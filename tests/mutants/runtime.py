@@ -1,7 +1,5 @@
 """Mutants of the agent's background work and of commands that overlap."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 RUNTIME = "Running the agent"

@@ -1,7 +1,5 @@
 """Mutants of the `safe` verdict and of the replicas that it counts."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 VERDICT = "The safe verdict"

@@ -1,7 +1,5 @@
 """Mutants for the takeover of a dead node's copies in a shared root, and for the rules of a group."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 _TAKEOVER, _TESTS = "protocol/shared_roots/takeover.py", "tests/protocol/shared_roots/test_takeover.py"

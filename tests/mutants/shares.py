@@ -1,7 +1,5 @@
 """Mutants for multi-host checkpoints: their completeness, placement and retention."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 _SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/retention/save_retention.py"

@@ -1,7 +1,5 @@
 """Mutants for the history of runs that the oracle of the scenario `runs` must notice, and for cut-off holders."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 _ORDER = "protocol/streams/order.py"

@@ -1,7 +1,5 @@
 """Mutants for multi-host checkpoints that the oracle of the scenario `shards` must notice."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 _SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/retention/save_retention.py"

@@ -4,8 +4,6 @@ The mutants in `simulations/` break the simulator's model of the agent, which sh
 `speculative.py` and `deltas.py` mutate the agent itself.
 """
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, Mutant
 
 _POLICY = "protocol/replication/speculative.py"

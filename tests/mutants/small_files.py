@@ -1,7 +1,5 @@
 """Mutants of the batched ingestion of small files."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 SOURCE, TESTS = "storage/blobstore/small_files.py", "-x tests/storage/blobstore/test_small_files.py"

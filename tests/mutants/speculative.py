@@ -1,7 +1,5 @@
 """Mutants of speculative upload that would trust unverified chunks."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, Mutant
 
 ORIGIN = "node/ingest/root/open_files.py"

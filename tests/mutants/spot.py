@@ -1,7 +1,5 @@
 """Mutants of preemption handling and adoption."""
 
-from __future__ import annotations
-
 from mutant import Mutant
 
 SPOT = "Spot life"

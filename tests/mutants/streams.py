@@ -1,7 +1,5 @@
 """Mutants for streams: their pruning and placement, which the simulator checks, and their backups."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 _WRITER, _PRUNING, _VIEW = (f"protocol/streams/{name}.py" for name in ("writer", "pruning", "view"))

@@ -1,7 +1,5 @@
 """Mutants of swarm downloads that would serve or acknowledge missing chunks."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 SWARM_MUTANTS: tuple[Mutant, ...] = (

@@ -1,7 +1,5 @@
 """Mutants of transports that would trust corrupt bytes."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 TRANSPORT_MUTANTS: tuple[Mutant, ...] = (

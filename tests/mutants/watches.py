@@ -1,7 +1,5 @@
 """Mutants of watched directories and their restores."""
 
-from __future__ import annotations
-
 from mutant import CORRUPTING, LOSING, Mutant
 
 SNAPSHOTS, RESTORES = (

@@ -1,7 +1,5 @@
 """The catalog cache returns the same results as the manifest after any history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace

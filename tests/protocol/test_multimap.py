@@ -1,7 +1,5 @@
 """The multimap behaves like a dictionary of dictionaries under any operations."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests which names a guest's scope covers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """The step and the series of a checkpoint's path."""
 
-from __future__ import annotations
-
 import random
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """The verdict fails closed: each piece of evidence is necessary, and only an explicit pattern waives a file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A seed gives the same trace in every run and process, regardless of the hash seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The simulator's invariants of node state: each test breaks one and expects a violation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Every scenario runs from a wheel, without the checkout, its tests or its history."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Each test plants a bug just beyond one of the oracle's exceptions, and expects a violation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

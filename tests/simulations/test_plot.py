@@ -1,7 +1,5 @@
 """The plot of a run is valid SVG with units, works on light and dark pages, and names its command."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """Runs seeds through the simulator: no guarantee is broken under faults, and the cluster converges after healing."""
 
-from __future__ import annotations
-
 from math import log2
 
 import pytest

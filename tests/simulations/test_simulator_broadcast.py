@@ -1,7 +1,5 @@
 """The scenario `broadcast` at a small size: the real core's decisions on simulated uplinks."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulations import run

@@ -1,7 +1,5 @@
 """Nodes follow deleted replicas and renamed files under faults, checked by the oracle."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol.retention.files.temporary_names import TemporaryNames

@@ -1,7 +1,5 @@
 """The final flush saves a backlog of 80% of what the true uplink carries, although the node knows only its limit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Which losses the oracle excuses when machines are restored from old images."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

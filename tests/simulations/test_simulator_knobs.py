@@ -1,7 +1,5 @@
 """Every fault and option of the simulator has an effect that is counted or changes the outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Large clusters start converged, and spread changes in few hops."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import log2
 from random import Random

@@ -1,7 +1,5 @@
 """With `newest`, consumers end with exactly the newest models, and every model keeps its durable copies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The simulator runs `delete_originals_after`, and its oracle finds each planted bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol.retention.files import propagation

@@ -1,7 +1,5 @@
 """A name that is saved faster than the uplink carries it: one version finishes, and then the newest goes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Every scenario ends by comparing each root's paths with what it should have, and that finds planted bugs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

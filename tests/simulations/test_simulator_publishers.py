@@ -1,7 +1,5 @@
 """Players end with the trainer's last whole model, although they overwrite it and nodes crash."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

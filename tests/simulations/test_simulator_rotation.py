@@ -1,7 +1,5 @@
 """Origins evict their own copies of rotated puts, under faults and checked by the oracle."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The scenario `runs` keeps its promises, and a long run with many crashes needs no more space than a short one."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

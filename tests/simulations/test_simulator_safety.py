@@ -1,7 +1,5 @@
 """The scenario `safety` sends the core every event type, and its commands and faults take effect."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """The scenario `self-play` makes the nodes batch their rows, and keeps its promises under faults."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """The scenario `shards` keeps its promises, its jobs do what it claims, and its oracle reads the disks."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulations import Case, run

@@ -1,7 +1,5 @@
 """Trainings at real sizes over links of 150 ms, with disks that hold 3.5 saves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The scenario `streams` keeps its promises, and its writers do everything that it claims to exercise."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol.clock import stamp_ms

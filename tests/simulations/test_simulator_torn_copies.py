@@ -1,7 +1,5 @@
 """Of an open file, the fleet keeps one torn copy until a whole version is durable, although nodes crash."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

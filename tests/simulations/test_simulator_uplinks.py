@@ -1,7 +1,5 @@
 """Simulated uplinks obey rate limits as the agent does, and an independent counter checks that."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol.fleet import Bandwidth, Fleet, Host, Priority

@@ -1,7 +1,5 @@
 """Simulated speculative uploads and deltas save as much as in agents, and all their failure modes occur."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

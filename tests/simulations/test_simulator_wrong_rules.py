@@ -1,7 +1,5 @@
 """With a rule that retires everything, or at random, the trash still has every save that was durable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

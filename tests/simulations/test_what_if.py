@@ -1,7 +1,5 @@
 """What-if runs inject the requested faults, explain each loss, and find settings that would have prevented it."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

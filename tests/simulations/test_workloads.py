@@ -1,7 +1,5 @@
 """`spore simulate` runs a user's workload, and says whether the fleet converged, at what cost, and why not."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Counts work in calls, so that a test of its growth needs no clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

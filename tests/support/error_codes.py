@@ -1,7 +1,5 @@
 """Assertions on error codes, which stay the same when a message is reworded."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

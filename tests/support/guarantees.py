@@ -1,7 +1,5 @@
 """The page of tested guarantees, and the pattern of the tests that it names."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.paths import ROOT

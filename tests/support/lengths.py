@@ -1,7 +1,5 @@
 """The length of every long check. `TEST_LENGTH=0.1` runs a tenth of its kills, seeds, nodes or mutants."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Ensures that child processes exit with their test, even if the test is killed."""
 
-from __future__ import annotations
-
 import ctypes
 import signal
 

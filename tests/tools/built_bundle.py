@@ -1,7 +1,5 @@
 """Builds the bundle of this checkout in build/standalone/, unless it is there already."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -7,8 +7,6 @@ The table on standard output is meant for a public report, so it has only fixed 
 errors go to standard error, because a store's message may name an account or a key.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -6,8 +6,6 @@
 compiler and Python's headers, it prints a warning and the uncompiled code runs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@
 With FOLDER, it also writes full-page screenshots there, 390 and 1,280 pixels wide.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -5,8 +5,6 @@
 Namespaces keep this machine's name and paths out of the data. tests/released/README.md describes the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -5,8 +5,6 @@
 Exits with 1 if there was a violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import sys

@@ -1,7 +1,5 @@
 """Runs long checks side by side and records their results, for `make release-check` and `make nightly`."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import time

@@ -7,8 +7,6 @@ would otherwise never end. Each length has its own rotation. At the length of `m
 are left out. A PREFIX selects checks by name.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -7,8 +7,6 @@ Two real rentals play first, a member and a guest. The others are copies of what
 times and content: a database, game files, their rows and catalog lines, a member row, control records and a token use.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sqlite3

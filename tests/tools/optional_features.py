@@ -4,8 +4,6 @@ A use is guarded if its function also calls `hasattr` with that name. Run as a p
 against the interpreter that runs it; `make nightly` does that with conda-forge's.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

@@ -1,7 +1,5 @@
 """A pytest plugin with which a failed or interrupted run continues with the tests that have not passed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

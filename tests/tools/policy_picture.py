@@ -3,8 +3,6 @@
 `python -m tests.tools.policy_picture` regenerates it, and a test checks that it is up to date.
 """
 
-from __future__ import annotations
-
 from html import escape
 
 from node.config import load_fleet

@@ -7,8 +7,6 @@ stop the others. A step that has failed or was interrupted continues with the te
 The summary shows each step's commits, and names the steps that have passed only on other product code.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

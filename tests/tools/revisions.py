@@ -1,7 +1,5 @@
 """Names the code on which a check has run, and compares it with the product in the checkout."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

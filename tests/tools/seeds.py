@@ -6,8 +6,6 @@ By default, the project's version determines the seeds. Prints the class of each
 and shrinks it. Exits with 1 only if a class blocks a release (simulations/checks/failures.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

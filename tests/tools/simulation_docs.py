@@ -3,8 +3,6 @@
 python tests/tools/simulation_docs.py
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

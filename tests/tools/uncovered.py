@@ -7,8 +7,6 @@ It measures each process of this virtual environment that inherits the variables
 environments, bundles, `python -S` helpers, each `preexec_fn` and the mirror's remote endpoint are not measured.
 """
 
-from __future__ import annotations
-
 import json
 import marshal
 import os

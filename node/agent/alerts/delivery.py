@@ -1,7 +1,5 @@
 """Delivers one payload to a webhook or a command. No result names the URL, the command, or anything that they said."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

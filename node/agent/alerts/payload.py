@@ -1,7 +1,5 @@
 """The body that a receiver gets for one notice."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -4,8 +4,6 @@ These settings are not in the hosts file, because guests read that file, and an 
 quotes the file, because any part of it may be the URL.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

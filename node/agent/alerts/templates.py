@@ -4,8 +4,6 @@ A template is JSON if it begins with `{`, and otherwise plain text. JSON must be
 in, so each field is inside a string, and no value can change the structure.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -10,8 +10,6 @@ All fetch what is not here. `extent_reader` instead streams from other holders, 
 Every function raises ApiError.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import closing

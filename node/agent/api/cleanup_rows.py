@@ -1,7 +1,5 @@
 """Describes what `spore rm` deletes of a run, for an agent and for `--to`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from node.base.ipc.errors import EXIT_USAGE, ApiError

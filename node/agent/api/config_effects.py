@@ -4,8 +4,6 @@ A file is stranded if its path no longer maps to its name. Its copies then keep 
 version gets another name or none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

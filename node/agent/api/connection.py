@@ -4,8 +4,6 @@ Requests in flight, buffered content and unread responses are bounded: at a boun
 the client disconnects, its requests are cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Lets a thread read the content of a large put straight from the client's socket, bypassing the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """Lists and restores the runs and watched directories that `spore rm` has deleted. Every node knows them all."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

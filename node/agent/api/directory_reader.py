@@ -1,7 +1,5 @@
 """Reads a snapshot of a directory artifact for a request, as the archive that clients expect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The bytes come from this node's copy, or else straight from the holders or a buc
 arriving there anyway, or if only a relay, SSH or an upload reaches a holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing

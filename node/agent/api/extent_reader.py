@@ -6,8 +6,6 @@ one read or download. Several steps run ahead of the reader.
 If no holder can be dialled, the artifact is fetched whole, which also tries relays, uploads and backups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import time

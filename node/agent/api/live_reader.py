@@ -1,7 +1,5 @@
 """Reads a live database or log for a request: chooses a snapshot, fetches its segments and assembles them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from itertools import islice

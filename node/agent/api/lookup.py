@@ -1,7 +1,5 @@
 """Steps that several handlers share: resolving a name to a version, and asking the core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from functools import cache, partial

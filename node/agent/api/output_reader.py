@@ -1,7 +1,5 @@
 """Reads the output of a run from its stream, fetching only the segments that a request needs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ with a descriptor has the same remedy, and only the client reports errors of its
 only after it has found the file unchanged, so the agent never accepts a mix of two versions.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

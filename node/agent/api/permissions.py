@@ -1,7 +1,5 @@
 """Checks whether a client may read an artifact. The agent can read files below its root that a client cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -5,8 +5,6 @@ in the meta field `source`. The record stores only a short hash of the path, so 
 learn the path.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from hashlib import blake2b

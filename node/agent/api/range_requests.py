@@ -1,7 +1,5 @@
 """Finds the version and the path that a `read` or `files` request means, and checks the request against them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass

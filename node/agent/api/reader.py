@@ -1,7 +1,5 @@
 """Reads an artifact for a request: fetches it if necessary, verifies it, and falls back to other copies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """Reads the unverified bytes of a damaged part. A restore takes the files from them that match their own hashes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

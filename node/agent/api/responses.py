@@ -3,8 +3,6 @@
 `node.base.ipc.json_types` has the parts that other packages build. The connection adds `why_code` beside every `why`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 

@@ -3,8 +3,6 @@
 Logs, metrics and results are written after the checkpoint beside them, so the save time alone would prefer them.
 """
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatchcase
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Describes retired snapshots and finds their parts, for an agent and for `--store`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, cast
 

@@ -1,7 +1,5 @@
 """Describes the protections of a run, which `spore run` prints, and why each of its snapshots is kept."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypedDict
 

@@ -1,7 +1,5 @@
 """The fields of `spore runs` that say how a run is doing."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from node.agent.runs.messages import attention_of

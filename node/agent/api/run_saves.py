@@ -1,7 +1,5 @@
 """Finds the multi-host saves that a request about a run's history means."""
 
-from __future__ import annotations
-
 from node.agent.api.permissions import require_access
 from protocol.retention import save_rollback
 from protocol.shares.saves import Save

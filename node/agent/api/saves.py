@@ -1,7 +1,5 @@
 """Presents the shares of a multi-host checkpoint as one directory, and streams it or one of its files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing

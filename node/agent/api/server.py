@@ -4,8 +4,6 @@ The agent's user and group may connect. The kernel identifies the client, and on
 destructive requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Builds the request handlers of a running agent, and routes each command to its handler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Presents a stream as one artifact: under its visible name, with the size and the copies of its newest snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator

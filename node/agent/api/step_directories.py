@@ -4,8 +4,6 @@ A user's kind stores such a directory file by file, because several hosts may fi
 save, which programs download and wait for by the directory's name.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

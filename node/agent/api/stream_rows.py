@@ -1,7 +1,5 @@
 """Describes snapshots, multi-host saves and runs from their records, for an agent and for `--store`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

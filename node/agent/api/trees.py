@@ -1,7 +1,5 @@
 """Maps the paths in a file, a directory artifact, a snapshot or a multi-host checkpoint to extents."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Reads this node's copy of an artifact chunk by chunk, and verifies each chunk before `get` passes it on."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, root_digest

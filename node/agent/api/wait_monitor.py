@@ -1,7 +1,5 @@
 """Observes a `wait` request: it logs a wait that makes no progress, and ends one that no store can satisfy."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Waits until a version, or every part of a snapshot, has its remote copies or backups, or is on the players."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -3,8 +3,6 @@
 Arguments, permissions and errors are therefore those of the socket, and closing the tab cancels the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncGenerator

@@ -4,8 +4,6 @@ The modules in `files/` are concatenated in dependency order and share one scope
 declare is a syntax error, which fails every browser test.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from graphlib import TopologicalSorter

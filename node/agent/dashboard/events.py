@@ -1,7 +1,5 @@
 """The recent events of the dashboard, with each repeated one shown once."""
 
-from __future__ import annotations
-
 import re
 
 from node.base.ipc.interface import JsonObject

@@ -4,8 +4,6 @@ The data is divided into parts. A tab receives each part when it changes, and a 
 last confirmed. Only the newest value of a part is kept, so nothing accumulates for a slow tab.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Summarizes a cluster of any size for one screen: nodes by provider and failure domain, unhealthy ones first."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

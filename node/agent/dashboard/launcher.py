@@ -3,8 +3,6 @@
 Until then nothing listens, and no other dashboard module is imported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Searches and pages the lists that are too long for a card."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The card of the players. `node.agent.health` builds their rows, worst first."""
 
-from __future__ import annotations
-
 from node.agent.dashboard.fleet_map import WORDS
 from node.base.ipc.interface import JsonObject
 from node.base.render.players import latest_held

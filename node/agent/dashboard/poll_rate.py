@@ -1,7 +1,5 @@
 """Polls expensive queries less often, so that the dashboard uses little CPU in a cluster of any size."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

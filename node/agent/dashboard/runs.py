@@ -1,7 +1,5 @@
 """The runs of the cluster as the dashboard shows them: their headline, their list, and the page of one run."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

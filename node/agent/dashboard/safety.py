@@ -4,8 +4,6 @@
 its inputs changes. "no" needs no check: one artifact at risk is enough. Every other case is "unknown".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from node.base.ipc.interface import JsonObject

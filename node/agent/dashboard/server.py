@@ -3,8 +3,6 @@
 It uses no cookies, because a browser would send them to every port of this machine, and with cross-site requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import re

@@ -4,8 +4,6 @@ A token is never sent over HTTP or stored. A tab sends a credential: the hash of
 hash. A process that takes over the port while the agent is down collects only credentials that no later run accepts.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import secrets

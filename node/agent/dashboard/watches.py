@@ -1,7 +1,5 @@
 """The rows of the card for watched directories."""
 
-from __future__ import annotations
-
 from node.base.ipc.interface import JsonObject
 
 ROWS_MAX = 12  # the card is above the cluster map, and must not push it off the screen

@@ -4,8 +4,6 @@ The request is JSON with `table`, `column`, `key` (or null), hexadecimal `digest
 optionally `counted_bytes_max`. The response lists `[state, has_key, rows, why]` for each digest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Sequence

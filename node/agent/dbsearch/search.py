@@ -4,8 +4,6 @@ If a holder fails, the next is asked, and after the last an older version is tri
 is reported as such, and never as lacking the key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Explains why a wanted file is missing or behind. The explanation never decides whether it is."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple

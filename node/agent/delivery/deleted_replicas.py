@@ -1,7 +1,5 @@
 """Finds deleted replicas in directories that the watcher skips, such as `peers/`, when their space is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Derives from the manifest which plain files this node should have. Runs on the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from glob import escape

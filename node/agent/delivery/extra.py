@@ -1,7 +1,5 @@
 """Finds the files that should have left their paths, and asks the core to remove them. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

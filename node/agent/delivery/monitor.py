@@ -3,8 +3,6 @@
 New records and known gaps are checked every few seconds. A slow sweep over all wanted names finds everything else.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Finds out by `stat` which version is at a wanted path. It blocks."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

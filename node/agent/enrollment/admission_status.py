@@ -1,7 +1,5 @@
 """Detects that other nodes reject this node, and says how it gets back in."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ edited or replaced after its publication stays in force until the next version, 
 The file is published as a whole, because merging two valid files by key can give an invalid one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

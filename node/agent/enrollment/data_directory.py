@@ -3,8 +3,6 @@
 The substitute is below /var/tmp or /tmp. The system may empty those, so it never holds a persistent node.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sqlite3

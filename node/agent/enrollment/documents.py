@@ -1,7 +1,5 @@
 """Publishes signed documents as control records, and reads the valid ones from the manifest."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING

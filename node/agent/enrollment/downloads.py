@@ -4,8 +4,6 @@
 join. A download consumes none of the token's uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

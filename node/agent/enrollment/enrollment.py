@@ -3,8 +3,6 @@
 Every agent has all of them, because it may receive the CA key later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Builds the hosts file entry of a persistent node that joins without being listed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Installs a version of the hosts file in a data directory, and remembers which one was installed last."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ The line contains the digest of a script, and the script those of the bundles, s
 keeps each script under its digest. A line therefore goes on working after an upgrade, while its bundle is there.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Creates and describes join tokens, for the agent and for commands that run while it is stopped. All calls block."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast

@@ -11,8 +11,6 @@ Joiners are unauthenticated, so the endpoint serves only three small requests, o
 It also passes the requests for the bundle to `downloads`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -8,8 +8,6 @@ The client then writes the hosts file, clears the manifest's replicated rows, an
 identity never coexists with rows from before the join. An interrupted join can be retried with the same token.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

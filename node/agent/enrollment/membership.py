@@ -3,8 +3,6 @@
 It begins the names of the node's journals. Cluster and node names cannot tell whose a journal is: users reuse them.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from contextlib import suppress

@@ -7,8 +7,6 @@
 | expired or revoked | only the token's rights; nothing if those would demote a member |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

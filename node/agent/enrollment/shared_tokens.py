@@ -9,8 +9,6 @@ The documents of a join that is in the store cannot change whom the token admits
 publishing, so they are verified in the background, and a new join does not wait for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -5,8 +5,6 @@ for as long as the tunnel lasts. `ClearAllForwardings` also drops those on the c
 without any, and gets spore's through its control socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 Options of ssh can run commands. The settings are therefore in `identity/`, which no other user or node can write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

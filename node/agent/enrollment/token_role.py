@@ -5,8 +5,6 @@ row. It is not in the certificate, because a role protects against mistakes only
 rights are in its scope.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.config import inspect_file

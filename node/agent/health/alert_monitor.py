@@ -1,7 +1,5 @@
 """Observes the cluster for alerts, and sends them if this node's own settings name a receiver."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Collects the lags of the databases in the root and in watched directories, for `status`, `doctor` and alerts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -3,8 +3,6 @@
 `local_problems` finds this node's own problems. `protocol.alerts.cluster` adds those that the replicated rows show.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Finds the problems that only this node can see. Every finder runs every few seconds, so it must not read the root."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -3,8 +3,6 @@
 docs/reference/metrics-and-events.md is generated from the tables below and their comments.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

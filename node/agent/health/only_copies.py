@@ -1,7 +1,5 @@
 """Finds the data of other nodes that would be lost with the cluster's only holder."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

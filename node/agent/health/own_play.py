@@ -1,7 +1,5 @@
 """Finds the problems that only a player can see about its own games and models, and builds its report."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

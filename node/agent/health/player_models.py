@@ -1,7 +1,5 @@
 """Finds the recent models, and the versions of them that each player holds. A model is any broadcast artifact."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

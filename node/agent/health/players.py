@@ -1,7 +1,5 @@
 """Follows the games of each player, and describes the players for `peers`, the metrics and the dashboard."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Says whether a run's saves fit the uplink, the holders' space and the quota, for the problems and a rehearsal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from node.agent.health.local_problems import Examined

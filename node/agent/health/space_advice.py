@@ -1,7 +1,5 @@
 """Says what takes the space of a full node, and which window would free it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from node.base.render.text import in_bytes

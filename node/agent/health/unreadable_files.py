@@ -1,7 +1,5 @@
 """Lists the files that this agent should protect and cannot read, for `status`, the metrics and the alerts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The final flush still begins at SIGTERM. Programs without `spore run` get their 
 save then, so the agent must not exit before, and must not spend their time on second copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Polls for preemption notices, and makes the agent evacuate its data when one arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

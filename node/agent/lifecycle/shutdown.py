@@ -5,8 +5,6 @@ the agent therefore waits for the whole grace period, minus the time needed to u
 once writes pause. Data in a bucket is not at risk, and data that no peer can accept is uploaded to a bucket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

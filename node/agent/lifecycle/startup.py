@@ -1,7 +1,5 @@
 """Reports how far a starting agent has come, for the progress file of `node.base.ipc.startup`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING

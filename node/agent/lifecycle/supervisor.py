@@ -6,8 +6,6 @@ FUSE the agent therefore runs as a child, and the process that the user started 
 signals, and exits with the agent's code as soon as the agent has begun to exit.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -3,8 +3,6 @@
 The command is not a setting of the hosts file, because an issuer can change that file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Applies the erasures of `spore rm --purge` to this node's trash and buckets, also those from while it was down."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ A task that ends makes the agent unhealthy (`AgentContext.healthy`). After a dis
 it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -5,8 +5,6 @@ replacement is ready, and is then set aside. A directory that the hosts file no 
 other nodes' files, or this node would ingest them as its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

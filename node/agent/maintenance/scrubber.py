@@ -8,8 +8,6 @@ agent.
 The reads are spread evenly because a cluster has no common night. The page cache would hide corruption on the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

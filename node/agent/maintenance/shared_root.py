@@ -1,7 +1,5 @@
 """I/O for nodes that share a storage directory, as over NFS: marker files, and indexing of each other's files."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -7,8 +7,6 @@ With `retired`, it asks for a stream's retired snapshots, and with `erased`, whe
 With `emptied`, it asks the node to delete a run's retired snapshots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

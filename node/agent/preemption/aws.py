@@ -8,8 +8,6 @@ Each request needs a token from a PUT; 401 means that it has expired. By default
 hop, so it never reaches a container ("Configure the Instance Metadata Service options").
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

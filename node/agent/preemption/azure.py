@@ -5,8 +5,6 @@ the temporary disk. `Freeze` and `Reboot` keep the disks. A machine's first requ
 minutes. Events are never approved, because that would only start them sooner.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -10,8 +10,6 @@ GPU machines cannot be live-migrated, so host maintenance stops them. They get a
 ("Handling GPU host maintenance events"). The event does not say which, so its notice has no deadline.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

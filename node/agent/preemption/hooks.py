@@ -4,8 +4,6 @@ A notice is active while the file exists, or while the command exits with 0; exi
 output's first line may give the remaining seconds, which overrides the default.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

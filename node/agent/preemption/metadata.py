@@ -1,7 +1,5 @@
 """A client for cloud metadata services: plain HTTP to a link-local address, without proxies or redirects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException

@@ -3,8 +3,6 @@
 The threads are daemons, so that an unresponsive metadata service cannot delay the process's exit.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping

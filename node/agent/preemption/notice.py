@@ -1,7 +1,5 @@
 """The values that sources of preemption notices return."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime

@@ -4,8 +4,6 @@ On a notice, the core prioritizes under-replicated data and keeps ingesting. The
 deadline, so that late writes are saved too. SIGTERM starts it at once, with the time that remains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING

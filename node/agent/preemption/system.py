@@ -3,8 +3,6 @@
 Until the lock is released, systemd stops nothing: login sessions, SSH tunnels and VPNs stay up.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

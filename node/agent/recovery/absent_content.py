@@ -3,8 +3,6 @@
 The node uses the root that it finds. When the earlier one returns, the agent restarts and imports its journal.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Stores which new names a user relies on, so that the next agent does not delete them as temporary names."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

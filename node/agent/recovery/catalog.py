@@ -4,8 +4,6 @@ Each commit is appended to this node's journal. After a start or a write error, 
 keeper copies the manifest's rows into a new journal. A failing root delays no commit for long, and fails none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -4,8 +4,6 @@ Without their times, published files would look like a user's new versions, and 
 Private files need no such pass: they are revalidated when they are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ A removal is synced to the journal before its commit, or to `DIR/departures` whi
 The removals in the intact journal of a lost manifest count too. Its arrivals do not: it may have committed them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Keeps a starting agent out of a deleted checkout, because `git clone` refuses a directory that is not empty."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

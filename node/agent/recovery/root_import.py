@@ -4,8 +4,6 @@ This runs before the core and the sockets start, so nothing answers, retires or 
 The content stays in place. One transaction has all rows, so an interrupted import is simply repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Protects and adopts the assembled replicas that have outlived their store (`protocol.retention.survivors`)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -4,8 +4,6 @@ A description is dropped when a row of its run is committed, and when the cluste
 few at random, so a wrong one does not last. Only listings, metrics and alerts use them: no deletion, restore or "safe".
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

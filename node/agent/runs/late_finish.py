@@ -3,8 +3,6 @@
 `succeeded.json` in the data directory has the attempts that wait for this, so that they outlast a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@
 `protocol.leases.tenure` has the procedures that take and conclude a lease. This module tracks which ones are live.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

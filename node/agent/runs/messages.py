@@ -1,7 +1,5 @@
 """The messages about a run that needs attention."""
 
-from __future__ import annotations
-
 from node.base.render.text import in_time
 from protocol import shell
 from protocol.alerts.values import Event, Problem

@@ -1,7 +1,5 @@
 """Reports the attempts that run on this node to the cluster, and answers how any run is doing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Hashable, Sequence

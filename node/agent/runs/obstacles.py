@@ -1,7 +1,5 @@
 """Finds out why the saves of a run on this node are not durable."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import TYPE_CHECKING

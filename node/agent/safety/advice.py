@@ -1,7 +1,5 @@
 """Words the commands that protect what a safety check has found, with names that this node may write."""
 
-from __future__ import annotations
-
 import os
 import re
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Finds unpushed work in the git checkouts outside the root. Their snapshots have the files, but not `.git`."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping, Sequence

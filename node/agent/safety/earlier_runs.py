@@ -4,8 +4,6 @@ It reads `place_lists`. The cluster's snapshots also have the paths in which the
 releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import glob
 import os

@@ -4,8 +4,6 @@ It covers the storage root, watched directories and all other places. A file is 
 has not finished or has failed, and as unprotected if it cannot become an artifact under the current configuration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

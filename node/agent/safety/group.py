@@ -4,8 +4,6 @@ The request is JSON: `seconds`, `ending` (name patterns of the nodes to destroy)
 `why` and `ephemeral_only`. Any other response counts as unsafe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Checks whether this node can be destroyed without data loss: its disk, files, remote copies and backups."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -4,8 +4,6 @@ A data directory contains those of its second nodes, and the private nodes of `s
 for the whole machine. Only in a test cluster, whose data directories play machines, it stands for the nodes in it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

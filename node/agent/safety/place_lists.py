@@ -3,8 +3,6 @@
 Each place is listed on its own volume if possible, so that the record stays with the files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

@@ -4,8 +4,6 @@ A place is a directory that spore was pointed at: by a watch, a run, a restore o
 file is safe if any of them stores it. A symlink is safe if it leads into a place, whose check then covers its target.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import time

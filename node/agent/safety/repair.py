@@ -1,7 +1,5 @@
 """Calls the verifier, repairs what it finds, and calls it again. Times are monotonic."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@
 A rebuilt part counts only if it has the recorded digest, so the directory's later changes cannot enter the snapshot.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Compares the directories of multi-host checkpoints with their shares, because no snapshot has their files."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Mapping

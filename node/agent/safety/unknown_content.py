@@ -4,8 +4,6 @@ The artifact's name is derived from the content's path and stat, so the cluster'
 nothing is deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

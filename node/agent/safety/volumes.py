@@ -1,7 +1,5 @@
 """Checks that the directory of `spore run --to` has taken the run's files off this machine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING

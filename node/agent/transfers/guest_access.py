@@ -1,7 +1,5 @@
 """Decides which content a guest may download from this node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from node.peers.pki.certificates import CertificateFacts

@@ -1,7 +1,5 @@
 """The egress limits in effect: from the hosts file, the environment, and `spore limit`, which lasts until a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

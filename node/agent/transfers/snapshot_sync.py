@@ -3,8 +3,6 @@
 `protocol.gossip.snapshot_sync` and `protocol.maintenance.snapshot_apply` choose the pages and the rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

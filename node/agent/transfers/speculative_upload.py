@@ -6,8 +6,6 @@ module also runs the senders that forward other nodes' uploads. Correctness does
 accepted, offered, verified and acknowledged as usual, and its receivers find that they already have most chunks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

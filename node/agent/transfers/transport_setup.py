@@ -1,7 +1,5 @@
 """Builds an agent's transports: failover for downloads, the relay server, and the rsync exporter."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

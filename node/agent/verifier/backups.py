@@ -1,7 +1,5 @@
 """Uploads under-replicated versions to buckets, or verifies that the buckets have them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Has the holders or a bucket confirm their copies now. A recorded copy only says whom to ask."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -4,8 +4,6 @@ A file is read again unless its stat proves that it is unchanged. The files that
 because a fault in change detection, or a wrong clock, affects those first.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

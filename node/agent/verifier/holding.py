@@ -3,8 +3,6 @@
 The check compares inode, size and mtime, because hashing a large store takes hours.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -1,7 +1,5 @@
 """Compares the root with the manifest. The functions block, so they run in a thread."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ the markers and parts after it has written the document. One of the two therefor
 for documents and holds: the marker also lists the documents, and a node that adds a hold lists the markers afterwards.
 """
 
-from __future__ import annotations
-
 import io
 import secrets
 import time

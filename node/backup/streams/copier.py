@@ -1,7 +1,5 @@
 """Brings one stream up to date in one backup target: uploads the snapshots that it lacks and deletes retired ones."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

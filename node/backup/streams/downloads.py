@@ -1,7 +1,5 @@
 """Downloads a part of a stream from a bucket into staging, where `BlobStore.open_staged` finds it. This blocks."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from contextlib import closing

@@ -4,8 +4,6 @@ Each stream is copied in passes, which are rate-limited unless someone waits. In
 passes. The next ones only list the stream after their turn, and take over if the bucket has fallen behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable

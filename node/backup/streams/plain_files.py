@@ -3,8 +3,6 @@
 The file is assembled from one snapshot, and stored like an ordinary version with that snapshot's timestamp.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Decides which snapshots of a stream a backup lacks. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Mapping
 
 from node.backup.streams.archive import Inventory

@@ -1,7 +1,5 @@
 """Measures a backup target for the budget of its retired snapshots, and for `spore du`."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Iterable

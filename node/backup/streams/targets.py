@@ -6,8 +6,6 @@ A node that deletes parts first lists them in a *deletion marker*, an object bel
 `archive.py` requires that a listing reads those markers before the parts.
 """
 
-from __future__ import annotations
-
 import secrets
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Sequence

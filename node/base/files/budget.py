@@ -1,7 +1,5 @@
 """Paces the periodic passes over all files, so that an idle agent's CPU time does not grow with their number."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

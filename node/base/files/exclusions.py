@@ -1,7 +1,5 @@
 """Decides which files of a watched directory are excluded: by `.sporeignore` files, or else by the defaults."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterator

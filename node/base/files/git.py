@@ -4,8 +4,6 @@ A repository's configuration can name programs, and its owner need not be the ag
 the index, refs and objects are run. `git status` would run the repository's filters, and trusts `assume-unchanged`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

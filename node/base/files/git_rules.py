@@ -4,8 +4,6 @@
 to get its configuration and the files that it tracks despite a rule.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from functools import lru_cache

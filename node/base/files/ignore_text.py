@@ -1,7 +1,5 @@
 """Reads the rules of an ignore file, which is UTF-8 with or without a byte order mark."""
 
-from __future__ import annotations
-
 import codecs
 import errno
 import os

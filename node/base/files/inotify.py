@@ -1,7 +1,5 @@
 """Watches a source with inotify. Unlike the agent's watches, these also report mode changes and `rmdir`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

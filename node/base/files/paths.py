@@ -1,7 +1,5 @@
 """Operations on the paths of a listing. They are relative to the watched directory, which itself has the path ""."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """Inspects one file: whether it has a writer, whether it is a SQLite database, and its stat signature."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Finds the address and the ports at which other machines may reach this one. No packet is sent."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

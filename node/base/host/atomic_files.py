@@ -1,7 +1,5 @@
 """Atomic file replacement, and the permissions of a node's data directory, which do not depend on the umask."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -13,8 +13,6 @@
 A metadata request would prove nothing, because on another network anyone could answer at that address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

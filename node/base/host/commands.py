@@ -1,7 +1,5 @@
 """Runs a command that the user has configured on this host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs blocking calls in daemon threads, which do not delay the exit."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 The agent's modules are still imported at once, so a full disk or an upgrade cannot break a running agent.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

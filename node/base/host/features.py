@@ -5,8 +5,6 @@ for each file. Where a missing feature gives a wrong answer instead of an error,
 `spore doctor` runs all probes, and docs/reference/optional-features.md is generated from `FEATURES`.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """One blocking HTTP request with a bounded response, for token servers, metadata services and local RPC."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from http.client import HTTPConnection

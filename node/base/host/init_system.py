@@ -1,7 +1,5 @@
 """Tells whether systemd manages this machine and this process, and what its shutdown does."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

@@ -4,8 +4,6 @@ It calls libc directly and returns plain tuples, because a save causes thousands
 inotify-simple takes a third more CPU time for each event, and asyncinotify six times as much.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

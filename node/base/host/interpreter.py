@@ -1,7 +1,5 @@
 """Builds the command that starts a module of this installation in a new Python process."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

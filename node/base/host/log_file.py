@@ -1,7 +1,5 @@
 """Rotates the log of an agent that has no systemd unit."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 See org.freedesktop.login1(5) and https://systemd.io/INHIBITOR_LOCKS/. Only this module imports jeepney.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Raises the agent's CPU priority during shutdown: saving results then matters more than computing new ones."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

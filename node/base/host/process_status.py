@@ -1,7 +1,5 @@
 """Reads the exit status of a process that is not a child, and probes how much of it this kernel reports."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

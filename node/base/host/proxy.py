@@ -1,7 +1,5 @@
 """Reads the proxy settings of the environment. A proxy's credentials never appear in an error."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from contextlib import suppress

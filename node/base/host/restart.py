@@ -5,8 +5,6 @@ learns from `SPORE_RESTART` how many restarts came just before it, and waits lon
 the core every time must not cause a tight loop.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -4,8 +4,6 @@ Each message is one datagram of `KEY=value` lines to the socket in NOTIFY_SOCKET
 namespace). Without that variable, all calls do nothing. A send failure is logged once and never stops the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ sending after its writer has paused. Data in flight does not count (`tcp_notsent
 long link stays full.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import time

@@ -1,7 +1,5 @@
 """Changes the signal mask of one thread for the duration of a `with` block."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

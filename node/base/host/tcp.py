@@ -4,8 +4,6 @@ A firewall may drop packets silently, so the two routes race, and the direct one
 over either, so the proxy reads nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -4,8 +4,6 @@ Reading this clock makes Linux update the thread's time slice, so busy threads a
 `time.thread_time`, which keeps the GIL, all other threads of the process would then wait.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import time

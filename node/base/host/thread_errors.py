@@ -1,7 +1,5 @@
 """Suppresses tracebacks from daemon threads while the process exits."""
 
-from __future__ import annotations
-
 import threading
 
 

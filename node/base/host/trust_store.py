@@ -1,7 +1,5 @@
 """Finds the system's certificate authorities for a Python whose OpenSSL has no default ones, as in the bundle."""
 
-from __future__ import annotations
-
 import os
 import ssl
 

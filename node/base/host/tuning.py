@@ -1,7 +1,5 @@
 """Tunes the interpreter, the memory allocator and the open file limit."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

@@ -3,8 +3,6 @@
 Every command imports this module, so it imports nothing slow.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import socket

@@ -1,7 +1,5 @@
 """Errors of the local socket and of commands. Each has a message, a stable code and an exit code."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Converts between visible names, `<kind>/<path>`, and the record names of directories and of the parts of streams."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parses a request of the local socket, and validates it against the routing table."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Mapping

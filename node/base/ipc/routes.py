@@ -4,10 +4,8 @@ Each parameter is an argument, except `user` and those that are `Internal`. `Ann
 docs/reference/socket-commands.md is generated from these signatures, and from the comments on them and their marks.
 """
 
-from __future__ import annotations
-
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
@@ -85,10 +83,10 @@ def _route(method: Any) -> Route:
 
 def _parameters(function: Callable[..., Any]) -> dict[str, tuple[Any, Any]]:
     """Return each parameter's annotation and default. The return type may be imported only for type checking."""
-    scope = vars(sys.modules[function.__module__])
+    signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     return {
-        name: (eval(each.annotation, scope), ... if each.default is each.empty else each.default)  # noqa: S307
-        for name, each in inspect.signature(function).parameters.items()
+        name: (each.annotation, ... if each.default is each.empty else each.default)
+        for name, each in signature.parameters.items()
         if name != "self"
     }
 

@@ -6,8 +6,6 @@ keeps the file locked while it starts; the file of a killed agent is not locked.
 Import nothing large: the command line imports this module, and the agent imports it first.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The dashboard's charts. `spore age --plot` writes the age chart to a file."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.base.ipc.interface import JsonObject

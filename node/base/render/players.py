@@ -1,7 +1,5 @@
 """Orders and prints the rows of players."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

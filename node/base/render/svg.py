@@ -3,8 +3,6 @@
 `spore simulate --plot`, `spore age --plot` and the dashboard use this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape

@@ -7,8 +7,6 @@ rich only measures and splits text here. Importing `rich.table` takes longer tha
 30 times as long for each row.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Output helpers: JSON, tables, and human-readable sizes and times. `tables` fits a table to the terminal."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

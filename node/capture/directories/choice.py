@@ -1,7 +1,5 @@
 """Chooses whether `put` stores a directory of many files as a snapshot or as an archive."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple

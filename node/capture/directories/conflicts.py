@@ -3,8 +3,6 @@
 Runs on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from dataclasses import replace

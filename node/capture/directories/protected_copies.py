@@ -1,7 +1,5 @@
 """Deletes the protected copies of directories and databases once their time is over. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """Commits the snapshots of directory artifacts, keeps other writers' versions, and prunes. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Reads a user's directory into the listing of its snapshots. Files whose stat is unchanged are not read. It blocks."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

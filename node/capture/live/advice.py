@@ -1,7 +1,5 @@
 """Says how to shorten a database's lag, given the way its program uses it."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from node.sqlite.header import is_wal_mode

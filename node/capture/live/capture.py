@@ -1,7 +1,5 @@
 """Turns the changes of a live file into segments. Everything here blocks, and runs in one thread at a time."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress

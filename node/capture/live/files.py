@@ -1,7 +1,5 @@
 """Decides which databases and logs of this node get a stream, and runs their followers. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

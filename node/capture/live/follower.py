@@ -4,8 +4,6 @@ The follower decides what happens next. `tracker` reads the file, `pacing` says 
 database, and `pruner` retires old snapshots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

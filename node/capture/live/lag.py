@@ -1,7 +1,5 @@
 """Measures for how long a live file's oldest change has been without its remote copies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides when a follower polls its file and takes snapshots. Times are those of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass, field

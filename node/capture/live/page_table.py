@@ -4,8 +4,6 @@ The table takes 0.5% of the file's size. Beyond a small size it is in a temporar
 number and the size of the databases.
 """
 
-from __future__ import annotations
-
 import errno
 from array import array
 from collections.abc import Iterator

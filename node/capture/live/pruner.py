@@ -1,7 +1,5 @@
 """Retires the old snapshots of one live file, by the rules in `protocol.retention.live_retention`."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ the next snapshot is committed. Another file with exactly the same sample is com
 Another machine's database is not compared: `protocol.retention.predecessors` always keeps that.
 """
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace

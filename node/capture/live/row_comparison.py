@@ -1,7 +1,5 @@
 """Opens a database's earlier state to compare their rows, after a rename, a crash or a doubtful replacement."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

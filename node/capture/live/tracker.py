@@ -1,7 +1,5 @@
 """Reads the changes of one live file into snapshots. Every method blocks."""
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

@@ -4,8 +4,6 @@ The agent can often read more than a user of its socket can. Every check is made
 path between the check and the read gains nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

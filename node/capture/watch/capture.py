@@ -4,8 +4,6 @@ The copy of an unfinished file never displaces a version that its program closed
 `NAME~incomplete`. `file_store` and `databases` store the content.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

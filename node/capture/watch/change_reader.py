@@ -3,8 +3,6 @@
 Whatever cannot be read now keeps its previous entry, and is reported as pending.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Reads the content of one open file into parts, keeping its holes and reusing what an earlier snapshot has."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator, Sequence

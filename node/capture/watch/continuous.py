@@ -4,8 +4,6 @@ Each page is read only once, so the entry's hash matches the stored bytes even i
 reads twice and therefore needs a private copy, which would double such a file's disk space.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 `capture` lists such a file as `NAME~incomplete`, until a program writes it again or a user touches it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterable

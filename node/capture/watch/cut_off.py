@@ -3,8 +3,6 @@
 The proof is a file whose format ends too early, or that was open when its program was killed. `spore run` records both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

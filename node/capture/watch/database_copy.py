@@ -1,7 +1,5 @@
 """Keeps a private copy of a live database at one of its commits, without locking the database."""
 
-from __future__ import annotations
-
 import os
 import time
 import weakref

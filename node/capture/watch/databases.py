@@ -4,8 +4,6 @@ An entry needs the hash of the whole file at one commit. The reader therefore ke
 which `deltas` stores the changed pages. The user's files are never locked.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """The reasons why an update leaves a file or a checkpoint for later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from node.capture.watch.scan import unreadable

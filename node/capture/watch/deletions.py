@@ -1,7 +1,5 @@
 """Tells whether `spore rm` has deleted the history that a directory would continue."""
 
-from __future__ import annotations
-
 from node.capture.watch.registry import Registration
 from protocol.errors import Code, Reason
 from protocol.streams.summary import Summary, stream_of

@@ -4,8 +4,6 @@ The new entry's extents point into that part and into earlier ones. Unchanged ra
 needed to bound the number of extents, the number of parts, and the replaced bytes that the parts still contain.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import groupby

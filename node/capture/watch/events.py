@@ -1,7 +1,5 @@
 """Turns the inotify events of a watched directory into hints, which say where the next update has to scan."""
 
-from __future__ import annotations
-
 from node.base.files.inotify import Notifications
 from node.base.files.paths import parent_of
 from node.capture.watch.rechecks import Rechecks

@@ -4,8 +4,6 @@ These are the directories of RocksDB and LevelDB, and a file with its `.wal`, as
 *lock*, that is open for writing for as long as the database is. LMDB and HDF5 keep their data in one file.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stores the content of one file of a watched directory. `capture` has decided that the file may be read."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -4,8 +4,6 @@ A directory such as `best_model` is recognized only by its files, so a trainer t
 makes it a plain directory for a while. A directory also becomes plain when checkpoints are saved inside it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures the disks that have unreplicated saves, so that the core can keep space free for a trainer's next save."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Passes requests to the loop of a watch, and interrupts its sleep. Everything here runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Remembers which files of a directory an input has brought, so that a later attempt need not read them again."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Measures the lag of each live database in a watched directory."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Collection

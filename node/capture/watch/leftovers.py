@@ -4,8 +4,6 @@ Such a watch must store the attempt's last saves. It must not store what the mac
 afterwards, because that would become the run's newest snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import TYPE_CHECKING

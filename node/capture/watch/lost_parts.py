@@ -1,7 +1,5 @@
 """Keeps a snapshot from referring to parts that the cluster has lost."""
 
-from __future__ import annotations
-
 import time
 
 from node.base.files.paths import with_parents

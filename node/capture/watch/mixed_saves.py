@@ -9,8 +9,6 @@ writes both halves at each save, and in which order. If spore wrongly awaits a h
 and the new files as `NAME~incomplete`.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import insort
 from collections import defaultdict

@@ -6,8 +6,6 @@ snapshot has the files which a log names. It is taken again if the update reads 
 A database has only its newest commit, so the moment moves to its copy. A second scan then finds the earlier files.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import os

@@ -4,8 +4,6 @@ A directory may add to an existing history only if it has that history's newest 
 would displace another directory's work as the newest.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection, Sequence

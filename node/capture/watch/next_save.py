@@ -1,7 +1,5 @@
 """Estimates the space that the next save in a watched directory will take."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Limits how often the files that are still being written are copied."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Stores the content of files as parts of a stream: small pieces in packs, and large ones alone."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

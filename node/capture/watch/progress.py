@@ -1,7 +1,5 @@
 """Describes each new snapshot of a watched directory, and notices the regressions that only its writer can see."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice

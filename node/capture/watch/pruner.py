@@ -1,7 +1,5 @@
 """Applies the retention policy to one watched directory. `protocol.streams` makes the decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from node.capture.watch.registry import Registration

@@ -1,7 +1,5 @@
 """Decides whether an attempt's command has resumed. The verdict ranks checkpoints, and may end its snapshots."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Collection, Mapping, Sequence

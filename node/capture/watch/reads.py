@@ -9,8 +9,6 @@ one around it, the root through a symlink, an upload or the verifier. They all u
 function, and discards the event of each of the agent's own opens.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

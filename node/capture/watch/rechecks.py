@@ -5,8 +5,6 @@ A stamp proves nothing if the file had a writer when it was read, or if its file
 reports it like any changed file, so it is pending until a snapshot has it.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Persists the watches of a node in `watches.json`, with all directories that it was pointed at."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

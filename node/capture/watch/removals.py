@@ -4,8 +4,6 @@ Some trainers delete their last checkpoint before they write the next one. A sna
 nothing to resume from.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from dataclasses import dataclass

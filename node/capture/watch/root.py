@@ -1,7 +1,5 @@
 """Notices that a watched directory as a whole must get no snapshot: it was unmounted, or is being restored."""
 
-from __future__ import annotations
-
 import os
 
 from node.capture.watch.access import Access

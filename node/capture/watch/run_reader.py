@@ -4,8 +4,6 @@ A save enters the listing whole or not at all. Until then its predecessor stays 
 files that the command keeps writing are read last, so none of them is older than another file of the snapshot.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ that has less than its predecessor is only in doubt. It waits for PAUSE_SECONDS,
 command was aborted meanwhile. The flush then stores it as `NAME~incomplete`, so a wrong doubt destroys nothing.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 from pathlib import Path

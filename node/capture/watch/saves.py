@@ -14,8 +14,6 @@ counterparts in the last saves, such as `step-3/model.pt` for `step-4/model.pt`.
 are heuristics. `save_gate` decides how long a save waits if it has shorter or fewer files than its predecessors.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import re

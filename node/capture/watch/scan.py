@@ -1,7 +1,5 @@
 """Compares a watched directory with its listing, at the cost of one `stat` per file. It reads no content."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

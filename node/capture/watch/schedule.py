@@ -1,7 +1,5 @@
 """Decides when a watch scans and prunes without being asked. It performs no I/O, and all times are monotonic."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The watches of one agent: it starts and stops them, and tells the safety checks what their snapshots lack."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

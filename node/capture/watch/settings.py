@@ -1,7 +1,5 @@
 """The settings of one update of a watched directory's listing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Mapping
 from dataclasses import dataclass, field
 

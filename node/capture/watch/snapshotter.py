@@ -3,8 +3,6 @@
 An update scans, reads the checkpoints, reads the other files, applies the deletions, and rewrites some parts.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Describes a directory of this machine whose stored copy a safety check must confirm."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A batch waits until its content is stored, and until `spore run` has had the time to record its files as unclosed.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Sequence

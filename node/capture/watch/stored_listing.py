@@ -1,7 +1,5 @@
 """Loads the listing of the snapshot that a watch continues, so that unchanged files need not be read again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import closing

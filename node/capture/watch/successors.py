@@ -3,8 +3,6 @@
 The watch of a dead attempt ends. Any other watch has a directory that a user relies on, so it starts a new history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING

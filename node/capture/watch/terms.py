@@ -1,7 +1,5 @@
 """The terms that `spore run` states before an attempt watches the run's directory, and starts its command."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Runs the work that reads watched directories."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ It does not ask why a file is unfinished, so a wrong guess about a save changes 
 restored. The file stays pending, so its copy never counts as protection.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import defaultdict

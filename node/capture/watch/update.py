@@ -1,7 +1,5 @@
 """The result of bringing the listing of a watched directory up to date."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from protocol.errors import NO_REASON, Code, Reason

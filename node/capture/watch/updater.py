@@ -1,7 +1,5 @@
 """Connects the snapshotter of a running watch with its stream: it scans, and commits the listing as a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 

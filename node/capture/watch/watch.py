@@ -3,8 +3,6 @@
 Events from inotify only say where to scan. A full scan runs periodically and whenever somebody waits for a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

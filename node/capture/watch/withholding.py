@@ -1,7 +1,5 @@
 """Decides which files of a watched directory are withheld from guests: those that git ignores."""
 
-from __future__ import annotations
-
 import os
 
 from node.base.files.git_rules import Scope, enclosing_scope, scope_inside

@@ -1,7 +1,5 @@
 """`spore adopt`: recover artifacts from an offline data directory or a backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

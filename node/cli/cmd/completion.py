@@ -1,7 +1,5 @@
 """`spore completion`, and the parameter types that complete artifact and node names by asking the agent."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """`spore put`: submit files, directories or standard input to the agent."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import replace

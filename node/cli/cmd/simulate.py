@@ -1,7 +1,5 @@
 """`spore simulate`: run the deterministic simulator and report the result."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import suppress

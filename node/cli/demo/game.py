@@ -4,8 +4,6 @@ The game is four in a row on a 5 x 4 board. Both sides play randomly, except tha
 is one transaction over two tables, so a torn copy of the database is detectable.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from contextlib import closing

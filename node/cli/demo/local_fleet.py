@@ -4,8 +4,6 @@ Each agent is a separate process with its own data directory, loopback port and 
 PID, and are stopped with the cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Nothing is simulated: the demo uses real processes, mTLS, SQLite, files and SIGK
 under each root with `b3sum` (or the BLAKE3 library), and does not trust an agent's report of its own copies.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -4,8 +4,6 @@ As a program it is a trainer that knows nothing of spore: `trainer.py OUTPUT STE
 checkpoint in OUTPUT, keeps two, and on SIGTERM saves and exits 0. Use only the standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The demo's `spore run`: a trainer is preempted on one node, loses its disk, and finishes on another."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Output that several commands share: unprotected files, conflict copies, and what a node would lose."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

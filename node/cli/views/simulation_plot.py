@@ -3,8 +3,6 @@
 Vertical lines mark the injected failures. The title includes the command that reproduces the plot.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

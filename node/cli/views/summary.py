@@ -1,7 +1,5 @@
 """The health summary that `spore` prints when it is run without a command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.base.ipc.client import ask_within

@@ -1,7 +1,5 @@
 """The result of `spore transfer`, and the estimate of a dry run."""
 
-from __future__ import annotations
-
 from node.base.render.text import (
     abridged,
     counted,

@@ -1,7 +1,5 @@
 """Saves the artifacts for which `spore get` receives a snapshot's name instead of its content."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -7,8 +7,6 @@ mtime of that file comes from the volume's clock, like the mtimes of the run's f
 In this module, `folder` is the run's directory, `data` is the agent's data directory, and `name` is the watch's name.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Limits a restore to the files that could be read, and that the destination can tell apart."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from node.base.files.paths import is_within_any, with_all_parents

@@ -5,8 +5,6 @@ segment replaces are written. A mark beside the file says how far each segment h
 snapshots, in which a segment can only have fewer current pages. The snapshot's checksum verifies the whole file.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -4,8 +4,6 @@ The files are assembled beside the destination. After an interruption they stay 
 that match their hashes.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A name that is deleted or expires is no longer listed, so its copy stays as it is.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -3,8 +3,6 @@
 It uses the same signs as `node.capture.watch.save_gate`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Describes the local data in a run's directory to the rules of `protocol.runs.local_files`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

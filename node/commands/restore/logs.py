@@ -4,8 +4,6 @@ TensorBoard keeps an event file open, so it misses the new points of one that wa
 with such a file as a run, even a hidden one, so staged and set-aside event files need other names.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Compares a restored database with its replacement."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

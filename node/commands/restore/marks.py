@@ -4,8 +4,6 @@ A mark is a small file, named by the file's path and content and by the part. It
 everything is written. Marks are not synced, because the finished file is checked against its hash.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The caller's options for a restore: which snapshot it wants, and what happens to the local files."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path

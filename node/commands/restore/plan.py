@@ -3,8 +3,6 @@
 The comparison descends only into real directories, so no symlink in the destination redirects a later step.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Collection

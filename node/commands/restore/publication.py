@@ -1,7 +1,5 @@
 """Moves staged files into the destination of a restore, after moving the local data that is in their way aside."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

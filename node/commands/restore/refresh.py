@@ -4,8 +4,6 @@ A record outside the destination lists those files. A file is deleted only after
 record, so a lost or outdated record only sets more files aside. `spore run` uses it only for its inputs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Asks for a name's kept and retired snapshots. A name may have only one of the two."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Selects the paths of `spore restore --only`."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Collection, Iterable

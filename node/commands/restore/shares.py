@@ -1,7 +1,5 @@
 """Reads a multi-host save like a snapshot of its run, so that `Staging` can assemble its files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

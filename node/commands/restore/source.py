@@ -1,7 +1,5 @@
 """Reads the index and the parts of one snapshot from the local agent, which fetches and verifies them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -6,8 +6,6 @@ and a later attempt continues at its end. A large file of several extents, such 
 and `marks` says how far.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

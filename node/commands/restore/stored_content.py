@@ -1,7 +1,5 @@
 """Finds out whether the store still has the files that an earlier restore wrote."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

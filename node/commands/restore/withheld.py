@@ -1,7 +1,5 @@
 """Leaves the git-ignored files out of a guest's restore. Members refuse to send their parts."""
 
-from __future__ import annotations
-
 from node.base.files.paths import parent_of
 from node.base.render.text import listed
 from storage.snapshots.listing import Listing

@@ -14,8 +14,6 @@ A restore has four steps:
 *refresh* is a restore with `policy.records`, which may replace the unchanged files that earlier restores wrote.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

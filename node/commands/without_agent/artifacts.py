@@ -1,7 +1,5 @@
 """Restores a file, a directory artifact, a live database or a hook's multi-host checkpoint from directories."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Presents some streams of a bucket like downloaded ones. It only lists and reads, and downloads parts on demand."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """`spore verify --store`: hashes the content of directories, and says which names can be restored from them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 The commands talk to it through a socket in a private temporary directory, so they run the same code as with an agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Restores an artifact that has no intact copy, by the hashes of its single files or pages."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Presents a reader's records as the manifest of a node without peers, in memory. Its core never handles an event."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

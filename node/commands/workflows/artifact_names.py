@@ -1,7 +1,5 @@
 """Chooses the artifact name and the kind (a configured category, such as model) of each file given to `spore put`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

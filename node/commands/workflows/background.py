@@ -1,7 +1,5 @@
 """Finds the agent of a data directory, or starts it in the background."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ of the mirror (`mount_sync`). A node mounts it only if the hosts file allows tha
 node sends its files.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Turns the options of `spore transfer` into a job, and runs it in this process or watches other nodes run it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

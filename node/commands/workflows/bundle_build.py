@@ -1,7 +1,5 @@
 """Builds the bundle from the source that this spore was installed from, or packs the unpacked bundle that runs it."""
 
-from __future__ import annotations
-
 import json
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Operations on a node that holds the CA key: join tokens, its own renewal, sharing the key, and rotating the CA."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from contextlib import AbstractContextManager, closing, suppress

@@ -1,7 +1,5 @@
 """Prepares the new text for `spore config`, and submits it to the local agent, which signs and publishes it."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import tempfile

@@ -4,8 +4,6 @@ The target therefore gets the stored version, even if the user's files have chan
 standard input, and one result line is printed per artifact. Exits 1 if the target is unreachable.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

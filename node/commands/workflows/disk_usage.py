@@ -4,8 +4,6 @@ Sizes are allocated blocks. A file with several hard links counts once, for the 
 visible files of the root come before the agent's own links to them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Checks that a download fits into its destination before it begins."""
 
-from __future__ import annotations
-
 import os
 
 from node.base.ipc.errors import CommandError

@@ -1,7 +1,5 @@
 """The warnings of `spore init` and `spore invite` about faults that would otherwise show only on a rented machine."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator, Sequence

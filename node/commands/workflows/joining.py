@@ -4,8 +4,6 @@ A node of the token's cluster gets a new certificate, and keeps its name, its da
 the token, such as one of another cluster, is left alone: a second node joins in `DIR/clusters/`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

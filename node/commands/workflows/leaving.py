@@ -4,8 +4,6 @@ The order keeps every step safe to interrupt: move the data, check that nothing 
 have an issuer remove the node, and only then delete its keys. No artifact or user's file is deleted.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -4,8 +4,6 @@ An agent that systemd or `spore-spot.sh` supervises is controlled through its su
 again. The agent is usually not a child of this process, so its events tell the outcome, and not its exit code.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """The process of a continuous mirror. It logs changes, and polls its control files for pause and stop requests."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

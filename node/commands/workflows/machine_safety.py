@@ -1,7 +1,5 @@
 """Asks all of this user's nodes on this machine whether it can be destroyed, and merges their answers."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describes mirror changes and conflicts. Both the CLI and the background mirror process print these lines."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Starts, stops and runs mirrors, fetches and sends. The results are the rows that `--json` prints."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shlex

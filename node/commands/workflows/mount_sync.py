@@ -4,8 +4,6 @@ A node's agent copies the files itself. An SSH host has neither spore nor creden
 temporary directory on this machine.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Computes a placement plan from a hosts file, without an agent. Every node is assumed alive and with free space."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

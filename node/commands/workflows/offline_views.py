@@ -1,7 +1,5 @@
 """Applies the protocol's rules for streams without an agent, through a core that never handles an event."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 import weakref

@@ -3,8 +3,6 @@
 On a terminal the display is redrawn in place. In a pipe or a file, only commands that may run for an hour log it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -1,7 +1,5 @@
 """The `--limit` of `spore init`, `invite` and `join`, and the sentence in which they show the limit in force."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lets commands take a local path or the end of a name where the agent expects a full name."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

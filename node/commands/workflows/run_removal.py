@@ -1,7 +1,5 @@
 """Applies `spore rm --history` and `--finished` to each run that a pattern matches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path

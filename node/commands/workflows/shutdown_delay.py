@@ -1,7 +1,5 @@
 """Raises and restores the time for which logind lets the agent delay a shutdown (logind.conf(5)). Both need root."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

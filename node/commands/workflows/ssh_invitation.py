@@ -1,7 +1,5 @@
 """Reads the hosts of `spore invite --ssh`, and has the agent open their tunnels."""
 
-from __future__ import annotations
-
 import getopt
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds the systemd unit of a data directory, and runs `systemctl` and `journalctl` for it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

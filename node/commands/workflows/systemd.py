@@ -1,7 +1,5 @@
 """Installs and removes the agent's systemd unit, for `spore service`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ the role's sandbox, because this agent runs as the owner of its data directory a
 user starts it by hand.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

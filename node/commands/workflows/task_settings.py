@@ -1,7 +1,5 @@
 """Finds and adds the `allowed_paths` that the nodes need for a SkyPilot task: absolute paths, and mounted buckets."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

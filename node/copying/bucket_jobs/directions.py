@@ -1,7 +1,5 @@
 """The three kinds of transfer: directory to bucket, artifacts to bucket, and bucket to directory."""
 
-from __future__ import annotations
-
 import os
 import re
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ A file is renamed into place once it is complete, verified and synced. Unfinishe
 the state directory, outside the tree. A file that belongs on another mount is staged beside its final name.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

@@ -1,7 +1,5 @@
 """Estimates the duration and cost of a dry run's transfer, and finds a node that would be cheaper."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

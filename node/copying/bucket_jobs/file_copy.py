@@ -1,7 +1,5 @@
 """Uploads or downloads one file. Both follow the steps of a multipart upload, so nodes can share either."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

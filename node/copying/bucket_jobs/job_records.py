@@ -7,8 +7,6 @@
 The content is compressed JSON. The first record has the page count and a checksum, because pages may arrive later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -3,8 +3,6 @@
 These are pure functions. Each worker and the CLI apply them to their own agent's records and membership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Polls the manifest for new transfer jobs. The transfer code is imported when the first job arrives."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import TYPE_CHECKING
 

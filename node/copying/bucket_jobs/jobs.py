@@ -1,7 +1,5 @@
 """A transfer job and each worker's state. Both are replicated as JSON, so their field names are a wire format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple, Self

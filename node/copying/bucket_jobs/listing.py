@@ -1,7 +1,5 @@
 """Looks up objects in a bucket's listing, whatever its order. SeaweedFS and rclone do not list in byte order."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs a transfer in this process, with the user's permissions and credentials. Workers share its setup code."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -1,7 +1,5 @@
 """Recognizes the empty objects with which some programs mark directories in a bucket."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing

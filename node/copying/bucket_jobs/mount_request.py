@@ -1,7 +1,5 @@
 """Passes another node's request for a mount to the local agent. A mirror's endpoint executes this program."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import closing, suppress

@@ -10,8 +10,6 @@ A backup's `folder` cannot serve as a mount: it stores a checkpoint directory as
 again whatever was downloaded into it.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence

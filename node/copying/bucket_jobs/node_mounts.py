@@ -3,8 +3,6 @@
 Each pass requires that both the directory and the bucket are writable by this node's hosts file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Finds the data that a download of a backup leaves out, because the backup has it only below `.spore/`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -8,8 +8,6 @@ owner may have missed it, so each worker also checks and copies the files assign
 A central lister would balance better, but would be a single point of failure.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b

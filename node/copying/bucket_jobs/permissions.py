@@ -3,8 +3,6 @@
 A job carries neither credentials nor endpoints: an endpoint chosen by the requester would receive this node's tokens.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from node.copying.bucket_jobs.jobs import TransferError

@@ -1,7 +1,5 @@
 """Writes transfer reports in the format of OSMO Data Express's `result_all.json`, and reads them for `--retry`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A transfer's RPC connection to the local agent, for rate limits, artifacts and job records."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

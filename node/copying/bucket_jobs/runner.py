@@ -4,8 +4,6 @@ If nodes share a large file, the first part's owner starts the multipart copy. T
 node a download. At the end that owner copies any missing parts, so the file completes or fails even if the others died.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

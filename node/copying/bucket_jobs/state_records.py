@@ -1,7 +1,5 @@
 """Reads and writes the records that hold each worker's state."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A worker is a separate process, so that it shares neither memory, the GIL nor database locks with the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

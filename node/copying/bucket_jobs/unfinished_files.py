@@ -3,8 +3,6 @@
 Objects appear one by one, so a machine that vanishes can leave half a checkpoint. Its list lets the next one say so.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Lists a directory in S3's key order, and opens its files as upload sources."""
 
-from __future__ import annotations
-
 import heapq
 import json
 import os

@@ -5,8 +5,6 @@ that nothing is sent twice. If a worker dies, the others finish their shares and
 joins, they stop at once and restart with it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

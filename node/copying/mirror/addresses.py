@@ -1,7 +1,5 @@
 """Parses remote addresses: `NODE:PATH`, `GLOB:PATH` and `USER@HOST:PATH`."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Connects to the remote side of a directory sync: through the local agent, or over SSH after uploading its code."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

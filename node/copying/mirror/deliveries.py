@@ -4,8 +4,6 @@ The node that created the artifact sends it, or a node with a replica while that
 recorded for all nodes as `spore/sent/…`. A `node.commands.workflows.delivery_worker` process transfers the bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

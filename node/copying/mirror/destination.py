@@ -1,7 +1,5 @@
 """Syncs one source to one destination. Each pair has a thread, so that a slow host does not delay the others."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Adds error codes to the errors of `endpoint`, which cannot import them because it runs on hosts without spore."""
 
-from __future__ import annotations
-
 from node.copying.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
 from node.copying.mirror.endpoint.commit import DATABASE_IN_USE, OPEN_THERE
 from node.copying.mirror.endpoint.fetched import FETCHED

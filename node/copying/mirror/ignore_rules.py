@@ -1,7 +1,5 @@
 """Decides which files are not mirrored: those that git (or instead a `.skyignore`) ignores, `.env` and `--exclude`."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

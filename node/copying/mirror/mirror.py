@@ -1,7 +1,5 @@
 """A running mirror. Each source has a thread that watches and debounces changes, and one thread per destination."""
 
-from __future__ import annotations
-
 import math
 import os
 import stat

@@ -1,7 +1,5 @@
 """Finds files that jobs wrote in a directory that mirrors sync to. `spore safe` must report them."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -4,8 +4,6 @@ Directories are merged, as in SkyPilot, which runs rsync for the workdir and the
 (sky/execution.py). A mounted bucket hides everything at its path.
 """
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Confines other nodes' syncs to the configured `workspace` and `allowed_paths`, and hides spore's own files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A mirror's configuration. It is built from the command line and stored as JSON while the mirror exists."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The files are in the data directory if the user owns it, so that the agent can r
 process polls them twice a second. No signals are used, so control also works from another host with the same home.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The search locations are those of HPC Sweep Manager (sync/sweep_sync.py, sync/wandb_sync.py).
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Named targets of `spore send`: `targets` in the hosts file, and those of HPC Sweep Manager (sync/config.py)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path

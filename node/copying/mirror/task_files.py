@@ -5,8 +5,6 @@ Also "Volumes" there, `_parse_env_var` of its CLI, and sky/data/storage.py for l
 OSMO: the page "Rsync Configuration" in its manual.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

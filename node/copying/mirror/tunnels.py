@@ -4,8 +4,6 @@ That process is separate, so that it shares neither memory, the GIL nor database
 that accepts no connections, the caller publishes a record `spore/calls/NODE/CALLER`, and that node connects back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -5,8 +5,6 @@ wandb/sdk/artifacts/artifact.py). spore does not send them, because wandb would 
 can name any file of its machine.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

@@ -3,8 +3,6 @@
 A file system may store a rename or a truncation before the new content. The file is then usually empty.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """Applies the format checks to a closed file before it replaces an earlier version."""
 
-from __future__ import annotations
-
 import re
 
 from node.saves.containers import File, State, state_of

@@ -1,7 +1,5 @@
 """Tells whether a program overwrites a large file in place, so that only a copy protects its content."""
 
-from __future__ import annotations
-
 INODES_MAX = 10_000  # forgetting them all only costs a copy or a read of some files
 
 

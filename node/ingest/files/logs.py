@@ -1,7 +1,5 @@
 """Decides how much of an open log is copied."""
 
-from __future__ import annotations
-
 import os
 
 TEXT_ENDINGS = (".log", ".jsonl", ".csv", ".tsv")  # copied up to the last complete line

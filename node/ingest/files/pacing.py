@@ -1,7 +1,5 @@
 """Decides when a file or directory that does not settle is copied as it is, and how often."""
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Iterator

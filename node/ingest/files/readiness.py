@@ -1,7 +1,5 @@
 """Decides when a directory that is stored as a whole has been written to its end."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Container

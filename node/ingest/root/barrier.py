@@ -3,8 +3,6 @@
 Each safety check starts with one, because the core knows only ingested files and snapshots. Later writes are ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

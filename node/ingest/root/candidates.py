@@ -1,7 +1,5 @@
 """The watcher's queues of files that may be ready: one to examine now, and one to examine after the settle time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The interface that `Ingestor` offers to its parts, defined separately to avoid an import cycle."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Coroutine

@@ -1,7 +1,5 @@
 """Applies the format checks to the content of a new version."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.ingest.files.formats import format_state

@@ -4,8 +4,6 @@ With a new modification time, a program may have done that and may go on writing
 and is withheld like any cut-off file (`protocol.replication.withholding`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ Those are the files that git tracks, that a tool recreates, or that `ignore_file
 while a user edits it, so a safety check must also ask for `unsaved_work`. All methods run in threads.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Collects the files that fail to be ingested while spore checks whether this machine can be destroyed safely."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

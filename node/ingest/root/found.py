@@ -1,7 +1,5 @@
 """The values that the watcher reports: files, checkpoint directories and its own statistics."""
 
-from __future__ import annotations
-
 import os
 import stat
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A batch costs its writer and each holder several syncs, transactions and message
 waits only while files have recently arrived at a pace that promises another one in time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

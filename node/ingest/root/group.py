@@ -4,8 +4,6 @@ No host can ask the kernel whether a program on another host is writing a file. 
 that its own programs have open for writing in `.spore/claims/open-<node>`, and the others leave those files to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Lists the large puts that are being copied to this node, so that speculative uploads can overlap with the copy."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ A file that changes while it is read is retried. A file claimed by another node 
 No file is skipped for its size, and a file that cannot be ingested delays neither the first scan nor other files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

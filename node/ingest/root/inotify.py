@@ -1,7 +1,5 @@
 """Manages the inotify watches below one root. Use it only on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -4,8 +4,6 @@ A node that lost its manifest receives the records from its peers only after it 
 without a record is therefore repeated when the manifest changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The interface through which the ingestor hands live databases and logs to `node.capture.live`, a higher layer."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Tracks the changed pages of a log that a program appends to."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 An event names a path to check. A periodic check of all copies finds the files that were deleted without an event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

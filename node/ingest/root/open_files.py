@@ -5,8 +5,6 @@ byte; ingestion hashes the whole file again. Some writers preallocate a file and
 and safetensors since its pull request 764), so the allocated blocks show their progress.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import threading

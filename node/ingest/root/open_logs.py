@@ -5,8 +5,6 @@ artifact. The original is left alone, because its program is still writing it. A
 (`node.capture.live`).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

@@ -5,8 +5,6 @@ would delay a safety check. A new ctime therefore counts only if inotify may hav
 reported always counts.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

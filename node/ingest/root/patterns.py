@@ -5,8 +5,6 @@ directories. As in a shell, a leading dot must be matched explicitly, so `.git` 
 are not ingested by accident. Dotfiles that checkpoints need are exempt. spore's directories never match.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Recognizes that the machine has crashed, which may have damaged the writes that spore had not synced yet."""
 
-from __future__ import annotations
-
 from node.ingest.files.crashes import booted_ns
 from storage.manifest.file import CRASH_NOTICED
 from storage.manifest.manifest import Manifest

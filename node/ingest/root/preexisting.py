@@ -6,8 +6,6 @@ pre-existing until it is ingested or modified. In directories that the scan coul
 applies to files that a new kind or glob brings under watch.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

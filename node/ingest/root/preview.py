@@ -1,7 +1,5 @@
 """Shows what an agent would do with the files of a directory, using the watcher's own scan. It changes nothing."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

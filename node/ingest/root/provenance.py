@@ -5,8 +5,6 @@ it. Other files are remembered as pre-existing until they are ingested or change
 them. Those that cannot be ingested now are marked as blocked, and nothing waits for them.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

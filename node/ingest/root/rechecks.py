@@ -5,8 +5,6 @@ its time back (`node.ingest.root.overwrites`). Such a file gets the current modi
 then sees a changed file, and does not mistake it for a damaged one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Observes whether a recursive deletion continues in a root's unwatched directories, which cause no events."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """Pairs the two inotify events of a rename. A copy, a hard link or a reused inode causes no such pair."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Symlinks are followed only to regular files below the same root, which excludes loops and other users' files.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

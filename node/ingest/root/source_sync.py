@@ -7,8 +7,6 @@ No file is locked meanwhile, and so the program does not wait.
 Errors are ignored: data on a failing disk needs its copies all the more.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Finds the symlinks that keep files of a kind from being ingested, and builds the command that replaces one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ A program may keep its newest data in a *companion*, whose name is that of anoth
 Both are copied together. A companion that has vanished is copied as empty, or the next reader would apply it twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

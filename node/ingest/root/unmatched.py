@@ -3,8 +3,6 @@
 To keep scans cheap, a directory is recounted only when its entries change, and occasionally to update the sizes.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence

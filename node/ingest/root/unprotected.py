@@ -6,8 +6,6 @@ are read in a separate thread, so that they delay nothing.
 The regular scans keep the list, because walking the tree on request takes minutes on a network share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import glob
 import os

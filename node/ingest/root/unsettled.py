@@ -1,7 +1,5 @@
 """Decides by the free space how an open or busy file or directory is stored: as a copy, by hard links, or not yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from storage.blobstore.disk_space import DiskSpace

@@ -4,8 +4,6 @@ Only an inotify event counts, so a lost disk or an unmounted volume reports noth
 when it has ended, unless it has emptied the root. A move is reported once its destination has been ingested.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The core's clock, which ignores steps of the wall clock after the agent has started, and file times on that clock."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ but at most once in that time.
 The watcher keeps little state. It asks `is_known` before each report, and the caller must tolerate repeated reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The collaborators of a `Watcher`: its settings, its questions to the agent, and the receivers of its reports."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field

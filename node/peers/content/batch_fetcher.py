@@ -3,8 +3,6 @@
 The requests are ordinary GETs. They are pipelined, so an artifact costs no round trip.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 

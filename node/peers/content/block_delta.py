@@ -4,8 +4,6 @@ GET  /v1/blocks/{digest}?from=F&count=N      block checksums (8 bytes each) of N
 POST /v1/blocks/{digest}                     the block runs listed in the body, each as first u64, count u32
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from contextlib import suppress

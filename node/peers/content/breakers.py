@@ -4,8 +4,6 @@ A transport calls `admits` before it dials and reports the result afterwards. A 
 success, because the transport worked. The transport, or its connection pool, calls `ended` even without a result.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ alignment. A packed block is little-endian: planes (u8), unpacked length (u32), 
 that many bytes. A plane of its full length is raw, and a shorter one is one zstd frame.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The client side of the bulk protocol: a pool of connections to peers, and cancellation of their requests."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -5,8 +5,6 @@ after a response with that header. A compressed HTTP chunk has the extension `;z
 `ChunkedBody` unpacks it, so the frames and chunks above never see compression, and are verified as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from node.peers.content.byte_planes import pack, sample_of, shares_of

@@ -5,8 +5,6 @@ several connections. If a source fails, its chunks are requeued. A source that s
 used again for this artifact. The blob store verifies every chunk, so any source and any number of resumptions is safe.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence

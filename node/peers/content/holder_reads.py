@@ -4,8 +4,6 @@ Whole chunks are checked against the artifact's digest. A span within a chunk ca
 with another store reports the same hash for it. One damaged or dishonest holder therefore never causes a wrong read.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict, defaultdict

@@ -3,8 +3,6 @@
 All input from a peer is bounded. Exceeding a bound raises `BadHeadError` (400, then close) or breaks the stream.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The agent calls `expect` before it accepts a peer's offer, and `forget` when it 
 calls `claim` when the upload begins. Each transfer reports `Arrived` once, unless it is forgotten before it begins.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ All connections take their next chunk from one queue, so a faster one carries mo
 artifact after the others have been answered, and it alone decides the upload's result.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -4,8 +4,6 @@ A guest may read the content of its own records. If staged or reused chunks coul
 would be enough to read any artifact. The chunks that it has sent are remembered, so an interrupted upload resumes.
 """
 
-from __future__ import annotations
-
 import threading
 from itertools import groupby
 

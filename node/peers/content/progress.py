@@ -5,8 +5,6 @@ CPU time counts as `CPU` and the rest as waiting in that phase. The phase with t
 stalled transfer reports its current phase instead.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

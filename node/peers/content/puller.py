@@ -4,8 +4,6 @@ The staging file stays open from a download's first pull until its disk reservat
 be served from it meanwhile, and no piece needs an fsync. Each pull reports `Pulled` once, unless it is cancelled.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress

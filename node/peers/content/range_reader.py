@@ -7,8 +7,6 @@ link meanwhile. If a chunk built from a delta fails verification, it is fetched 
 blamed, because the older version may be damaged on either side.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

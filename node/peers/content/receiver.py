@@ -4,8 +4,6 @@ Small artifacts are written in batches, large ones chunk by chunk. The blob stor
 artifact. Bad framing, or more than `WASTED_BYTES_MAX` of unusable data, closes the stream. Verified data is kept.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

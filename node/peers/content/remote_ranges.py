@@ -3,8 +3,6 @@
 Each chunk is verified before any of it is returned, and none is stored locally.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from node.peers.content.client import Connections

@@ -3,8 +3,6 @@
 The kernel's figure would be wrong behind a TCP proxy, which is how some providers map a port into a machine.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -18,8 +18,6 @@ wrong bytes.
 A guest may send only the requests in `_GUEST_REQUESTS`, and must be allowed to read every digest in them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket

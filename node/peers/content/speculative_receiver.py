@@ -12,8 +12,6 @@ A receiver forwards with `POST /v1/guess/forwarded` and `spore-origin`. Such a r
 alone starts, renews and ends its uploads.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable

@@ -7,8 +7,6 @@ The origin starts and renews the upload at every receiver, but sends chunks only
 other receivers get them from their predecessors, which use this sender too.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Remembers each peer's download speed and the XOR deltas it cannot serve, to choose how to request chunks."""
 
-from __future__ import annotations
-
 import threading
 
 from protocol.links.tables import forget_oldest

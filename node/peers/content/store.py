@@ -3,8 +3,6 @@
 All methods block and are thread-safe. They raise `StoreError` or `OSError`, whose message may be sent to a peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -7,8 +7,6 @@ Socket buffer sizes are left to the kernel. Setting SO_RCVBUF or SO_SNDBUF disab
 net.core.*mem_max, which on most hosts is far below what autotuning reaches.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -3,8 +3,6 @@
 `allow` grants small pieces, to meet low limits smoothly. One waiting thread acts as the timer and wakes the others.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

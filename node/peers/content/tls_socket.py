@@ -4,8 +4,6 @@ OpenSSL reads and writes the socket itself. One call encrypts and sends a whole 
 call per 16 KiB record (cpython#81536), so that loop is as short as possible. A reader of many bytes is woken once.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

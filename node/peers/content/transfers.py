@@ -4,8 +4,6 @@ Each transfer reports its result exactly once, even after cancellation or shutdo
 download with `Arrived`, whose peer is this node.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

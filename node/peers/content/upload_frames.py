@@ -15,8 +15,6 @@ All numbers are little endian. Each frame starts with one byte for its kind.
 The receiver knows the expected artifacts from the offer. It trusts nothing in a frame, including sizes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 An artifact that was deleted, or that changes while it is sent, is skipped with a reason. The others are still sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A bounded thread pool that starts threads on demand and keeps them."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

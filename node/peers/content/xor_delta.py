@@ -7,8 +7,6 @@ zstd frame of the delta, or the delta's `byte_planes` if the request accepts com
 delta is verified by its digest like any other.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Callable

@@ -5,8 +5,6 @@ and attaches its certificate. A receiver drops unsigned ones that come over a se
 Unsigned ones, which older releases have stored, still spread through persistent nodes.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

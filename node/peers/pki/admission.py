@@ -4,8 +4,6 @@ OpenSSL has already verified the CA's signature (see `tls`). This module checks 
 id. It checks the id and not the host name, because a node keeps its id while clouds and NAT change its address.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from typing import NamedTuple

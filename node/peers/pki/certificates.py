@@ -13,8 +13,6 @@ A guest's certificate has `spore-guest://<cluster>/<node>` instead, and its scop
 It is not valid for a server.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ The directory is built under a temporary name and renamed, so a crash leaves a c
 the key and replaces only `node.pem`, so the two always match. A stolen key requires `spore revoke` and a new join.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Blocking HTTPS requests for joins and renewals. Uses http.client, because importing aiohttp costs the CLI 0.4 s."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import ssl

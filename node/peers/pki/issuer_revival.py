@@ -4,8 +4,6 @@ Tombstones last 120 days. An issuer that was away for longer from a fleet that k
 artifacts back. It cannot tell whether the others ran, so after such an absence the operator has to decide.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

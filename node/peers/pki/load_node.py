@@ -1,7 +1,5 @@
 """Loads a node's identity and hosts file from its data directory, for the agent and for offline commands."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Logs rejected peers with a rate limit, so that an unauthenticated client cannot fill the disk."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass

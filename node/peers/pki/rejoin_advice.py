@@ -4,8 +4,6 @@ The issuer grants whatever a token allows, and a plain `spore token` admits a pe
 other node must therefore state the token's options.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.config import inspect_file

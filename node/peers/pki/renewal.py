@@ -1,7 +1,5 @@
 """Renews a node's certificate at an issuer over mutual TLS, without a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.peers.pki.certificates import CertificateError

@@ -10,8 +10,6 @@ publishes its CAs in the record `spore/renewed/NODE`, and `spore rotate` lists t
 Renewals distribute the CAs. A replicated record cannot, because any node could write one.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ The key can only be pushed, never requested: anyone with a token could join unde
 receiver accepts only the key of a CA that it already trusts, so a malicious sender gains nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from node.base.host.atomic_files import replace_file

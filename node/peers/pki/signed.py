@@ -4,8 +4,6 @@ A document is `PAYLOAD.SIGNATURE`: compressed JSON and an ECDSA signature, both 
 document's purpose, so a document of one type is never valid as another, or as a certificate.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

@@ -8,8 +8,6 @@ Host names are not checked, because addresses change; `check_peer` compares node
 certificate. It has its own context for ALPN `spore-join`, and its handler must verify the negotiated protocol.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -5,8 +5,6 @@ Joins and the revocation only accumulate, so issuers merge their entries in any 
 `exposures` maps each revoked node to the Unix time up to which the tokens that it has seen are ended.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Iterable, Iterator, Mapping

@@ -6,8 +6,6 @@ concurrently. A use is recorded durably before the certificate is returned, and 
 response is lost, the same joiner (token, node and key) can retry without consuming another use.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """An aiohttp application that has no port of its own and receives its connections from the listener."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

@@ -4,8 +4,6 @@ A probe is an HTTPS request that fills several packets in both directions. Only 
 It then dials that peer with small segments, because the report of the fault would otherwise be lost on the same link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

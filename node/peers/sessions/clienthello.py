@@ -3,8 +3,6 @@
 The result is untrusted: the handler that receives the connection performs its own handshake over the same bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

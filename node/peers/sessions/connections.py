@@ -3,8 +3,6 @@
 The socket itself carries the count (`CountedSocket`), because its ownership passes to TLS, aiohttp or a thread.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Opens an authenticated WebSocket to a given node, and explains and records dial failures."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ssl

@@ -15,8 +15,6 @@ has only `curl` or `wget`, which cannot choose an ALPN.
 Unauthenticated connections are limited in number, bytes and time (`ConnectionLimits`), and so is logging about them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Serves metrics without TLS on loopback, if `metrics_port` is set, for a local collector without a certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 A reader task and a writer task serve it. Either calls `end` on failure. This module emits no events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

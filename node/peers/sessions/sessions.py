@@ -10,8 +10,6 @@ Each peer's events are ordered: `SessionUp` or `GuestUp`, any number of `Receive
 module's tasks and never from inside `send`, `dial` or `hangup`, so callers are not re-entered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -19,8 +19,6 @@ the connection is aborted: the client sees a short body, never wrong bytes. Agen
 A guest may use only `GUEST_ROUTES`, and must be allowed to read the digest in the path.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

@@ -5,8 +5,6 @@ limit. Server certificates are not checked, because aria2 would match them again
 safe: the server receives no secret, and the download is rehashed.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

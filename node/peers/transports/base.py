@@ -1,7 +1,5 @@
 """The transport interface, its fetch request and its context."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass

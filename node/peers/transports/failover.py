@@ -3,8 +3,6 @@
 Verified chunks stay in staging, so the next transport fetches only the rest.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 It needs only the peer's port.
 """
 
-from __future__ import annotations
-
 from node.peers.transports.base import FetchRequest, Transport
 from protocol.values import NodeId
 

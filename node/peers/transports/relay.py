@@ -7,8 +7,6 @@ The relay does not stream, because both legs would have to keep pace, one failur
 may have to be an upload.
 """
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -4,8 +4,6 @@ At most `max_relays` jobs run at once, each with reserved space. A job that nobo
 Relaying never makes this node a holder. `status`, the log and two metrics report it.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

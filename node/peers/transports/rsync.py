@@ -7,8 +7,6 @@ Tunneling the bulk protocol through SSH would need port forwarding, which reache
 only these two programs can be confined.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ not lose its file. Artifacts without a file are written there. Because rsync byp
 egress limit is reserved for as long as the file takes at that rate.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each download has its own directory and reserved space. `absorb` verifies each c
 copies the chunk to staging. The next transport fetches the chunks that fail.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -3,8 +3,6 @@
 This is a pure function: the caller supplies the state of addresses, circuit breakers, programs and sessions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

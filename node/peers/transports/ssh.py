@@ -4,8 +4,6 @@ The file names the host, so arguments need no options and no shell. The user's o
 and known hosts are not used.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -3,8 +3,6 @@
 The program has its own session, so that its children (ssh under rsync) are killed with it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The keys of a stream in a backup, and the document that describes one snapshot."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -4,8 +4,6 @@ A line has the whole record, so that `spore adopt` restores the same version. It
 the backup can be checked without spore. A deleted name keeps its files and gets a line with `removed`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

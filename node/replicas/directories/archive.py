@@ -1,7 +1,5 @@
 """Reads a snapshot of a directory artifact: its listing, its files, and the archive that they form."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The metadata of the snapshots of a directory artifact."""
 
-from __future__ import annotations
-
 from protocol.context import Context
 from protocol.names import called, folder_name
 from protocol.retention.versions.removals import standing

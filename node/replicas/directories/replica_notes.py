@@ -3,8 +3,6 @@
 A note's file has one line of JSON, followed by a hash of each file and symlink in the replica.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

@@ -5,8 +5,6 @@ ours. A directory with a file that its note does not list belongs to a user, and
 from hard links to the unchanged files, and then exchanged with the old one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

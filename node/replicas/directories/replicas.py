@@ -1,7 +1,5 @@
 """Decides which snapshots of directories this node assembles, and when. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable

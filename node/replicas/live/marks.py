@@ -1,7 +1,5 @@
 """The metadata of the snapshots of a live database or log."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from protocol.retention.versions.lineage import STORE

@@ -4,8 +4,6 @@ A file whose data no longer matches its note belongs to a user, and is never wri
 only lost its end has no data of a user, and is rebuilt.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

@@ -4,8 +4,6 @@ A program that has migrated a replica's schema expects that schema at its next c
 until the program has stopped reading it, but only for a limited time, because it receives no new data meanwhile.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

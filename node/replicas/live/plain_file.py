@@ -5,8 +5,6 @@ tells a replica that was only read, or switched to WAL mode, from one that a use
 pages, so an update adjusts it without reading the unchanged ones.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from array import array

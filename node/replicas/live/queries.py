@@ -1,7 +1,5 @@
 """Opens a database's snapshot for `spore find`: the replica if this node keeps one, else a temporary copy. Blocks."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress

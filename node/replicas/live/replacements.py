@@ -5,8 +5,6 @@ A server does not know which files its clients have open, so a replaced file kee
 while. A query that has begun on it would otherwise fail with a stale file handle.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

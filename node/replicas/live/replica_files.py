@@ -4,8 +4,6 @@ A replica is derived from a stream's parts or from a database's whole version, s
 count as a copy.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The notes in `.spore/live`, which say which plain files this node has assembled, and what they contain."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Decides which databases and large logs get a plain file on this node, and when. Runs on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Opens the pages of a stored snapshot or whole version. Everything here blocks."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager

@@ -5,8 +5,6 @@ undoes an update that a crash has interrupted. If a program has the replica open
 the WAL and waits for no reader. Otherwise it uses a rollback journal.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

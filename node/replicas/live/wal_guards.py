@@ -4,8 +4,6 @@ The last connection to close moves the WAL into the database. That looks like a 
 whole file can rule out. A *guard* is the read lock of an idle connection, so that no program's connection is the last.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -6,8 +6,6 @@ wal.c: frames, sync, index entries, index header. Readers ignore everything that
 interrupted transaction has no effect.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

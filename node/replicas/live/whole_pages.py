@@ -1,7 +1,5 @@
 """Reads a whole version of a database through the interface of a stream's `Assembly`. Blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from node.sqlite.header import HEADER_BYTES, page_bytes_of

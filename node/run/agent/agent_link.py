@@ -1,7 +1,5 @@
 """Finds or starts the agent that stores a run, sends it requests, and stops it if it serves only this attempt."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

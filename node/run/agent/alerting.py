@@ -3,8 +3,6 @@
 That node must send them itself, because no persistent node knows its run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

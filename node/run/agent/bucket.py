@@ -5,8 +5,6 @@ live writer from a destroyed one without trusting any clock. Conditional writes 
 at once; where a store ignores them, the loser finds the other's token at its next beat.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

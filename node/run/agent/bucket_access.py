@@ -4,8 +4,6 @@ The node never runs a scheduled backup, so it prunes nothing while the run may b
 only holds, the result of a rollback, and their snapshots if only this machine has them.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Checks and creates the directory of `spore run --to DIRECTORY`. No other command or agent creates one."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """`--to` of `runs`, `logs` and `restore`: reads the runs in a bucket, with no agent and no right to write."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

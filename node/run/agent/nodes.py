@@ -1,7 +1,5 @@
 """Finds the node that stores a run in a cluster, and applies the token in $SPORE_TOKEN."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

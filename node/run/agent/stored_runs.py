@@ -1,7 +1,5 @@
 """`--to` of `du`, `rm` and `undelete`: measures, deletes and restores the runs in a bucket, without an agent."""
 
-from __future__ import annotations
-
 import fnmatch
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Adds the code in `injected` to a command's environment, and reads the markers that this code leaves."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from binascii import crc32

@@ -1,7 +1,5 @@
 """Tells a checkpoint with optimizer state from one that has only weights. Nothing is unpickled."""
 
-from __future__ import annotations
-
 import os
 import re
 import zipfile

@@ -1,7 +1,5 @@
 """Tells the command about its run and its checkpoints, through variables and through files that are kept current."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

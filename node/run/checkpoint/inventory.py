@@ -4,8 +4,6 @@ A scan opens only the files that have changed since the last one. Otherwise it w
 restored checkpoint. Inspecting a changed directory opens its unchanged files too, which `forbid_opening` prevents.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Ranks the whole checkpoints in a run's directories, and chooses the one that the command resumes from."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """Adds the arguments of `--resume-args` to a command."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Hands the seeds of the restored checkpoints to the command, whose trainers take them (injected `seeds`)."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Sequence

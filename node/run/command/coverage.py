@@ -1,7 +1,5 @@
 """Follows whether the run's directories receive any files."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts the command with its checkpoint, and waits until the commands of all ranks on this host have ended."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

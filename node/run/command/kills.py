@@ -8,8 +8,6 @@ kernel no longer knows how the writer has exited, `lost_writers` applies.
 It also records the continuous files (see `written_files`), and the last writes of a command that was aborted.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -7,8 +7,6 @@ something else suggests a kill. The last snapshot keeps the file as `NAME~incomp
 The marks may be wrong, so they end unless the command crashes. The program then gets what its own disk has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from node.run.command.written_files import Write

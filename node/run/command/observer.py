@@ -1,7 +1,5 @@
 """Chooses the command's checkpoint, and follows its saves while it runs."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Finds the files that the command wrote outside the run's directories, and the saves among them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

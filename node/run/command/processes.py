@@ -4,8 +4,6 @@ A signal never goes to a whole process group: a trainer fails before it can save
 (torch/utils/data/_utils/signal_handling.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

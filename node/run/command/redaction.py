@@ -1,7 +1,5 @@
 """Hides the secrets in the command line and the output that the cluster stores."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

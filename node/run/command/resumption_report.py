@@ -1,7 +1,5 @@
 """Tells the user and the agent that a command has resumed with edited source files, has started over, or will."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

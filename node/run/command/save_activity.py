@@ -1,7 +1,5 @@
 """Tells from the writes to a directory whether the command is in the middle of a save."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 See "Token Recognition" and "Simple Commands" in POSIX's Shell Command Language.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Asks about the Slurm job that `spore run` is part of."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -8,8 +8,6 @@ At a shutdown, systemd sends SIGHUP right after SIGTERM to every process of a lo
 A command in such a session therefore starts with SIGHUP ignored, unless it has a terminal that can hang up.
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 import os

@@ -5,8 +5,6 @@ own, and can withhold a save before any other node has it. This process observes
 restarted agent that it has missed no read.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress

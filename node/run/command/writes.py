@@ -1,7 +1,5 @@
 """Reports the writes to the files below a directory, in the order in which they happened."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

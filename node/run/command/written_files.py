@@ -5,8 +5,6 @@ replay buffer, stays in use across saves, and the program needs it as it is. Mis
 leaves the program what its own disk would have had.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

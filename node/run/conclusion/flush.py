@@ -1,7 +1,5 @@
 """Waits until the last writes of a command that has ended are durable."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Waits until a mount that caches writes has uploaded the directory of `--to`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

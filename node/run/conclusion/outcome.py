@@ -1,7 +1,5 @@
 """Decides the state in which an attempt leaves its run, and words the last message, which may say "safe"."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Those saves are linked into a private directory, which is watched like a further
 is the attempt's own, so that no attempt replaces the saves of another. No attempt restores it.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -4,8 +4,6 @@ Each host restores its own snapshot, which has its logs. The first host then cho
 restores what it needs of it. If one cannot, the first host chooses again. No command starts before all are ready.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The sources are torch/distributed/run.py for torchrun, "Output environment varia
 and SkyPilot's "Environment Variables and Secrets".
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -4,8 +4,6 @@ A step number does not identify a checkpoint: a trainer may count from zero in e
 offers a *step id* of each recent checkpoint, which is the same on all hosts, in the order of its training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from heapq import nlargest

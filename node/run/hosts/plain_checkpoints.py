@@ -7,8 +7,6 @@ A copy must be recognized on the host's next machine too, so its mark has to be 
 digits of the modification time, which adds no file. Only a file system with coarser times gets `.spore-copies`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -5,8 +5,6 @@ hosts that wait in their seats once there are as many as the launcher states. Th
 tokens, so hosts that compute the same id have the same members, and no note of an earlier attempt can match it.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Lists and restores the multi-host saves of a run for `spore restore`. No snapshot of the run has their files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Decides what the hosts of a job resume from. Only the first host decides, and `agreement` tells the others."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Files are staged in `.spore-restore/saves/DIGEST`, where a later restore continu
 differ are moved aside only when all downloads are complete.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

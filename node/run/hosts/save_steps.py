@@ -4,8 +4,6 @@ A save is one checkpoint directory that several hosts wrote. A step may have sev
 `optimizer/step-5`. Each row describes one save, as `Saves.rows` lists them, newest first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from node.run.checkpoint.ranking import is_named_best

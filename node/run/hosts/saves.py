@@ -3,8 +3,6 @@
 A save is one checkpoint directory that several hosts wrote. Each host's files in it are that host's share.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds out whether the hosts of a job use one directory, as on NFS. If so, only the first host restores it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Trainers resume from the highest step in their directory, or from the one that a
 from a chosen checkpoint, the caller moves the later ones aside and rewrites the trackers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -6,8 +6,6 @@ Unix socket, in lines of JSON, so nothing is left behind when they are killed. T
 `exit` with its exit code. The others send `code`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Runs one attempt of `spore run` in a child process, and reads its events."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

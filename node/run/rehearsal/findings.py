@@ -1,7 +1,5 @@
 """Evaluates the events that `spore run --events` wrote during the attempts of a rehearsal. It performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum

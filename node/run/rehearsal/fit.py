@@ -1,7 +1,5 @@
 """Compares the saves that `spore run --rehearse` has measured with the user's own cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Empties the run's directories after each attempt, as the loss of a machine would. It only moves files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

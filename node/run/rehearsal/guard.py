@@ -1,7 +1,5 @@
 """Makes sure that no process outlives a rehearsal, even if the process that the user started is killed."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -3,8 +3,6 @@
 The agents listen on loopback only, and know nothing of the user's cluster, buckets or cloud.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Describes the findings of a rehearsal."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The steps of a rehearsal: train until a save, lose the machine, restore on another, train on, and get a notice."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

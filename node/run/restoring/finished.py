@@ -1,7 +1,5 @@
 """Decides whether the line of a finished run may be skipped: only if that run has stored the line's directories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

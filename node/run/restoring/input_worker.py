@@ -4,8 +4,6 @@ Local files that the version lacks stay, unless an earlier version brought them.
 the version are moved to the private directory.
 """
 
-from __future__ import annotations
-
 import fcntl
 import filecmp
 import json

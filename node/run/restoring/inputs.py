@@ -4,8 +4,6 @@ Each input has a worker process, which a preemption can end at once. A lock in t
 this node from replacing an input while this run's command uses it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Decides whether a run is new, and otherwise brings its directory back. When in doubt it waits, and then fails."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A restore sets files aside inside the directory, which takes only a rename. They
 together with the files that `spore restore` and older releases have left.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Collection

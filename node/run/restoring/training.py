@@ -1,7 +1,5 @@
 """Decides whether a line continues the training that has its name, starts a new one with `--fresh`, or is refused."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Begins and ends the watches through which the agent stores a run's directories."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path

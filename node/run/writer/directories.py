@@ -1,7 +1,5 @@
 """Names, locks and removes the directories of a run. The main one has the run's name, and the others are below it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Holds a run's lease at the agent, and learns of preemption notices through the same requests."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -4,8 +4,6 @@ A script would resume from such files, and report the other run's model as its r
 agent may still be uploading them, and because the command may need one that only resembles a save.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

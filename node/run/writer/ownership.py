@@ -1,7 +1,5 @@
 """Holds all leases of one attempt, which together keep other writers out of its run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.base.ipc.errors import CommandError

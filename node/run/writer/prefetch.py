@@ -5,8 +5,6 @@ staging directory. It publishes nothing: with the lease, the restore chooses its
 staged files whose content it has verified.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

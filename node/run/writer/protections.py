@@ -1,7 +1,5 @@
 """Tells the user which snapshots spore protects from this attempt."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides which retired snapshots and parts enter the trash."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cache

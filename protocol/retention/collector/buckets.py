@@ -3,8 +3,6 @@
 They stay within a budget of bytes for each name, and are thinned like the trash of a disk.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass

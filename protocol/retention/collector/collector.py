@@ -11,8 +11,6 @@ A *unit* is a set of snapshots that are removed together: all shares of a multi-
 remaining ones are spread evenly over time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The index of one trash: its entries, and the content that its snapshots name."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from protocol.multimap import Multimap

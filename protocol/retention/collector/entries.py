@@ -1,7 +1,5 @@
 """The entries of a trash. An entry's id has all its fields, so one directory listing rebuilds the index."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from enum import StrEnum

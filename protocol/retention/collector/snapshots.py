@@ -1,7 +1,5 @@
 """Describes a retired snapshot while the manifest still has its records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol

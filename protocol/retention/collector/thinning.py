@@ -3,8 +3,6 @@
 The ranks depend on the writers' timestamps, so the holders of a snapshot's parts tend to keep the same snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ The role no longer wants a deleted replica. The node keeps the content privately
 `eviction` has the other holders' confirmations. This module deletes no data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -9,8 +9,6 @@
 The version stays, with all its remote copies. No node fetches its own version, so the file does not return.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -16,8 +16,6 @@ is durable. A new file at the path, or a newer version, cancels the deletion.
 On a shared root, a per-node file gets another name if another node ingests its next version. That counts as a move.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterator

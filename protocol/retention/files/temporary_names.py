@@ -12,8 +12,6 @@ the next agent takes it as a rename if that file is at exactly one other path. T
 The agent stores `acknowledged` before it answers a user, and passes it to the next `Boot`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from itertools import islice

@@ -22,8 +22,6 @@ need its space. A persistent origin evicts a part or a surplus copy only if a pe
 Steps 2 and 3 also precede the deletion of a user's original (see retention/originals.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest

@@ -4,8 +4,6 @@
 few numbers. `held_saves` applies them to the replication backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -4,8 +4,6 @@ The driver measures the volumes of the files that `HeldSaves.files` lists, and p
 finds the save of each file. `headroom.RULES` says whether there is a reason to give up saves, and `headroom` which.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Chooses the history that gives way when full holders or a guest's quota refuse the newest save or snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from itertools import chain

@@ -12,8 +12,6 @@ The oldest are deleted first, and only as many as the pending checkpoints need. 
 `SPACE_MARK`. The origin then waits until the holders have freed the space before it deletes more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice

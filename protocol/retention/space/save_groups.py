@@ -7,8 +7,6 @@
 `held_saves` decides which of these saves to give up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Checks the premise of every deletion of kept data for space: the refused data fits afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from protocol.replication import only_copies

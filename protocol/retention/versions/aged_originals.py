@@ -7,8 +7,6 @@ does not depend on the disk or on the manifest's files, so a crash during a dele
                                 Unix ms. The record outlasts a change of the setting or of the clock.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from protocol.clock import is_written_by, version_ms

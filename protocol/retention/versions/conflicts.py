@@ -14,8 +14,6 @@ repair and deletes treat it like any other name.
 A version that its successor's host had at the path may need no conflict copy (see causality.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 

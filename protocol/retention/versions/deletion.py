@@ -18,8 +18,6 @@ fetch may need the bytes by then. Only on the last two reasons is the file unlin
 that space.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The manifest has an index by kind and time, so the work does not depend on the n
 version in the same second, so their manifests hardly differ.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from protocol.catalog import Dated

@@ -3,8 +3,6 @@
 Nobody observed the write, so only the content and the modification time can tell. An unknown time proves no deletion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from protocol.clock import DATED_MS_MIN, HLC_MAX, SCANNED_MAX, first_stamp, modified_ns, stamp_ms

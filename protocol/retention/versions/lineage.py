@@ -16,8 +16,6 @@ kinds have the last two fields. `conflicts` and `protocol.retention.predecessors
 descends from. A record of an older release states nothing, and descends from every older version of its writer.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -7,8 +7,6 @@ Only a link's record proves its target. Equal bytes do not: a copy or a hard lin
 replaced, on a shared disk too. The command names those instead.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import blake2b
 

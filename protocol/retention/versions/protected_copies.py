@@ -4,8 +4,6 @@ The writer records that version again as `NAME~shrank/DIGEST~TIME`, in the same 
 conflict copy. Streams use holds instead (see `protocol.retention.shrinking`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise

@@ -5,8 +5,6 @@ timestamps, and name the removed digest in a meta field. Every node drops that v
 bring it back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Decides whether a part or an index of a stream has been retired. `rules` then drops it like an old version."""
 
-from __future__ import annotations
-
 from protocol.clock import stamp_ms
 from protocol.composites import (
     EPOCH_RECORDS_MAX,

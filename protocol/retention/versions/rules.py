@@ -21,8 +21,6 @@ after a start until the root has been scanned, since a crash may have come betwe
 Expiry writes no record, so that a million short-lived artifacts a day leave no tombstones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import dropwhile, islice
 

@@ -22,8 +22,6 @@ The last remote copy stays, because a name does not reveal its value: the number
 the origin may be gone.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

@@ -11,8 +11,6 @@ The whole version is that of the file's name, of the name that the file was rena
 origin is away, a persistent holder of the whole version does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 

@@ -5,8 +5,6 @@ link or a dead writer never leaves a program without a model. Each file extensio
 `.sha256` file would displace a model. `maintenance.window_upkeep` fills the windows and acts on their changes.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Rules for what a node tells its user: an answer counts only copies that exist."""
 
-from __future__ import annotations
-
 from protocol.effects import Answer, Inline
 from protocol.values import NodeId, Record
 from simulations.checks.failures import Failure

@@ -1,7 +1,5 @@
 """Rules for when a node may drop a WAL entry or delete a file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from protocol.effects import Referenced

@@ -1,7 +1,5 @@
 """The manual's conditions for `delete_originals_after`, checked against the disks when a node deletes a user's file."""
 
-from __future__ import annotations
-
 from protocol.retention.space.eviction import ASK_MS
 from protocol.values import NodeId, Place
 from simulations.checks.failures import Failure

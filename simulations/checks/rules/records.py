@@ -1,7 +1,5 @@
 """Rules for new versions and tombstones."""
 
-from __future__ import annotations
-
 from protocol.clock import SCANNED_MAX
 from protocol.values import RENAMED_MARK, SPACE_MARK, TORN_MARK, Digest, NodeId, Record
 from simulations.checks import retention

@@ -1,7 +1,5 @@
 """Rules for messages: a node sends only what is committed and true."""
 
-from __future__ import annotations
-
 from protocol import messages as m
 from protocol.messages import Message
 from protocol.values import Digest, Holding, NodeId, Record, Rows

@@ -1,7 +1,5 @@
 """Rules for what a node may accept and write to its root."""
 
-from __future__ import annotations
-
 from protocol.effects import Publish, Reserve
 from protocol.names import is_composite
 from protocol.values import Digest, NodeId, Place, Record, State

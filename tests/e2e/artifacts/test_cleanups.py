@@ -1,7 +1,5 @@
 """Real agents follow a program that deletes its replicas, or that renames a new file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests real agents with names that several nodes write, and with user files that spore does not manage."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests large transfers between real agents: killed sources, killed receivers, and databases with small changes."""
 
-from __future__ import annotations
-
 import os
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """`status`, `doctor`, `sync`, metrics and alerts name the wanted files that are not in a node's root."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """`get` and `restore` write straight into their destination, also on a node whose disk is above its cap."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests periodic copies of files that stay open. Larger files are copied less often."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

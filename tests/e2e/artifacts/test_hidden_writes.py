@@ -1,7 +1,5 @@
 """Tests changes below the root that a file's size and times do not show, and logs without a log's name."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

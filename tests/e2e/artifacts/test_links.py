@@ -1,7 +1,5 @@
 """Tests symlinks in watched directories. A link to a file in the root is ingested, and any other link is ignored."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests on real agents that a directory of many files, which is stored as snapshots, behaves like any other."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests that invalid names and special files produce a one-line error and leave the agent working."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

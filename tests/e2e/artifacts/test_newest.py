@@ -1,7 +1,5 @@
 """With `newest`, players have only the newest models, whatever their form, and the older ones stay available."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

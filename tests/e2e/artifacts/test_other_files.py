@@ -1,7 +1,5 @@
 """With the default kinds, everything below `models/` and `games/` gets copies, and only models are broadcast."""
 
-from __future__ import annotations
-
 import json
 import os
 import struct

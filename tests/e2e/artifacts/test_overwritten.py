@@ -1,7 +1,5 @@
 """A large file or a directory that is overwritten in place before it has left its machine, with the default limits."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests placement policy on real agents: plans, pins, ages, expiry, and hosts that do not receive a kind."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

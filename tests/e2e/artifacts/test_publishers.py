@@ -1,7 +1,5 @@
 """Players load the right model, whatever set-up scripts, cut-off copies and symlinks do to its path."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Reads of byte ranges through real agents, with the client's reader and `spore://`."""
 
-from __future__ import annotations
-
 import io
 import os
 import random

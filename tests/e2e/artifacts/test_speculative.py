@@ -1,7 +1,5 @@
 """Tests speculative uploads on real agents: chunks sent before a file is closed, and cleanup if it never is."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal

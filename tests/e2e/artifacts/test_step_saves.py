@@ -1,7 +1,5 @@
 """A save in a step directory is stored file by file, and programs still get it and wait for it as one directory."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests swarm transfers between real agents with low egress limits: bytes sent per node, and the cost of failures."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests that repeated saves of weights are sent as small deltas, for each common way of saving them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

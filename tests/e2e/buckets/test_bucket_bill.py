@@ -1,7 +1,5 @@
 """What `spore run --to` costs, and what it does with a bucket's lifecycle rules and versions."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`make test-bucket`, against a mock."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Streams in backups, on real agents: a lone node with a bucket, and recovery from a bucket, an SSH host and a disk."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

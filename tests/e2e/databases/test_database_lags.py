@@ -1,7 +1,5 @@
 """`status`, `risk`, `doctor` and alerts report the commits that are not durable."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `spore find` on real agents: which nodes it queries, and how it reports databases that it cannot search."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

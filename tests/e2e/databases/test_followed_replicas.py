@@ -1,7 +1,5 @@
 """Programs keep one descriptor of a log's replica, or one connection to a database's, while agents come and go."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """Tests that every replicated version of a constantly written SQLite database is an intact, consistent snapshot."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests workers that open a connection for each statement, on real agents. `keep_wal` must have no effect."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

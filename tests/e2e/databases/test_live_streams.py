@@ -1,7 +1,5 @@
 """Tests live databases and logs on real agents. A low `copy_max` makes a small log count as large."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

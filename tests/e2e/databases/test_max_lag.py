@@ -1,7 +1,5 @@
 """A kind's `max_lag` delays a guest's changes, raises no alarm, and gives way to every caller that waits."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import time

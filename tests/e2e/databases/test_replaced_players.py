@@ -1,7 +1,5 @@
 """A trainer that globs its root finds each game once, however the player's machine is replaced."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests on real agents which history of a live database or a directory artifact is kept, and which expires."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

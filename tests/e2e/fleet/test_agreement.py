@@ -1,7 +1,5 @@
 """Tests that real agents converge after downtime, after a partition, behind NAT, and when a node is cloned."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Real agents send every kind of alert to a webhook, also when the first sender is dead."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A pasted token applies to a machine that has joined before, and a guest gets no secrets."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Nodes a and b store the artifact. Node c is excluded from placement, only downloads, and has a small disk.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Nodes a and b accept no connections. Node b therefore fetches a's files over SSH
 no replicas.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

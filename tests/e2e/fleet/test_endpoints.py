@@ -1,7 +1,5 @@
 """Tests the agent's HTTPS port: downloads by standard clients, access control, and certificate renewal."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Tests transport failover between network namespaces: the agent's port is blocked, then SSH, then both reopen."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

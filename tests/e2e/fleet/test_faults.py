@@ -1,7 +1,5 @@
 """Tests that real agents lose nothing and report the problem under signals, full disks and concurrent writes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A writer whose disk has no block or no inode left still sends its files, commits and watches when it is stopped."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests real agents that share a root, as on NFS: the root shows the newest version, whichever member receives it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

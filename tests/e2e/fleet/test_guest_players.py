@@ -1,7 +1,5 @@
 """Tests a rented player that has joined with `spore token --guest --role selfplay`."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """A real guest at its quota."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -3,8 +3,6 @@
 A new message type or route fails `test_the_tables_are_complete` until it has a line here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

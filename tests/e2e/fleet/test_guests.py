@@ -1,7 +1,5 @@
 """Tests real agents that run as guests."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

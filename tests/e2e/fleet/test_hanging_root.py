@@ -1,7 +1,5 @@
 """Tests a real agent whose root is an sshfs mount with a stalled server."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

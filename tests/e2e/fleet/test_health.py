@@ -1,7 +1,5 @@
 """All views of a real fleet's health agree, and the printed remedy of each fault makes the fleet well again."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

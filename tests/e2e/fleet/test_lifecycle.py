@@ -1,7 +1,5 @@
 """`spore start`, `stop`, `restart`, `reload`, `logs`, `leave`, `du` and `doctor` with real agents."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 The group receives each artifact once, every member serves it, and another member takes over if the receiver dies.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """A new user's first cluster, on machines that are network namespaces. The user types commands and edits no file."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A trainer shows what each player holds and delivers, and names exactly those that are in trouble."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

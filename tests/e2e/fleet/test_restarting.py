@@ -1,7 +1,5 @@
 """Real agents without a service manager restart themselves after a bug in the core or the loss of their store."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests the warnings about a cluster with a single issuer, and the command that adds a second."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests a real agent on a small file system that spore fills to its limit and another program fills beyond it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Smoke test of the README's setup: after three commands on each of three machines, new files are replicated."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests snapshot sync on real agents: with kills, on a full disk, and after a week of downtime."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests failed starts and reloads. A failed start exits with code 2, and a failed reload keeps the old hosts file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

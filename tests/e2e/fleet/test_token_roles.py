@@ -1,7 +1,5 @@
 """Tests `spore token --role` on real agents, also beside release 0.8.0."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

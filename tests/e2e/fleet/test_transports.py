@@ -1,7 +1,5 @@
 """Tests `sync`, rate limits, and relaying between outbound-only nodes, with real agents on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Roots that are git checkouts survive git, the deletion of all stores, and a new clone."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Real agents move retired saves to the trash, except on the trainer's disk and where it is switched off."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests how `spore verify` detects and repairs corrupt files and rebuilds a lost manifest."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

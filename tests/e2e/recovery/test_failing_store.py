@@ -1,7 +1,5 @@
 """Tests that real agents report a disk that returns EIO, lose no data, and recover when the disk works again."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs, live databases and put files return from the root of the only machine that kept them."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Restores of runs whose only copy is damaged, on a holder and in a bucket."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Retired snapshots come back from the trash and from backups, and `spore rm --purge` erases them, on real agents."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

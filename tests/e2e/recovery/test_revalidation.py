@@ -1,7 +1,5 @@
 """Real agents keep replicas that a user deletes, and count their copies again after they lose the manifest."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

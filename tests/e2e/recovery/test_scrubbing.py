@@ -1,7 +1,5 @@
 """Tests that the scrubber reads every stored file once per period and repairs corruption automatically."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 One cluster per way holds all forms. A failing cell does not end its history, and each is reported on its own line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests `rm` with patterns, `undelete`, and the overwrite notice of `put`, on one cluster of real agents."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """Tests that real agents can restore the version that an interrupted save replaced."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests automatic resume with the real Transformers and Lightning, in an environment that has nothing of spore."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A user who has only a bucket: reading without an agent, undeleting, and keys that expire or lack a right."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

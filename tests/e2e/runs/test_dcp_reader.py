@@ -1,7 +1,5 @@
 """Loads checkpoints of torch.distributed.checkpoint with `SporeReader`, on real ranks and agents."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

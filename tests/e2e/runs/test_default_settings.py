@@ -3,8 +3,6 @@
 After an exit code that promises safety, the machine is destroyed, and another one must get the results.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Deletes and undeletes watched directories on real agents."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

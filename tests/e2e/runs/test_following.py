@@ -1,7 +1,5 @@
 """`spore restore --follow` with real agents and a real TensorBoard."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

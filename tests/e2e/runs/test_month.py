@@ -4,8 +4,6 @@ Every alert that is due arrives once, no other does, and no command complains wh
 thresholds have their defaults.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

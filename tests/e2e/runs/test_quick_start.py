@@ -1,7 +1,5 @@
 """The README's fleet of three machines runs as printed, on machines that are network namespaces."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests `spore run --rehearse` as a user runs it: in a project directory, on a machine without a node."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

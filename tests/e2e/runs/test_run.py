@@ -3,8 +3,6 @@
 tests/stress/chaos/test_run_preemptions.py has the real trainers.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

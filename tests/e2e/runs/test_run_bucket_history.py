@@ -1,7 +1,5 @@
 """The history of a run that only a bucket has: protections, holds and rollbacks, each from another machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

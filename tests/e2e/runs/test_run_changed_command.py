@@ -1,7 +1,5 @@
 """A changed command does not get the result of a finished training, also if the run's state no longer says so."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`spore run` and the agent agree on the checkpoint to resume from, and warn only a command that has started over."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that real agents say how a run is doing: on its own machine, and on the members."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

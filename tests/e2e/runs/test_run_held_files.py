@@ -1,7 +1,5 @@
 """The agent keeps a run's unreplicated saves without adding anything to the run's directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run's good checkpoint survives its own trainer, on real agents."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests `spore run` on two hosts with real agents. The trainers are scripts that write each framework's files."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """`spore run --input` on real agents: guests that may only read the inputs continue one run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run whose command succeeded becomes finished when its files become safe after `spore run` has given up."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

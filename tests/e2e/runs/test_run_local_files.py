@@ -1,7 +1,5 @@
 """A run continues from its own last save, not from what a machine's set-up copies over it."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

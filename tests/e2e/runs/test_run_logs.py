@@ -1,7 +1,5 @@
 """Tests `spore logs RUN` with real agents: members, guests, several hosts and a bucket."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A command finds neither another run's saves nor spore's own files in its directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`spore run` stores the saves outside `--dir`, and exits with 0 only once they are safe."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the download that `spore run` begins while it waits for the lease of another machine."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`spore run` passes the checkpoint to its command, checks that it is read, and says what it does not protect."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

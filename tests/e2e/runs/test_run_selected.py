@@ -1,7 +1,5 @@
 """The next attempt's program gets all or nothing of a save that only `--checkpoints` names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

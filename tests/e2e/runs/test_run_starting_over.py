@@ -1,7 +1,5 @@
 """With the defaults, a command that starts over is stopped, and none of its files become the run's newest state."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from zlib import crc32

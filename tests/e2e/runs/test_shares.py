@@ -1,7 +1,5 @@
 """Checkpoints of two hosts on real agents: from requests, from watched directories, from a guest, and in a bucket."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A trainer on a small disk never runs out of space because of spore, and its saves still get their copies."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A job on two hosts waits for each save as long as copies can come, also on busy machines."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

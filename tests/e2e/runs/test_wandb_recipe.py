@@ -1,7 +1,5 @@
 """The guide's recipe for one wandb run across attempts, in offline mode."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """A watch gets a name whose snapshots its directory does not displace."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

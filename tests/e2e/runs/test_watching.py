@@ -1,7 +1,5 @@
 """Watches and restores a user's directory on real agents."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

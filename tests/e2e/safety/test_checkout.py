@@ -1,7 +1,5 @@
 """`spore safe` on a real agent whose root is a git checkout."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

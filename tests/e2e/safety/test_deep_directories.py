@@ -1,7 +1,5 @@
 """Directories up to the limit of depth are replicated. Deeper ones are refused, and never count as safe."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

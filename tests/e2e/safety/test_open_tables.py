@@ -1,7 +1,5 @@
 """A rental's open HDF5, LMDB and DuckDB files reach the trainer after a notice, with default settings."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that `safe` and the final flush use the current state of the disk, and not the result of the last scan."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

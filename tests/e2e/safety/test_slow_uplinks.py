@@ -1,7 +1,5 @@
 """Real agents on default limits, behind a slow hop that they do not know of."""
 
-from __future__ import annotations
-
 import time
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests that a real agent reports unprotected files in `risk`, `status` and its metrics."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 

@@ -1,7 +1,5 @@
 """The built-in rate limit gives way while a machine saves its last data, and the user's limit does not."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`spore safe` and the exit code on real agents, in situations where the manifest alone would say yes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """One peer's requests neither fill the agent's memory nor delay another peer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from types import SimpleNamespace

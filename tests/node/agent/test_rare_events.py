@@ -1,7 +1,5 @@
 """An agent's reaction to events that a healthy cluster never has."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An exception in the core halts it, and the agent restarts from disk."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import AsyncIterator

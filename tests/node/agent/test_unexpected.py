@@ -1,7 +1,5 @@
 """A peer's disconnect is not logged as a fault, and an unexpected exception always is."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """The backup's retention rules choose the same objects as the released ones, which may prune the same bucket."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A stream in a backup: its documents, what is uploaded and pruned, and two nodes that work on it at once."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import time

@@ -1,7 +1,5 @@
 """Holds in a backup: no node deletes a held snapshot, and a hold that comes too late is not called safe."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

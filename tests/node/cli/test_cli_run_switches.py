@@ -1,7 +1,5 @@
 """The switches of `spore run`, and their variables."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

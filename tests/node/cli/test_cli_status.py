@@ -1,7 +1,5 @@
 """The output of `status`, `peers`, `risk` and `rm --expire`, against a fake agent."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The requests, output and exit codes of sync, limit and lend, against a fake agent."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests reading and converting the hosts files of the legacy system."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

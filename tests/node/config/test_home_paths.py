@@ -1,7 +1,5 @@
 """A leading `~` in a path setting means the home directory on the node that uses the setting."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

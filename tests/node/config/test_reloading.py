@@ -1,7 +1,5 @@
 """A reload names every changed setting that it cannot apply."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

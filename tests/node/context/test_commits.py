@@ -1,7 +1,5 @@
 """The group committer batches writes, and a full WAL causes back-pressure before an append fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

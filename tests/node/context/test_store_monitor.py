@@ -1,7 +1,5 @@
 """The probe of the store: its verdicts, and its deadlines while the root hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

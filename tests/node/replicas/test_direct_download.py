@@ -1,7 +1,5 @@
 """`get` assembles the same file from a snapshot's segments as the agent does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

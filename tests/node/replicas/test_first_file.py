@@ -1,7 +1,5 @@
 """Tests that a holder builds its first plain file once a snapshot has arrived, in whatever order."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

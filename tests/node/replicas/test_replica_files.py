@@ -1,7 +1,5 @@
 """Tests the plain file of a database on a holder, while programs in other processes read and edit it."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests which files `spore run` records as unclosed, with real processes and signals."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests which files outside a run's directories count as its saves, without an agent."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

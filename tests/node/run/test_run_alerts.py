@@ -1,7 +1,5 @@
 """Tests what `spore run` prints about its run, and which command line the cluster gets."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the code that `spore run` adds to a command's Python, without the training libraries."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

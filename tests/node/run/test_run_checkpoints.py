@@ -1,7 +1,5 @@
 """Tests which checkpoint `spore run` chooses, and how it reads and extends a command, without an agent."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that automatic resume notices the edits to a script's source files."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests which differences between settings or datasets count as those of another processor."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from unittest.mock import MagicMock

@@ -1,7 +1,5 @@
 """Tests how `spore run` learns its place in a job, and how hosts interpret each other's notes."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The thread that renews the lease of `spore run`."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests how `spore run` follows a command's saves, without an agent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests how `spore run` forwards and records a command's output, with real processes and terminals but no agent."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import pty

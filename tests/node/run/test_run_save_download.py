@@ -1,7 +1,5 @@
 """Tests how the download of a multi-host save reports a failure of the local disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

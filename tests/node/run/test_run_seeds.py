@@ -1,7 +1,5 @@
 """Tests which processes of a command repeat an earlier attempt's randomness. The trainer is a small stand-in."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

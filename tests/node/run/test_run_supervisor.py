@@ -1,7 +1,5 @@
 """Tests the supervisor of `spore run` with real processes, signals and terminals, but without an agent."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

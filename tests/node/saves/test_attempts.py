@@ -1,7 +1,5 @@
 """Tests which local files are compared with the period of a directory's last attempt."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.saves.attempts import files_in

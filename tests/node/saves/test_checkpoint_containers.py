@@ -1,7 +1,5 @@
 """Tests that the formats of saves are recognized by their content, and that no cut-off file passes as whole."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -1,7 +1,5 @@
 """One table of directories, on which the root and watched directories must agree."""
 
-from __future__ import annotations
-
 import os
 import pickle
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests the proofs of checkpoints that several hosts write, with files of the same structure as the frameworks'."""
 
-from __future__ import annotations
-
 import os
 import pickle
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """spore's records and set-aside files are outside the directories that a command lists, and can be found again."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A checkpoint that exceeds a limit of its inspection or of a request tenfold is still accepted, or says why not."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 The numbered reports are at github.com/benbjohnson/litestream/issues.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

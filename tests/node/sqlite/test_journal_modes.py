@@ -1,7 +1,5 @@
 """Tests that only a deleted journal explains a write, and that a locked database is copied only with its own log."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Databases that SQLite may not, or cannot, open: copied byte by byte, and recovered in a place of our own."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

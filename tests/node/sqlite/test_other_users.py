@@ -1,7 +1,5 @@
 """Tests live databases beside leftover logs, unusual writers and the agent's own connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

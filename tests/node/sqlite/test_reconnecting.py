@@ -1,7 +1,5 @@
 """Tests programs that open a connection for each commit, so that their logs are deleted between two polls."""
 
-from __future__ import annotations
-
 import fcntl
 import sqlite3
 import struct

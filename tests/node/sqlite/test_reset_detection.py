@@ -1,7 +1,5 @@
 """Tests how a sample of 16 rows distinguishes a continued database from a recreated one."""
 
-from __future__ import annotations
-
 import itertools
 import sqlite3
 from contextlib import closing

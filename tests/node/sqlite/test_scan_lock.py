@@ -1,7 +1,5 @@
 """Tests the lock of last resort with a worker that reconnects for each statement, and never waits for a lock."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Tests that snapshots of a database under concurrent writes are consistent and leave the source unchanged."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

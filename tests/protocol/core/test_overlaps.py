@@ -1,7 +1,5 @@
 """Commands and faults that overlap on one node. The simulator's scenario `safety` found each of these cases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

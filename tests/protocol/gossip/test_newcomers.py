@@ -1,7 +1,5 @@
 """When a new instance of a connected peer appears, the connected instance is probed before it is admitted."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol import effects as f

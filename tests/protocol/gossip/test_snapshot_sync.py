@@ -1,7 +1,5 @@
 """Snapshot sync gives the same result as row-by-row gossip, is used only where it pays off, and survives faults."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path

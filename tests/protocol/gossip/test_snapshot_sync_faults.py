@@ -1,7 +1,5 @@
 """Snapshot sync with concurrent commits, a full disk, or a row that SQLite rejects."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

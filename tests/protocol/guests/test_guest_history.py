@@ -1,7 +1,5 @@
 """Tests that a member keeps a run's history against guests that are honest, outdated or faulty."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 tests/e2e/fleet/test_guest_routes.py tries every message.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

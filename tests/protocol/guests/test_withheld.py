@@ -1,7 +1,5 @@
 """Tests that a member withholds git-ignored files, and the output and command lines of other nodes, from a guest."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

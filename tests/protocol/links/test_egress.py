@@ -1,7 +1,5 @@
 """The egress scheduler keeps its limits, shares by weight, starves no transfer, and serves critical ones first."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """The plan of downloads for byte ranges."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A built-in disk limit never costs the only copy, and still holds for all other replicas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Retracted holdings are deleted once no record has their digest, so the manifest does not grow with history."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol.fleet import Kind

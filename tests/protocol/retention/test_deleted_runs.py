@@ -1,7 +1,5 @@
 """Tests how a deleted run is hidden, restored and finally retired."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

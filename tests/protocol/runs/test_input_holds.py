@@ -1,7 +1,5 @@
 """A member holds the inputs of a guest's run until that run has ended."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

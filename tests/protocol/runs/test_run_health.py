@@ -1,7 +1,5 @@
 """Tests what a member concludes about a guest's run from its snapshots and its writer's reports."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

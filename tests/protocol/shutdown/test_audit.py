@@ -1,7 +1,5 @@
 """An audit counts a copy only when its holder confirms it, and moves the copies that nobody else has."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

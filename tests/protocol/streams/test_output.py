@@ -1,7 +1,5 @@
 """Tests the rules that bound a run's output, and what a member lets a guest retire of it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the description of a watched directory's snapshots, and who may read them."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from protocol.clock import COUNTER_BITS

@@ -1,7 +1,5 @@
 """Measured properties of the rings: gossip neighbours, probe targets and persistent sessions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from math import log2

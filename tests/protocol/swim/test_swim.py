@@ -1,7 +1,5 @@
 """SWIM failure detection, in virtual time."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """SWIM with nodes that join, restart or are duplicated, and reports of deaths. Time is virtual."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

@@ -1,7 +1,5 @@
 """Views that receive the same claims are equal, and their checksums show whether they differ."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

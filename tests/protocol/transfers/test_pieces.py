@@ -1,7 +1,5 @@
 """The division of a large artifact into pieces, their owners, and their availability."""
 
-from __future__ import annotations
-
 from protocol.transfers.pieces import PIECE_CHUNKS_MAX, PIECES, Layout, PieceCounts, PieceOwners
 from protocol.values import ChunkRange
 

@@ -1,7 +1,5 @@
 """The core in a swarm: answers to pull offers, progress reports, and failures."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -3,8 +3,6 @@
 The model does not use the core. It executes piece requests, delivers reports with some latency, and kills nodes.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """`spore sync`: which artifacts are offered or fetched at once, and how each item ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from protocol import effects as f

@@ -1,7 +1,5 @@
 """Upload requests to undialable holders, and offers whose receiver cannot be dialled."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Ingestion makes content durable before it is announced, and keeps exactly the bytes that it hashed."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A finished replica appears with one inotify event, and an appended one grows in place, also across a crash."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

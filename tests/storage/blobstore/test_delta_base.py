@@ -1,7 +1,5 @@
 """The choice of a delta base, and how long the previous save of a watched file is cached."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Replicas that will not be read soon bypass the page cache, but never while they are being read."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

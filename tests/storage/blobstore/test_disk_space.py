@@ -1,7 +1,5 @@
 """Disk limits: usage is computed as in df, and each reservation is counted once."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import Mock

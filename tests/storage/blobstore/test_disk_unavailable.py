@@ -1,7 +1,5 @@
 """Files on an unmounted or failing disk do not count as deleted, and return with the disk."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

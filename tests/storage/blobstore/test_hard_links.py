@@ -1,7 +1,5 @@
 """Files that are too large to copy are hard-linked until they are replicated, so users may delete or replace them."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

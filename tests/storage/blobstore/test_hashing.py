@@ -1,7 +1,5 @@
 """Parallel hashing gives the same digests as a single pass, and always terminates."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

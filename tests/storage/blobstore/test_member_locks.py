@@ -1,7 +1,5 @@
 """Tests the lock files of a shared root, and the test of its kernel locks."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ A recording file layer journals the operations. Each state that the journal perm
 with a new blob store. Files that existed before the recording count as durable.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path

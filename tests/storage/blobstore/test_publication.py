@@ -1,7 +1,5 @@
 """Publication gives final paths only to verified, synced content, and never overwrites a user's file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

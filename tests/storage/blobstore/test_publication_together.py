@@ -1,7 +1,5 @@
 """Batches of publications: their cost, and what scans, readers and other threads see meanwhile."""
 
-from __future__ import annotations
-
 import os
 import threading
 from dataclasses import replace

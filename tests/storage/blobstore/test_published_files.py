@@ -1,7 +1,5 @@
 """Published files are read, verified, quarantined when corrupt, and recovered after a crash."""
 
-from __future__ import annotations
-
 import errno
 import os
 from dataclasses import replace

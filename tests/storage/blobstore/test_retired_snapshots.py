@@ -1,7 +1,5 @@
 """Retired snapshots stay whole in the trash, within its limits."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Files are revalidated by content after a reboot, a restored backup or a `touch` changes their stat."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

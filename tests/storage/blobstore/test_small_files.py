@@ -1,7 +1,5 @@
 """Tests that a batch of small files gives the results of `accept_file`, and leaves every unusual file to it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The private copy of a durable put is published by a hard link, but no put ever depends on a published file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A stream is written once, in several threads, and an archive's large files are renamed instead of copied."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

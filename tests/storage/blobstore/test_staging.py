@@ -1,7 +1,5 @@
 """Staging verifies chunks before writing them, keeps its progress across crashes, and stays within its limit."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

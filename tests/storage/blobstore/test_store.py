@@ -1,7 +1,5 @@
 """The store and its claims: a shared root has one UUID, and only one node ingests each file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """The trash keeps dropped versions within its limits, and never causes a refusal."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a manifest with either page size stays readable after its header or its schema is lost."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a snapshot's listing survives any sequence of changes, and that its parsers reject garbage cleanly."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from random import Random

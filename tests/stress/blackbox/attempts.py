@@ -1,7 +1,5 @@
 """One `spore run` of tests/stress/blackbox/trainer.py, which the test directs line by line."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

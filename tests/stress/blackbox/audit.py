@@ -1,7 +1,5 @@
 """The final check of a cluster whose faults have ended."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -4,8 +4,6 @@ Start agents from the main thread only: the kernel kills an agent when the threa
 outlives a test that was killed.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -3,8 +3,6 @@
 No fault destroys the last good copy of acknowledged data, so every loss is an error of the product.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Short hashes that identify the content of a file, a checkpoint directory or an SQLite database."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile

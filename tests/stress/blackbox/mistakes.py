@@ -4,8 +4,6 @@ A trainer that restarts from zero saves often enough to displace the good checkp
 with `--no-require-resume`, so only the history's rules protect that checkpoint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ The oracle imports nothing from the product and performs no I/O. It knows conten
 Several threads may call it at the same time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A user's project directory under `spore watch`. A replacement machine restores it and continues it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

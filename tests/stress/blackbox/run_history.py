@@ -3,8 +3,6 @@
 Like the oracle, it imports nothing from the product and performs no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A run whose attempts report to the oracle, and the check of what can be restored of it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Runs a plan: rounds in which users work during faults, followed by the final check."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ No file of the run may leave the holder's disk, and the run must be restorable w
 agent's hourly work runs several times a second here.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

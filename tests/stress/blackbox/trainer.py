@@ -4,8 +4,6 @@ LAYOUT is `folders` for checkpoint-STEP/ as Transformers saves it, or `file` for
 uses only the standard library, so that it starts within milliseconds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

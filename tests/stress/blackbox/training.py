@@ -1,7 +1,5 @@
 """Runs a plan of trainers' mistakes: several runs at a time, each checked after every mistake."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """The oracle for watched directories, which judges their restores. Like `oracle`, it performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tests.stress.blackbox.oracle import Rule, Violation

@@ -1,7 +1,5 @@
 """A user who trains on one machine, and tells the oracle about every write and every acknowledgement."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Tests a real agent after a power cut that lost the unsynced end of its WAL but kept later manifest commits."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A bare `Trainer.train()` on two hosts without a shared disk saves on a notice, and continues on two new hosts."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

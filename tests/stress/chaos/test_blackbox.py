@@ -1,7 +1,5 @@
 """Real agents under faults lose nothing that they acknowledged. tests/stress/README.md describes the test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """The oracle of the black-box test accepts correct histories and names each kind of violation."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 `TEST_LENGTH` scales the time. A shorter run prints all series, and checks those that have had time to level off.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -4,8 +4,6 @@ While the obstacles last, each wanted file is current, or `status` names it. Wit
 The seed fixes the steps, but not their timing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 The test runs this module in a mount namespace. A failure prints the command that repeats its writes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Runs `support/clusters/kills.py`: briefly by default, and at full length with the soak tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -5,8 +5,6 @@ oracle is a file in which each writer notes the fingerprint of every state befor
 `LIVE_SEED` changes the soak tests.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

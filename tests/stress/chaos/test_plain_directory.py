@@ -1,7 +1,5 @@
 """A fleet's directories equal one plain directory. tests/stress/README.md describes the comparison."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

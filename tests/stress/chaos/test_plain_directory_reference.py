@@ -1,7 +1,5 @@
 """The comparison with a plain directory notices each sort of difference. These tests run no agents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path

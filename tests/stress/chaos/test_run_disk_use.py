@@ -1,7 +1,5 @@
 """The disk use of a run's history stays flat over many saves and attempts. Run it with `-s` to see the figures."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

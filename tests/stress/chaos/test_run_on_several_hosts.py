@@ -3,8 +3,6 @@
 In the soak test, `SEED=N` sets the moments. Run it with `-s`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

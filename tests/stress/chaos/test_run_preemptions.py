@@ -3,8 +3,6 @@
 Run the soak test with `-s` to see the counts.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

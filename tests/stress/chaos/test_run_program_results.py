@@ -1,7 +1,5 @@
 """Third-party programs that load their own state get the result of an uninterrupted run without spore."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Third-party programs lose their machine, with and without SIGTERM, under the lines of docs/guides/trainers.md."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

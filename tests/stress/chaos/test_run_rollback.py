@@ -1,7 +1,5 @@
 """A Transformers script ignores its checkpoint on a second machine, and its user goes back with the printed command."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

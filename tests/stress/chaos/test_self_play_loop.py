@@ -4,8 +4,6 @@ The loop is judged only by the files that its programs find and open. A replacem
 predecessor's name or an unlisted one, and creates its database at the same path.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

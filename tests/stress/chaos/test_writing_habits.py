@@ -1,7 +1,5 @@
 """Whatever a program writes leaves its machine, with default settings. See tests/README.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

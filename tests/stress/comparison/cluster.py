@@ -1,7 +1,5 @@
 """Starts and stops the real agents of the comparison, and asks them what a user could ask."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator, Mapping, Sequence

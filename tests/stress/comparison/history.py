@@ -4,8 +4,6 @@ The choices depend only on the seed. Files arrive later than on a shared disk, s
 only after it has seen that change, except in `turns`. Nothing else waits for the agents, except a SIGKILL.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from random import Random

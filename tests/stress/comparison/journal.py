@@ -1,7 +1,5 @@
 """Records a history, waits for differences to end, and explains those that last."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The hosts and kinds of the comparison, as a user would state them in the hosts file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,7 +1,5 @@
 """Reads directories as the user's programs do: files by bytes, databases by rows, and logs through one descriptor."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

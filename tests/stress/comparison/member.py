@@ -1,7 +1,5 @@
 """Runs inside a virtual machine, and lets the comparison control its agent and its programs."""
 
-from __future__ import annotations
-
 import sys
 from multiprocessing.managers import BaseManager
 from pathlib import Path

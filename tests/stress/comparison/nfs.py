@@ -1,7 +1,5 @@
 """Puts the shared root on the kernel's NFS server, and each of its hosts into a virtual machine."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The file operations of the user's programs. Each runs once in a site's root and once in the plain directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

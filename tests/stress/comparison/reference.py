@@ -1,7 +1,5 @@
 """The plain directory, and its comparison with each site's root. Imports nothing from the product."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Mapping

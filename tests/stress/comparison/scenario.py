@@ -1,7 +1,5 @@
 """Runs one seed: the same actions on real agents and on a plain directory, with a comparison after each round."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

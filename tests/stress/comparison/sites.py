@@ -1,7 +1,5 @@
 """The programs of one site: those that write to its root, and those that read it."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The actions of hosts that take turns on a path, also before they have seen each other's changes."""
 
-from __future__ import annotations
-
 import time
 
 from tests.stress.comparison.cluster import pattern_of

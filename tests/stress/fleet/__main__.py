@@ -9,8 +9,6 @@ sshd.
 Needs root, mmdebstrap, and network access to build the base root and the bundle.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -5,8 +5,6 @@ causes a rebuild. The build holds a lock and ends with an atomic rename, so conc
 build never looks complete.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import platform

@@ -3,8 +3,6 @@
 The bundle is built before the sandbox is entered, because that needs conda-forge.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

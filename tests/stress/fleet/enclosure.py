@@ -5,8 +5,6 @@ processes, unmounts their roots and removes their bridge. The cgroups and the wo
 parent removes them. If the parent is killed, the next run removes them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The cluster under test: its hosts and the control machine."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

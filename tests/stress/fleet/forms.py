@@ -1,7 +1,5 @@
 """The forms of the fleet test: their machines, and their steps in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ This module runs inside the sandbox (see `enclosure`), which cleans up after it.
 in the sandbox's network namespace, so their addresses cannot collide with real ones.
 """
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A client that keeps putting artifacts during an upgrade, and a check that they were replicated."""
 
-from __future__ import annotations
-
 import subprocess
 from hashlib import sha256
 from pathlib import Path

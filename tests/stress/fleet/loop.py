@@ -3,8 +3,6 @@
 The loop is judged only by the files that its programs find and open. The players' logs say which games exist.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

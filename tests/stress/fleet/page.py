@@ -3,8 +3,6 @@
 `$ ` is the control machine's prompt, and `NAME# ` is root's prompt on the host NAME.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

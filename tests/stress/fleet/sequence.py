@@ -4,8 +4,6 @@
 directly instead of asking the agents.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

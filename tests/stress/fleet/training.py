@@ -1,7 +1,5 @@
 """A `spore run` that the login user starts in a home directory, and continues on other hosts."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import stat

@@ -3,8 +3,6 @@
 delta is a further player, which misses the upgrade. The agents begin with the account `spore`, except on alpha.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

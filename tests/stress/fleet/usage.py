@@ -4,8 +4,6 @@ alpha and epsilon train, and gamma plays. beta is a listed rental that is down. 
 script.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from typing import Any

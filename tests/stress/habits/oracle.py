@@ -1,7 +1,5 @@
 """Reads the trainer's copies with the user's commands, and compares them with what the programs wrote."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field

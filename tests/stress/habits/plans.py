@@ -1,7 +1,5 @@
 """Draws from a seed what a rental's programs write, how full the disks are, and how the rental ends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import product
 from random import Random

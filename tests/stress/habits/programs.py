@@ -4,8 +4,6 @@ A program pauses in the middle of each step, and a copy that is taken then is to
 product.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from abc import ABC, abstractmethod

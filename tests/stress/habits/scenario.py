@@ -3,8 +3,6 @@
 A seed mostly waits, so all seeds with the same ending and disks share a trainer and a rental.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Runs a program in a thread, and records how far it has come."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

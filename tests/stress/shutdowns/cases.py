@@ -1,7 +1,5 @@
 """The table of shutdowns, and what each must achieve."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

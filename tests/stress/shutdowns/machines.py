@@ -3,8 +3,6 @@
 Stand-ins have the ordering of the real units: the network, Tailscale, and cloud-init's stage for user data.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import time

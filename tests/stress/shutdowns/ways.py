@@ -1,7 +1,5 @@
 """The ways of starting spore on a virtual machine that the manual shows. Each gets the line of `spore invite`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

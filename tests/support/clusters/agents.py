@@ -1,7 +1,5 @@
 """Helpers that run clusters of real agents and inspect their files, hashes and logs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A small trainer for `spore run`, the step that it has saved, and the kill of its attempt."""
 
-from __future__ import annotations
-
 import time
 import zipfile
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Starts real agents with a backup bucket, and inspects the bucket."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractContextManager
 from typing import Any

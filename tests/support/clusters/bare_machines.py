@@ -1,7 +1,5 @@
 """Machines without spore, for the line of `spore invite`, and a small stand-in for the bundle."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

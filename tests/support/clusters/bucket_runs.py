@@ -1,7 +1,5 @@
 """A run that only a bucket stores."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

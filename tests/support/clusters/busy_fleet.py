@@ -1,7 +1,5 @@
 """A self-play fleet on shipped intervals, whose players store games at a steady rate for all trainers."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile

@@ -7,8 +7,6 @@ are large enough for a speculative upload, and the next one is then sent as a de
 Only processes die, so data passed to the kernel survives. The exit code is 0 if all checks pass, and 1 otherwise.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """A trainer and a rental whose hosts file sets no limit and no interval, each on a disk of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

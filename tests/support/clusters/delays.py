@@ -1,7 +1,5 @@
 """Delays and drops the packets of one simulated machine, with VDE's `wirefilter`. It needs no netem in the kernel."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

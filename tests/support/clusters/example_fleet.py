@@ -1,7 +1,5 @@
 """Runs real agents with the kinds and the routing of the example hosts file."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs final flushes on real agents: builds a backlog on a limited uplink, signals the node, and inspects its peers."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

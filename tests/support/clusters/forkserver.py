@@ -8,8 +8,6 @@ start agents from a real command line instead.
 server. For each request it forks the requested program, and later reports its exit code.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -1,7 +1,5 @@
 """The layout of the archives in tests/released, shared by the tool that writes them and the tests that read them."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

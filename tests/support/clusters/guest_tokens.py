@@ -1,7 +1,5 @@
 """Issues the tokens and certificates with which guests join real agents."""
 
-from __future__ import annotations
-
 import shutil
 import time
 

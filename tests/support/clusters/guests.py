@@ -1,7 +1,5 @@
 """Adds guests to a local test cluster, and drives a session with one of its agents by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

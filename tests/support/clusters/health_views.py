@@ -1,7 +1,5 @@
 """Reads a fleet's health from each place where an operator can see it."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

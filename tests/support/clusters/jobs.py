@@ -1,7 +1,5 @@
 """Runs a job on several hosts with `spore run`."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ a direct write of a fetched file. An external oracle records what was accepted a
 Only processes die, so data passed to the kernel survives. The exit code is 0 if all checks pass, and 1 otherwise.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import re

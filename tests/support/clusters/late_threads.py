@@ -4,8 +4,6 @@ The seed fixes each agent's sequence of delays, but not the order in which its t
 failure likelier to recur, and not certain.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from pathlib import Path

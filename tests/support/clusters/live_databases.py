@@ -1,7 +1,5 @@
 """A live database on real agents: its statements, and checks of its replicas."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import suppress
 from pathlib import Path

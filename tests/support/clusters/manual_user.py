@@ -1,7 +1,5 @@
 """A user with one home and rented machines, who types the manual's commands into real shells."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Writes a directory artifact of many files, and checks what real agents know of it."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

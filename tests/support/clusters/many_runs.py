@@ -5,8 +5,6 @@ Its files have a few more bytes, so that each has its own digest, and its indexe
 guest's run also gets a guest of its own, with that guest's member row and records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -5,8 +5,6 @@ libfaketime either leaves file times alone, so that a new save looks weeks old, 
 jump.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import subprocess

@@ -3,8 +3,6 @@
 Names include the pid and a random word, so concurrent runs do not collide. Everything is removed afterwards.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Trains a run, copies its holder's root, and restores the run in a new cluster."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

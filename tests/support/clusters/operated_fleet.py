@@ -1,7 +1,5 @@
 """The self-play guide's fleet as its operator uses it: through a shell on each host, and with alerts."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

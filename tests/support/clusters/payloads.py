@@ -1,7 +1,5 @@
 """Counts and damages the bytes that real agents transfer."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

@@ -1,7 +1,5 @@
 """Containers as providers rent them: the built bundle, an unprivileged user, Linux 5.4's calls and a network volume."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 If the answer was yes, other nodes must have everything that was written before the request.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -5,8 +5,6 @@ must have each name in its newest accepted version or a later attempt. Every pub
 writer wrote.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Helpers for the tests of the deployment recipes: a small trainer, an installed `spore`, and the validators."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ It needs no installation: the `dev` extra has its dependencies, and Python impor
 the directory in which it is started.
 """
 
-from __future__ import annotations
-
 import io
 import subprocess
 import sys

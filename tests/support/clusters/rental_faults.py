@@ -1,7 +1,5 @@
 """Has an operated fleet reject a rental, follows the advice that it prints, and checks its rights afterwards."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

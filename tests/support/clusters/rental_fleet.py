@@ -1,7 +1,5 @@
 """The fleet of the self-play guide with one file per game: two trainers, and rentals that come and go."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

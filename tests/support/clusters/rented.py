@@ -1,7 +1,5 @@
 """Rented machines for tests of `spore run`: each joins with a token, runs a command, and is destroyed with its disk."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

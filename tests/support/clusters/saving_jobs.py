@@ -1,7 +1,5 @@
 """Runs jobs whose two ranks save on the nodes a and b, and wait for two copies of each save."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

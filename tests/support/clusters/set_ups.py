@@ -5,8 +5,6 @@
 - `to`: no cluster, and `--to` with a directory on another file system.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Mounts a directory with sshfs, and counts the bytes that agents send."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

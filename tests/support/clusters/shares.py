@@ -1,7 +1,5 @@
 """Saves the shares of a multi-host checkpoint on real agents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from node.cli.demo.local_fleet import LocalFleet

@@ -1,7 +1,5 @@
 """Runs a rental with a slow uplink, and its holders, in network namespaces and on default limits. Requires root."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ each such chunk. It also uses direct writes for much smaller files, because a sm
 files of 64 MiB.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Helpers for tests of `spore transfer`: sample directories, the command, and a cluster with store credentials."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

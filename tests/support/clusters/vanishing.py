@@ -4,8 +4,6 @@ Each node is a new machine with a unique name. Its users put 1 MiB at a time. So
 others the time to the first copy is measured. After SIGKILL, the peers' disks are inspected.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

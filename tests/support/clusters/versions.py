@@ -1,7 +1,5 @@
 """Checks which release an agent runs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Takes and restores the snapshots of a watched directory on real agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

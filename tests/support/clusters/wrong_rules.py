@@ -1,7 +1,5 @@
 """Runs an agent in which one rule retires everything, or at random. Use `prefix` as the prefix of its command."""
 
-from __future__ import annotations
-
 import random
 import runpy
 import sys

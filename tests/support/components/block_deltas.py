@@ -1,7 +1,5 @@
 """Downloads a version to a test node that holds an older one."""
 
-from __future__ import annotations
-
 import itertools
 
 from node.peers.content.client import Job

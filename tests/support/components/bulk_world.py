@@ -1,7 +1,5 @@
 """Test nodes that speak the bulk protocol over real TLS on loopback, and peers that misbehave."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """An HTTP client for the dashboard, for tests that need no browser."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Disturbs the reader of a live database, and counts the database's rows."""
 
-from __future__ import annotations
-
 import os
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """A database, its writer in another process, and the reader of its pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

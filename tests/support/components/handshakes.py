@@ -1,7 +1,5 @@
 """Nodes with real identities, and TLS handshakes between them."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

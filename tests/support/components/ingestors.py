@@ -1,7 +1,5 @@
 """Runs one node's ingestor over a real root, across any number of agent restarts. A list of puts replaces the core."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Replicates a live file into segments in memory, without an agent, and runs SQL in another process."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Helpers for mirror tests: directory trees as dictionaries, and both endpoints in one process."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

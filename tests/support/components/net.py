@@ -1,7 +1,5 @@
 """Nodes for network tests, with real identities, real TLS on loopback, an in-memory store and recorded events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Chooses a directory's checkpoint in the way that `spore run` does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.run.checkpoint.inventory import Checkpoint, Inventory

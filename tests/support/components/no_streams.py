@@ -1,7 +1,5 @@
 """Stands in for `node.capture.live` in tests of the ingestor."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lets a test state flat options for code that takes them grouped in dataclasses."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Assertions about both ends of a session, and a peer that sends raw frames."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Takes and restores snapshots of a real directory without an agent. Parts are kept in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager

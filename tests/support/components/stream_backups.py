@@ -1,7 +1,5 @@
 """A backup target in memory, and snapshots to store in it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

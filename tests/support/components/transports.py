@@ -1,7 +1,5 @@
 """A node that fetches with the real external programs, and sources that it can reach only over SSH."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

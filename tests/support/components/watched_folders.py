@@ -1,7 +1,5 @@
 """Runs a watcher on a real directory, with a fake agent that records its reports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Two versions of weights, and the download of one as a delta of the other."""
 
-from __future__ import annotations
-
 import itertools
 
 from protocol.chunks import chunk_count

@@ -4,8 +4,6 @@
 sent before and after a commit. The test plays all peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random

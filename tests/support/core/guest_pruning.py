@@ -1,7 +1,5 @@
 """Makes a guest retire its history, or exceed its quota."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from protocol.composites import Position, part_name

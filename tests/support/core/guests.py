@@ -1,7 +1,5 @@
 """The cores of a guest and of the member that admits it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

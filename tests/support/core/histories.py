@@ -1,7 +1,5 @@
 """A member's core that hears of a run's snapshots from its peers, and gets control records from the run's guests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Draws a rental's uplink, holders and backlog from a seed, for simulated and real final flushes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

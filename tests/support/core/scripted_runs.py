@@ -1,7 +1,5 @@
 """Plays a scripted run in the simulator."""
 
-from __future__ import annotations
-
 from random import Random
 
 from simulations.workloads.fleets import generate_fleet

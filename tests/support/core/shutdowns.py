@@ -4,8 +4,6 @@ Uploads to prompt peers share the uplink evenly. A peer is `prompt`, `dead` (con
 (accepts offers but no data) or `slow` (receives at a fiftieth of the uplink rate).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Sessions behave like TCP: ordered and lossless, unless a test sets `lost` or `dr
 time out. They close at once when a process dies, but not when a machine loses power.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush

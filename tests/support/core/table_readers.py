@@ -1,7 +1,5 @@
 """A core on a real manifest that catches up with another manifest, by snapshot sync or row by row."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

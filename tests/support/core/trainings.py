@@ -5,8 +5,6 @@ a file once while the agent holds it too, as a hard link does. To save CPU, the 
 cluster is idle.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """Runs the simulator on a fleet that a test describes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from protocol.fleet import Fleet, Host, Routing

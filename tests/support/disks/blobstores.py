@@ -1,7 +1,5 @@
 """Helpers for blob store tests: records for given content, an in-memory manifest, and a store in a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """A model of a disk that replays a journal of file operations and yields the states that a crash can leave."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -1,7 +1,5 @@
 """Helpers that write and read directory artifacts and transfer them between blob stores."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A blob store that holds large files by hard links."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES

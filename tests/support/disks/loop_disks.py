@@ -1,7 +1,5 @@
 """Small file systems on loop devices, for tests of full and failing disks."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Shared mappings without a descriptor, as PyTorch makes them, and directories in memory."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

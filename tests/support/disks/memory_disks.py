@@ -1,7 +1,5 @@
 """Mounts a small file system in memory."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

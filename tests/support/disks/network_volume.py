@@ -7,8 +7,6 @@ The server keeps the files in memory and speaks the protocol of linux/fuse.h. Th
 hard link its own inode in the kernel, and MooseFS itself enforces a quota only after a delay.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Imitates NFS as far as open files go: there, a name under which a file is open blocks its directory's removal."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

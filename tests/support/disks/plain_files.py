@@ -1,7 +1,5 @@
 """A file layer without reflinks."""
 
-from __future__ import annotations
-
 import errno
 
 from storage.files import FileLayer

@@ -28,8 +28,6 @@ mixtures. A failed write is journalled as far as it reached the real file. `Reco
 inner=FailingFiles(...))` combines recording with injected faults.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

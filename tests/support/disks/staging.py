@@ -1,7 +1,5 @@
 """Content of several chunks, for the tests of staging."""
 
-from __future__ import annotations
-
 from protocol.chunks import CHUNK_BYTES
 from tests.support.disks.blobstores import some_bytes
 

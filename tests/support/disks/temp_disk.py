@@ -4,8 +4,6 @@ Near its disk cap, an agent keeps no trash and accepts no speculative uploads. D
 that do not mention the disk.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 from pathlib import Path

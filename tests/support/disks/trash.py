@@ -1,7 +1,5 @@
 """Drops versions into a blob store's trash, and lists them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from protocol.values import Place, Record

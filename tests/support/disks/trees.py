@@ -1,7 +1,5 @@
 """Builds and compares directory trees for the tests of watched directories."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Starts agents on the machines of a private network, with the commands that a user would type."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -5,8 +5,6 @@ disk. Its system calls are slow, so use a `Machine` wherever the kernel does not
 See https://docs.kernel.org/6.1/virt/uml/user_mode_linux_howto_v2.html.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A test's private network, mounts and processes. They all disappear with the test, even if it is killed."""
 
-from __future__ import annotations
-
 import compileall
 import ctypes
 import itertools

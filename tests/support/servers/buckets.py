@@ -9,8 +9,6 @@ Tests read and write a store's contents with the provider's own library, bypassi
 start, so share one per module and use a bucket per test. The servers exit with the test process.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import os

@@ -4,8 +4,6 @@ It also makes the checks that S3 makes and moto omits: Content-MD5, the signatur
 the session token.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

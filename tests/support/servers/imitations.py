@@ -1,7 +1,5 @@
 """Rules for a `Gate` that give a store one behavior that a provider documents, or that its users have reported."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

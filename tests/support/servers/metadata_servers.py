@@ -4,8 +4,6 @@ They require the same methods, headers, tokens and API versions as the real serv
 or unavailable. `asked` lists every request.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Runs MinIO as a test object store. It is fast enough for benchmarks and keeps its data when it is killed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

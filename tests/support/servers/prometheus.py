@@ -1,7 +1,5 @@
 """Evaluates alert rules with the real promtool."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -6,8 +6,6 @@
 Each server accepts the keys of `gates`, sends no telemetry, and exits with the test process.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

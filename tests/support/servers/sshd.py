@@ -1,7 +1,5 @@
 """Runs a real sshd on loopback with its own keys, for tests of the SSH transports."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os

@@ -3,8 +3,6 @@
 The options are those of https://docs.syncthing.net/users/config.html. Nothing contacts another host.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A webhook on loopback that records what it receives."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

@@ -20,8 +20,8 @@ from ansible.errors import AnsibleParserError
 from ansible.plugins.inventory import BaseInventoryPlugin
 
 PROJECT = Path(__file__).resolve().parents[4]
-if sys.version_info < (3, 14):
-    raise AnsibleParserError("spore's playbooks need Python 3.14 or later; `make bundle` creates such an environment")
+if sys.version_info < (3, 15):
+    raise AnsibleParserError("spore's playbooks need Python 3.15 or later; `make bundle` creates such an environment")
 if importlib.util.find_spec("protocol") is None:
     sys.path.append(str(PROJECT))
 try:

@@ -1,7 +1,5 @@
 """Adds the records of streams to the manifest, for `spore adopt` and for a new node that continues from a bucket."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Lists the current alerts, and sends a test."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

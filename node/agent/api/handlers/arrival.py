@@ -1,7 +1,5 @@
 """Lets a program wait until it can open a new version of a file in the root."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

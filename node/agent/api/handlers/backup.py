@@ -1,7 +1,5 @@
 """Uploads versions to this node's buckets and verifies them there, for `outside` and `safe --outside`."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import TYPE_CHECKING

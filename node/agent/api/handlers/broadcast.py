@@ -1,7 +1,5 @@
 """Starts a broadcast, and reports each receiver's progress."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from node.agent.agent import Agent

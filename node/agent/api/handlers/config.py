@@ -1,7 +1,5 @@
 """Shows and changes the hosts file that the cluster shares."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reports conflict copies and outdated user files, and replaces such a file by the newest version (`get --here`)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Handles `page`. The daemon owns the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Stores a directory of many small files as a snapshot, and converts one to an archive for requests that need it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Erases deleted names from the trash of all nodes and from the backups, for `spore rm --purge`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Searches replicated SQLite databases for a key, and counts their rows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Streams an artifact, lists a directory artifact, and extracts one file from a directory artifact."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -3,8 +3,6 @@
 The links are deleted then, so this node does not publish the artifact in its root.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

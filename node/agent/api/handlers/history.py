@@ -1,7 +1,5 @@
 """Holds and releases the snapshots of runs and watched directories, and takes a run back to one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Chooses and records the versions of a run's inputs, for `spore run --input`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, TypedDict
 

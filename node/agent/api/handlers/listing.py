@@ -1,7 +1,5 @@
 """Lists artifacts, their versions and their holders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

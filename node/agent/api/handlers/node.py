@@ -1,7 +1,5 @@
 """Renews this node's certificate, and revokes or removes other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stores and serves the output of the commands of `spore run`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Explains and changes placement: plans, pins, the age of the newest versions, and recommendations."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase

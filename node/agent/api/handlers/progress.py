@@ -1,7 +1,5 @@
 """Reports how many bytes the holders have received, of one artifact or of the whole backlog, and what delays them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

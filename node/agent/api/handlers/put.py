@@ -1,7 +1,5 @@
 """Stores new artifacts that clients send, and imports artifacts that were first stored on another node."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Reads byte ranges of files, and lists one directory of an artifact or snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any

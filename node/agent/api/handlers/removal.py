@@ -1,7 +1,5 @@
 """Deletes names and single versions, and lists what a deletion would match."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 All other requests take exact names. Clients send this one after an exact name has failed, and show its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

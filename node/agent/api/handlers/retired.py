@@ -1,7 +1,5 @@
 """Lists and reads retired snapshots, which changes nothing, and adopts one again for a hold or a rollback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager

@@ -1,7 +1,5 @@
 """Lists the under-replicated artifacts of this node or of the whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass

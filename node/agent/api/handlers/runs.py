@@ -1,7 +1,5 @@
 """The requests of `spore run` and `spore runs`."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ Each command first ingests pending files. Its result covers all that was written
 delay it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The requests with which the hosts of a job store their shares of a checkpoint, and find the saves again."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Reports the state of this node and of its peers, and verifies this node's copies."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,7 +1,5 @@
 """Transfers the artifacts that match a glob, a page at a time and with a priority, and reports progress."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

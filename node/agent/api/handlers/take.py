@@ -1,7 +1,5 @@
 """Resolves a path to an artifact name for the Python client, and ingests the path without a copy if it is watched."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

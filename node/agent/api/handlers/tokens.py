@@ -1,7 +1,5 @@
 """Creates, lists and revokes join tokens, and opens the SSH tunnels of invited machines."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

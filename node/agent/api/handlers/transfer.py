@@ -7,8 +7,6 @@ request's fields become the handler's keyword arguments, so those keep their nam
 `order` is a job. `RpcConnection._dispatch` maps the requests to their handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import select

@@ -1,7 +1,5 @@
 """Sets rate limits, exports files to rsync, hands sockets over to mirrors and transfers, and reports on transports."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Lists the trash of all nodes, and restores versions from it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

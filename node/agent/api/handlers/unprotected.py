@@ -1,7 +1,5 @@
 """Lists the files in the storage root that are not replicated, and suggests configuration that would cover them."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -1,7 +1,5 @@
 """Watches directories, lists their snapshots, and serves the parts from which `spore restore` assembles one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The shares of one agent: it remembers their directories, waits for their copies, and prunes their series."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Turns the checkpoint directories that a job writes into a watched directory into shares. It runs in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Stores the files of one share as parts, and commits its index. It blocks, so it runs in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tarfile

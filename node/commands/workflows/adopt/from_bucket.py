@@ -3,8 +3,6 @@
 The command reads the bucket itself, with the user's credentials.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Imports a data directory, a root, a downloaded bucket or an SSH backup through the reader, without writing to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds evidence in a bucket that a newer version existed than the bucket has."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime

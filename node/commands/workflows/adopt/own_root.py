@@ -1,7 +1,5 @@
 """Stores the content of this node's own root that has outlived its store, or that no record describes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.base.ipc.errors import CommandError

@@ -1,7 +1,5 @@
 """Renames an adopted run if the cluster has an unrelated one with its name, whose lease and result it would replace."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import replace

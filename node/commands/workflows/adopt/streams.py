@@ -1,7 +1,5 @@
 """Imports streams from a backup or a disk. Content that the cluster has is not sent again, only its new records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The content is sent over the local socket: the agent never opens a path that a caller supplies.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

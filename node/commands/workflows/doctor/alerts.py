@@ -1,7 +1,5 @@
 """Checks whether alerts would reach the user, and sends a test."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -3,8 +3,6 @@
 The agent judges the cluster's health. These checks add advice on the set-up, and the faults that it cannot see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Gathers what `spore doctor` checks: from the data directory, the agent if it runs, and the ports of the nodes."""
 
-from __future__ import annotations
-
 import errno
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Reports the optional features that this host lacks, and what each one costs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.base.host.daemon_calls import start_call

@@ -1,7 +1,5 @@
 """The downloads of `spore get`. Each returns the fields to print and the path that it wrote, or raises CommandError."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

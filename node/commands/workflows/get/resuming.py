@@ -5,8 +5,6 @@ and its own offset in the stream. The agent omits those ranges, and the command 
 so the stream's hash covers them too.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

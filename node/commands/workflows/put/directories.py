@@ -1,7 +1,5 @@
 """Asks the agent to read a directory of many files itself, so that a repeated put costs only what has changed."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -4,8 +4,6 @@ The agent reads ahead within its limits and responds in any order. No request is
 batches, so ten thousand of them take only a few hundred system calls on the socket.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ An SQLite database is sent as it is only while no program has it open, because i
 Otherwise the CLI takes a snapshot. It does not leave that to the agent, which may lack the user's permissions.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

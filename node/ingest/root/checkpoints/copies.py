@@ -1,7 +1,5 @@
 """Copies a directory that cannot be held by hard links, because a program is writing it or it has symlinks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

@@ -11,8 +11,6 @@ inspections. The special cases are:
 * A running job's log directory, or a complete directory with an open log, is copied periodically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -5,8 +5,6 @@ a directory artifact. A kind whose globs select only some files of a checkpoint 
 Among the files of a user's kind, a name such as `step_5` is not enough, because several hosts may fill that directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache

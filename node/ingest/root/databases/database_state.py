@@ -1,7 +1,5 @@
 """The scheduler's state for one watched database: its last snapshot, its next attempt, and its failures."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

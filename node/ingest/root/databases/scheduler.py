@@ -6,8 +6,6 @@ A database that changes gets a stream of its changed pages (`IngestContext.live`
 snapshots. The questions that the scheduler answers cover those streams, and the streams of logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

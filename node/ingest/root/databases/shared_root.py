@@ -5,8 +5,6 @@ host that writes a database can therefore follow it. The evidence is inotify, wh
 never those of another (inotify(7), "Limitations and caveats"). Any other host copies the files while they are idle.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -10,8 +10,6 @@ Two readers may overlap for a moment. That is harmless, because both record stat
 one that keeps the turn records the file again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

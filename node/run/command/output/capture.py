@@ -4,8 +4,6 @@ Only the outputs are replaced. The command keeps its input and its controlling t
 handles Ctrl-C, Ctrl-Z and job control. An output that is a regular file is not replaced, but followed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import marshal
 import os

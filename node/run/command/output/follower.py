@@ -1,7 +1,5 @@
 """Reads back an output that is a regular file. The command keeps the file, because a pipe cannot seek or sync."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections import deque

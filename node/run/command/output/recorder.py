@@ -1,7 +1,5 @@
 """Sends the command's output to the agent, at a bounded rate. No failure here affects the command."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

@@ -6,8 +6,6 @@ It runs in a session of its own until the last writer has closed its source, so 
 `spore run` nor on the agent. It uses only the standard library, so that it starts in a few milliseconds.
 """
 
-from __future__ import annotations
-
 import fcntl
 import marshal
 import os

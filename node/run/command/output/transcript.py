@@ -1,7 +1,5 @@
 """Turns the bytes that a command writes into plain lines, and keeps only the last state of a line that is redrawn."""
 
-from __future__ import annotations
-
 import codecs
 import re
 

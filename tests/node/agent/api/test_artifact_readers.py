@@ -1,7 +1,5 @@
 """Every form of an artifact is read through the same functions, which close it and report damage alike."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The memory of downloads that run at once."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, aclosing
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The local socket refuses unfinished lines and absurd sizes, and sends no results from a halted core."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

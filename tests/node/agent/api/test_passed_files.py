@@ -1,7 +1,5 @@
 """The agent reads or reflinks the large files of a put from descriptors, and the client sends whatever it leaves."""
 
-from __future__ import annotations
-
 import errno
 import os
 import queue

@@ -1,7 +1,5 @@
 """A wait that makes no progress says what it is waiting for."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from unittest.mock import AsyncMock, MagicMock

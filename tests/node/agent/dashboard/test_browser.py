@@ -1,7 +1,5 @@
 """The dashboard in Chromium, against running agents."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

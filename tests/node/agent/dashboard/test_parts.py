@@ -1,7 +1,5 @@
 """The dashboard's components: verdict, cluster map, tokens, poll rates and charts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The dashboard's access control and listening socket, and `spore ui`."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

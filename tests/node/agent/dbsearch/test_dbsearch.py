@@ -1,7 +1,5 @@
 """Tests queries on one database: key matching, files that must not be opened, and untrusted requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests joining over real TLS, and that impostors get neither a certificate nor the secret."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests that a node that was down longer than tombstones last can rejoin without resurrecting or losing data."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 from dataclasses import replace

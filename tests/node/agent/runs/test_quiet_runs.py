@@ -1,7 +1,5 @@
 """Tests that a run which only prints and logs causes little work, and that anything else is still noticed at once."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An ignore file is UTF-8. Any other file is refused, and nothing that its rules might exclude is copied."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 from random import Random

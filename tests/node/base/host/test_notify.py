@@ -1,7 +1,5 @@
 """The agent's systemd notifications, read from a real datagram socket."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

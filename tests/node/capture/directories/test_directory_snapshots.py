@@ -1,7 +1,5 @@
 """Tests reading a directory into snapshots, their archives, and the plain directories that are assembled from them."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Tests segments, their compaction and history, and logs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import pairwise

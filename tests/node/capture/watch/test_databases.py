@@ -1,7 +1,5 @@
 """Tests SQLite databases in a watched directory, with a real writer in another process."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

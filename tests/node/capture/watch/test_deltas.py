@@ -1,7 +1,5 @@
 """Tests the extents that are planned for a file's changed pages, against parts in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Packs grow with a snapshot, so that the limit on its parts is far beyond any directory."""
 
-from __future__ import annotations
-
 import io
 import math
 import os

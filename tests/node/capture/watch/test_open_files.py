@@ -1,7 +1,5 @@
 """Tests snapshots of files that are open or mapped for writing."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The agent's own reads of a restored checkpoint must not count as those of the command."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

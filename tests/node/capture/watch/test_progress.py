@@ -1,7 +1,5 @@
 """Tests whose reads of a restored checkpoint count as the command's."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

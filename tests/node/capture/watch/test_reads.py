@@ -1,7 +1,5 @@
 """Whether a command has read the checkpoint that was restored for it."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

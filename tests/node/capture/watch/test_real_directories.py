@@ -1,7 +1,5 @@
 """Tests snapshots and restores of directories that mislead: by their names, their times or their permissions."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests what a snapshot of a real directory contains, and what it costs."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

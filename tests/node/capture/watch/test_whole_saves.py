@@ -1,7 +1,5 @@
 """Tests that only a whole version of a file replaces a whole one in a snapshot."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -1,7 +1,5 @@
 """A restore of a damaged snapshot returns the intact files, names the others, and spares local data."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A restore decides by the volume's label when the node knows nothing of the directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Tests `spore restore` into a directory that an earlier one has written."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

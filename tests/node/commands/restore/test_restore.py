@@ -1,7 +1,5 @@
 """Tests restores into directories that have other data, and from snapshots that are damaged or hostile."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A directory that keeps changing, or has a file that stays open, is copied. Only a whole state gets its name."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """A model and its checksum get adjacent timestamps, so that no other trainer's promotion ranks between them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

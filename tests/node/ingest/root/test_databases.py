@@ -1,7 +1,5 @@
 """Tests which versions of a watched SQLite database are ingested, and by which host."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

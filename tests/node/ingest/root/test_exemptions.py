@@ -1,7 +1,5 @@
 """Tests which files of a checkout count as unprotected, and which ones only a safety check names."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Small files that follow each other closely share a batch, and no other file waits."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import accumulate

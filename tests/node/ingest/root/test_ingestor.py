@@ -1,7 +1,5 @@
 """Tests how the ingestor turns found files into puts, in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

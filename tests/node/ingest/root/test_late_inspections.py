@@ -1,7 +1,5 @@
 """An inspection of a checkpoint directory that began before a request never answers that request."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """A safety check copies an open log to its last byte, whenever the watcher notices that log."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

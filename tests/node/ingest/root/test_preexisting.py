@@ -1,7 +1,5 @@
 """Tests that files from before the first scan, and only those, stay pre-existing, and that they block nothing."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

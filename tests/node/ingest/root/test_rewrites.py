@@ -1,7 +1,5 @@
 """Under `delete: propagate`, a write with equal bytes reaches the core as a write, whoever reads the file first."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests that in a user's kind, the files of a directory such as `step_5` decide whether it is one artifact."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A file that stays open or keeps changing is copied as it is, and still counts as unprotected."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import mmap

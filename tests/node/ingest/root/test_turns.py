@@ -1,7 +1,5 @@
 """Tests which member of an NFS group copies a database, and how the others check it. One member runs at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

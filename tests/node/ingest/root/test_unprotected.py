@@ -1,7 +1,5 @@
 """Tests that unprotected files are listed with a reason and with globs that would protect them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The watcher on real folders: which files and databases it reports, and when."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -1,7 +1,5 @@
 """Tests which paths the watcher accepts: refused names, symlinks and directories, and glob matching."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

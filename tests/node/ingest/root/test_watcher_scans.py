@@ -1,7 +1,5 @@
 """Tests that scans find the changes that inotify misses, and that pre-existing files never become live."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

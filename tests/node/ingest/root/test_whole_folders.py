@@ -1,7 +1,5 @@
 """Tests that a checkpoint directory is ingested as one artifact, and only once it is complete."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

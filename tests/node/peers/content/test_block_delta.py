@@ -1,7 +1,5 @@
 """Block deltas: equal chunks are copied locally, and only the differing blocks of a changed chunk are sent."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Circuit breakers open after three failures, back off exponentially, and always allow another try. Also progress."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Uploads and fetches over real TLS on loopback, including cancellation and shutdown."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

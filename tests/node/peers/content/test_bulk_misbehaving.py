@@ -1,7 +1,5 @@
 """A peer that sends wrong data, stalls, crawls or disconnects during an upload affects only that upload."""
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

@@ -1,7 +1,5 @@
 """Bulk requests: authentication, byte ranges and rate limits."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

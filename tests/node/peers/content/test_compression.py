@@ -1,7 +1,5 @@
 """Payload is compressed losslessly on slow links, only for peers that can read it, and within bounded memory."""
 
-from __future__ import annotations
-
 import io
 import struct
 import tracemalloc

@@ -4,8 +4,6 @@ hypothesis scripts each connection to the fake sources. Staging, chunk maps, del
 real disk. A restart discards everything that is not on the disk.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

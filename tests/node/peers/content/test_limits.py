@@ -1,7 +1,5 @@
 """`spore limit`: its arguments, the resulting limits, and its errors."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

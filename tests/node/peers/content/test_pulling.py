@@ -1,7 +1,5 @@
 """Pulls of single runs over real TLS on loopback, from holders and from other downloaders."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads of byte ranges from other nodes, over real TLS on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A peer serves a directory, also as deltas, at every step of receiving and publishing it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Speculative uploads in the blob store and the core: verification, disk space and the choice of receivers."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

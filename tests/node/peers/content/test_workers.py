@@ -1,7 +1,5 @@
 """The thread pool for transfers."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Updated weights are sent as an XOR delta if both sides have the previous version."""
 
-from __future__ import annotations
-
 import os
 import struct
 import tracemalloc

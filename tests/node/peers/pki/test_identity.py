@@ -1,7 +1,5 @@
 """Tests creating, validating, joining and renewing identities and certificates."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

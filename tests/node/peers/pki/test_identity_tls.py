@@ -3,8 +3,6 @@
 A rejected TLS 1.3 client sees its handshake succeed and gets the error on its first read, so every client here reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests the encoding of join tokens and the issuer's token store."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Tests that other accounts on the machine can neither read nor lock anything in a node's data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

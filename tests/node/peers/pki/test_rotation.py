@@ -1,7 +1,5 @@
 """Tests CA rotation: nodes that renew after each step can always connect to each other."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the ClientHello parser with real, partial and invalid input."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

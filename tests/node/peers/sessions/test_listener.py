@@ -1,7 +1,5 @@
 """Tests the listener over real TLS on loopback: routing, rejections and their log lines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

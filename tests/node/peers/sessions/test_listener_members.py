@@ -1,7 +1,5 @@
 """Tests the HTTPS endpoints for members: blob ranges, chunk lists and metrics, also with curl and aria2c."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import shutil

@@ -1,7 +1,5 @@
 """Tests that an agent from before 0.8.0 gets no session, and that both ends learn of the upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

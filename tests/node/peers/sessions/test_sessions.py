@@ -1,7 +1,5 @@
 """Tests sessions over real TLS: dialling, simultaneous dials, and the events at both ends."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how sessions end: revoked or silent peers, invalid frames, full queues and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

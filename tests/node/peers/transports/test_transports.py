@@ -1,7 +1,5 @@
 """aria2 with the real program, relays, and the behaviour that all transports share."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

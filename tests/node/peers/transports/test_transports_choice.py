@@ -1,7 +1,5 @@
 """The choice and order of transports for an artifact, and the reasons given."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.peers.transports.selection import ARIA2_BYTES_MIN, Route, Situation, Source, routes

@@ -1,7 +1,5 @@
 """rsync over real SSH: downloads are verified despite dead sources, wrong data and full disks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Removing one version deletes it permanently and spares the others on every node, also in a mixed-release fleet."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest
