@@ -124,9 +124,7 @@ def build(machine: str, out: Path) -> Path:
         (tree / "bin/spore").chmod(0o755)
         if machine == native:
             sdks = "azure.identity, google.auth, node.objectstore.azure, node.objectstore.gcs"
-            _run(
-                tree / "libexec/python", "-I", "-c", f"import node.agent.daemon, node.cli.app, numpy, zstandard, {sdks}"
-            )
+            _run(tree / "libexec/python", "-I", "-c", f"import node.agent.daemon, node.cli.app, numpy, {sdks}")
         _progress(4, "writing the archive")
         return _pack(tree, _release_name(agent, client, tree, work / native), machine, out)
 
@@ -181,8 +179,8 @@ def _install_spore(python: Path, machine: str, agent: Path, tree: Path) -> None:
     unused = [each for each in services if each.name not in AWS_SERVICES]
     for folder in (*unused, packages / "bin", *packages.glob("numpy/**/tests")):
         shutil.rmtree(folder)
-    for file in (*packages.glob("*.dist-info/direct_url.json"), *packages.glob("zstandard/_cffi.*")):
-        file.unlink()  # the build's paths, and the backend for PyPy
+    for file in packages.glob("*.dist-info/direct_url.json"):
+        file.unlink()  # it has the build's paths
 
 
 def _copy_libraries(prefix: Path, tree: Path) -> None:

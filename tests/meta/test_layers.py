@@ -154,7 +154,7 @@ ONLY = {
     "cryptography": "node/peers/pki/certificates.py",
     "yaml": "node/config/__init__.py node/config/editing.py",
     "prometheus_client": "node/agent/health/metrics.py",
-    "zstandard": "node/peers/content/byte_planes.py",
+    "compression": "node/peers/content/byte_planes.py",
     "jeepney": "node/base/host/logind.py",
     "wcmatch": "node/ingest/root/patterns.py",
     "cronsim": "node/config/cron.py",

@@ -8,9 +8,7 @@ that many bytes. A plane of its full length is raw, and a shorter one is one zst
 
 import struct
 import threading
-from collections.abc import Callable
-from contextlib import suppress
-from functools import cached_property
+from compression.zstd import CompressionParameter, DecompressionParameter, ZstdCompressor, ZstdDecompressor, ZstdError
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, SporeError
@@ -18,6 +16,12 @@ from protocol.links.compression import PACKING_SECONDS, sample_spans
 
 BLOCK_BYTES_MAX = 2 * CHUNK_BYTES  # a sender packs at most one chunk and the small artifacts gathered before it
 LEVEL = 1  # the fastest level with entropy coding; lower levels are no faster on zeros and compress far worse
+_PLANE_OPTIONS: dict[int, int] = {
+    CompressionParameter.compression_level: LEVEL,
+    CompressionParameter.hash_log: 6,
+    CompressionParameter.min_match: 7,
+}
+_WINDOW_OF_A_CHUNK: dict[int, int] = {DecompressionParameter.window_log_max: CHUNK_BYTES.bit_length() - 1}
 _HEAD, _LENGTH = struct.Struct("<BI"), struct.Struct("<I")
 
 Buffer = bytes | bytearray | memoryview
@@ -30,20 +34,11 @@ class BadBlockError(SporeError):
 
 
 class _Compressors(threading.local):
-    """Each thread's zstd contexts, which are not thread-safe and are costly to create."""
+    """Each thread's zstd contexts, which compress one frame at a time and are costly to create."""
 
-    @cached_property
-    def plain(self) -> Callable[[Buffer], bytes]:
-        import zstandard
-
-        return zstandard.ZstdCompressor(level=LEVEL).compress
-
-    @cached_property
-    def plane(self) -> Callable[[Buffer], bytes]:
-        import zstandard
-
-        tuned = zstandard.ZstdCompressionParameters.from_level(LEVEL, hash_log=6, min_match=7)
-        return zstandard.ZstdCompressor(compression_params=tuned).compress
+    def __init__(self) -> None:
+        self.plain = ZstdCompressor(LEVEL)
+        self.plane = ZstdCompressor(options=_PLANE_OPTIONS)
 
 
 _compressors = _Compressors()
@@ -51,21 +46,19 @@ _compressors = _Compressors()
 
 def zstd(content: Buffer, plane: bool = False) -> bytes:
     """Return one zstd frame. For a `plane`, barely search for matches: short ones cost more than their entropy code."""
-    return (_compressors.plane if plane else _compressors.plain)(content)
+    compressor = _compressors.plane if plane else _compressors.plain
+    return compressor.compress(content, ZstdCompressor.FLUSH_FRAME)
 
 
-def unzstd_into(view: memoryview, packed: memoryview) -> int:
-    """Decompress until the view is full or the data is invalid. Return the number of bytes, or 0 after an error.
+def unzstd(packed: Buffer, length: int) -> bytes:
+    """Decompress at most `length` bytes of a frame, or return none if it is invalid.
 
-    `decompress` would allocate any size that a frame declares (see its docstring in zstandard's backend_cffi module). A
-    stream reader allocates only its window, which is bounded.
+    Whatever size the frame declares, only those bytes and a window of one chunk are allocated.
     """
-    import zstandard
-
-    unpacker = zstandard.ZstdDecompressor(max_window_size=CHUNK_BYTES)
-    with suppress(zstandard.ZstdError), unpacker.stream_reader(packed, read_size=len(packed)) as reader:
-        return int(reader.readinto(view))
-    return 0
+    try:
+        return ZstdDecompressor(options=_WINDOW_OF_A_CHUNK).decompress(packed, length)
+    except ZstdError:
+        return b""
 
 
 def pack(block: Buffer, planes: int) -> bytes:
@@ -106,10 +99,10 @@ def unpack(packed: memoryview) -> bytearray:
     return block
 
 
-def _plane(stored: memoryview, length: int) -> bytearray:
+def _plane(stored: memoryview, length: int) -> Buffer:
     if len(stored) == length:
-        return bytearray(stored)
-    plane = bytearray(length)
-    if not 0 < len(stored) < length or unzstd_into(memoryview(plane), stored) != length:
+        return stored
+    plane = unzstd(stored, length) if len(stored) < length else b""
+    if len(plane) != length:
         raise BadBlockError(f"a plane does not decompress to {length} bytes")
     return plane

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
-from node.peers.content.byte_planes import BadBlockError, pack, sample_of, shares_of, unpack, unzstd_into, zstd
+from node.peers.content.byte_planes import BadBlockError, pack, sample_of, shares_of, unpack, unzstd, zstd
 from node.peers.content.client import Connection
 from node.peers.content.compression import SIZE_LINE_BYTES, Compressor, send_http_chunk
 from node.peers.content.http1 import ChunkedBody
@@ -135,7 +135,8 @@ class XorDeltaReader:
         self._spare = self._spare or memoryview(bytearray(CHUNK_BYTES))
         body.read_into(self._spare[:length])
         if kind == _ZSTD:
-            unzstd_into(view, self._spare[:length])
+            difference = unzstd(self._spare[:length], len(view))
+            view[: len(difference)] = difference
         else:
             with suppress(BadBlockError, ValueError):  # the latter if its length is wrong
                 view[:] = unpack(self._spare[:length])

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.peers.content import xor_delta
-from node.peers.content.byte_planes import unzstd_into
+from node.peers.content.byte_planes import unzstd
 from node.peers.content.http1 import ChunkedBody
 from node.peers.content.stream import StreamBrokenError
 from node.peers.content.xor_delta import XorDeltaReader, XorDeltaWriter
@@ -299,11 +299,10 @@ def test_an_invalid_frame_header_ends_the_stream_before_its_payload_is_read(pack
 def test_decompression_is_limited_to_one_chunk_whatever_the_frame_declares(window_log: int, unpacked: bool) -> None:
     parameters = zstandard.ZstdCompressionParameters(compression_level=1, window_log=window_log)
     packed = zstandard.ZstdCompressor(compression_params=parameters).compress(b"x" * (64 * MIB))
-    view = memoryview(bytearray(MIB))
     tracemalloc.start()
     try:
-        unzstd_into(view, memoryview(packed))
-        assert tracemalloc.get_traced_memory()[1] < MIB
+        content = unzstd(packed, MIB)
+        assert tracemalloc.get_traced_memory()[1] < 3 * MIB  # the result, and the blocks from which it is joined
     finally:
         tracemalloc.stop()
-    assert view == (b"x" * MIB if unpacked else bytes(MIB))
+    assert content == (b"x" * MIB if unpacked else b"")
