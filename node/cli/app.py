@@ -18,6 +18,8 @@ from node.cli.cmd.completion import ARTIFACT, NODE, PATH_TEXT
 from protocol import shell
 from protocol.errors import Code
 from storage import presence
+lazy from node.cli.views.summary import health_lines
+lazy from node.peers.pki.load_node import why_cannot_start
 
 # The sections of `spore --help-all`. Each command is defined in the module of its name in `node.cli.cmd`.
 GROUPS = {
@@ -132,8 +134,6 @@ class Spore(click.Group):
 
 def _print_overview(ctx: click.Context) -> None:
     """Print the node's health, and a list of commands that is short enough to keep it on the screen."""
-    from node.cli.views.summary import health_lines
-
     formatter = ctx.make_formatter()
     directory = implied_folder()
     for line in map(plain, health_lines(directory)):
@@ -155,11 +155,10 @@ def _explain(error: CommandError, directory: Path | None) -> str:
     # An agent cannot load its remaining modules after an upgrade.
     if agent_code is Code.INTERNAL_ERROR:
         return f"{error.message}. If you have upgraded spore since the agent started, run `spore restart`"
-    if error.code is Code.NO_AGENT and directory and presence.is_dir(directory / "identity"):
-        from node.peers.pki.load_node import why_cannot_start
-
-        if why := why_cannot_start(directory):
-            return f"no agent runs at {directory}, and none can start: {why}"
+    if error.code is not Code.NO_AGENT or not directory or not presence.is_dir(directory / "identity"):
+        return error.message
+    if why := why_cannot_start(directory):
+        return f"no agent runs at {directory}, and none can start: {why}"
     return error.message
 
 

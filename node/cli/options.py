@@ -15,6 +15,9 @@ from node.base.ipc.address import FOLDER_VARIABLE, default_folder
 from node.base.ipc.errors import CommandError, require_linux
 from node.base.render import WIDE
 from protocol.errors import Code
+lazy from node.agent.enrollment.data_directory import choose_default_folder
+lazy from node.config.errors import BadValueError
+lazy from node.config.values import DURATION_UNITS, read_quantity
 
 SECONDS_MAX = 365 * 86_400.0  # a duration above a year is almost certainly a typo
 # These create, start or inspect an agent. Other commands refuse a system other than Linux when they connect to one.
@@ -33,8 +36,6 @@ class UserPath(click.Path):
 
 def usable_default_folder() -> Path:
     """Return the default data directory of a command that may create an ephemeral node."""
-    from node.agent.enrollment.data_directory import choose_default_folder
-
     return choose_default_folder()
 
 
@@ -70,9 +71,6 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click
             return float(value)
         if re.fullmatch(r"[0-9]{1,7}", value):  # below a year; importing the parser takes longer than most commands
             return float(value)
-        from node.config.errors import BadValueError
-        from node.config.values import DURATION_UNITS, read_quantity
-
         try:
             seconds = read_quantity(value, DURATION_UNITS, "90s, 5m or 1h")
         except BadValueError as error:

@@ -4,7 +4,6 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -12,9 +11,11 @@ from click.core import ParameterSource
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import print_note, print_warning
 from node.cli.options import UserPath
-
-if TYPE_CHECKING:
-    from node.commands.without_agent.view import StoreView
+lazy from node.commands.without_agent.requests import serving
+lazy from node.commands.without_agent.view import StoreView
+lazy from node.objectstore.locations import volume_id
+lazy from node.reader.catalog import CATALOG
+lazy from protocol.names import OWN_FOLDER
 
 store_option = click.option(
     "--store",
@@ -45,8 +46,6 @@ def locations(stores: tuple[Path, ...], to: str | None) -> tuple[tuple[Path, ...
 
     A directory that `spore run --to` has written is a bucket. Any other, such as a root or a download, is a store.
     """
-    from node.objectstore.locations import volume_id
-
     if stores:
         to = typed(to)
     if to is not None and os.path.isdir(to) and not volume_id(Path(to)):
@@ -56,10 +55,6 @@ def locations(stores: tuple[Path, ...], to: str | None) -> tuple[tuple[Path, ...
 
 def view_of(stores: Sequence[Path]) -> StoreView:
     """Read the directories, and say where a root without a catalog has the data that cannot be listed."""
-    from node.commands.without_agent.view import StoreView
-    from node.reader.catalog import CATALOG
-    from protocol.names import OWN_FOLDER
-
     store = StoreView(stores)
     for root in store.reader.roots:
         if os.path.exists(root / OWN_FOLDER / "store") and not os.path.exists(root / CATALOG):
@@ -74,8 +69,6 @@ def view_of(stores: Sequence[Path]) -> StoreView:
 @contextmanager
 def opened(stores: Sequence[Path], to: str | None) -> Iterator[tuple[StoreView, Path]]:
     """Yield the directories' content, and a stand-in for the data directory. Warns of damaged descriptions."""
-    from node.commands.without_agent.requests import serving
-
     if to is not None:
         raise CommandError("use only one of --store and --to", EXIT_USAGE)
     store = view_of(stores)

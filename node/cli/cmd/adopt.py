@@ -1,7 +1,6 @@
 """`spore adopt`: recover artifacts from an offline data directory or a backup."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -20,9 +19,8 @@ from node.base.render.text import (
 from node.cli.options import UserPath, command
 from node.commands.workflows.errors import row_code
 from protocol.errors import Code
-
-if TYPE_CHECKING:
-    from node.commands.workflows.adopt.submit import Delivery
+lazy from node.commands.workflows.adopt import adopt_from
+lazy from node.commands.workflows.adopt.submit import Delivery
 
 FOLDER = UserPath(exists=True, file_okay=False)
 
@@ -43,8 +41,6 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     versions, are skipped. A run from another cluster's disk becomes NAME-adopted-1 if its name is taken. Exits 1 if an
     artifact could not be read or imported. In this node's own root, content without a record becomes file/recovered-*.
     """
-    from node.commands.workflows.adopt import adopt_from
-
     delivery, errors = adopt_from(left, root, directory)
     adopted = [row for row in delivery.rows if not row["why"]]
     failed = [row for row in delivery.rows if row["why"]]

@@ -10,6 +10,7 @@ from node.base.render.text import Fields, in_time, print_listing, print_table
 from node.cli.options import UserPath, command
 from node.cli.views import write_plot
 from protocol.clock import DATED_MS_MIN
+lazy from node.base.render.charts import ages
 
 
 # JSON: list[AgeRow]
@@ -23,8 +24,6 @@ def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> 
     """
     rows = ask(directory, "age", glob=glob)
     if plot is not None:
-        from node.base.render.charts import ages
-
         write_plot(plot, ages(rows, f"Age of the newest version, {time.strftime('%Y-%m-%d %H:%M %Z')}"))
     print_listing(rows, as_json, _print_ages)
 

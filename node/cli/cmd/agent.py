@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from node.base.host.fast_start import importing_agent
+from node.base.ipc.startup import Starting
 from node.cli.options import command, folder_argument
 
 
@@ -16,10 +17,8 @@ def agent(folder: Path | None, directory: Path) -> int:
     files to 65,536, or to the hard limit.
     """
     place = folder or directory
-    from node.base.ipc.startup import Starting
-
     with Starting(place) as starting:
         with importing_agent():
-            from node.agent.daemon import run
+            from node.agent.daemon import run  # not lazy, because the block must contain the whole import
 
         return run(place, starting)

@@ -3,16 +3,14 @@
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from node.base.ipc.errors import EXIT_USAGE
 from node.base.render.text import LISTED_MAX, print_json, print_omitted, print_table
 from node.cli.options import UserPath, command
-
-if TYPE_CHECKING:
-    from node.ingest.root.preview import Preview
+lazy from node.config import converted, inspect_file
+lazy from node.ingest.root.preview import Preview, preview
 
 HOSTS_NAMED_MAX = 3  # in one cell of the table
 
@@ -34,9 +32,6 @@ def check(
     With ROOT, a directory in which your programs have run, it shows which kind takes which files, their paths on other
     nodes, and the files that get no copy. It reads names for at most 10 s, and changes nothing.
     """
-    from node.config import converted, inspect_file
-    from node.ingest.root.preview import preview
-
     found = inspect_file(path or directory, unlisted)
     if convert and found.fleet:
         print(converted(Path(found.filename).read_bytes()), end="")

@@ -5,9 +5,10 @@ import re
 from collections.abc import Callable, Iterable
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from click.shell_completion import CompletionItem, get_completion_class
 
 from node.base.host.accounts import xdg_folder
 from node.base.ipc.address import default_folder
@@ -17,9 +18,7 @@ from node.cli.options import command
 from protocol.errors import code_of
 from protocol.shell import command as shell_command
 from storage import presence
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
+lazy from node.base.host.atomic_files import replace_file
 
 SHELLS = ("bash", "zsh", "fish")
 VARIABLE = "_SPORE_COMPLETE"  # click prints completions when the shell sets this (click.shell_completion)
@@ -72,8 +71,6 @@ def offer() -> str:
 
 
 def _script(ctx: click.Context, shell: str) -> str:
-    from click.shell_completion import get_completion_class
-
     known = get_completion_class(shell)
     assert known is not None, "click knows these three"
     script = known(ctx.find_root().command, {}, "spore", VARIABLE).source()
@@ -115,8 +112,6 @@ def _remove(shell: str) -> None:
         lines = start.read_bytes().splitlines(keepends=True)
         kept = [line for line in lines if not line.rstrip().endswith(MARK.encode())]
         if kept != lines:
-            from node.base.host.atomic_files import replace_file
-
             # Resolve the path, because the file may be a symlink into a dotfiles repository.
             replace_file(start.resolve(), b"".join(kept), mode=start.stat().st_mode & 0o777)
     print(f"completion is disabled in every new {shell}")
@@ -129,8 +124,6 @@ class AgentNames(click.types.StringParamType):
         self._names = names
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         if not re.fullmatch(WORD, incomplete):
             return []
         directory = ctx.params.get("directory") or os.environ.get("SPORE_DIR") or default_folder()
@@ -153,8 +146,6 @@ class PathText(click.types.StringParamType):
         return os.path.expanduser(text) if isinstance(param, click.Option) else text
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         return [CompletionItem(incomplete, type="file")]
 
 

@@ -21,6 +21,7 @@ from node.base.render.text import (
 from node.cli.options import SECONDS, command, may_prompt, require_yes
 from protocol import shell
 from protocol.errors import Code
+lazy from node.commands.workflows.configuration import ConfigCommands
 
 # The arguments of each action. Those in brackets are optional.
 ACTIONS = {
@@ -76,8 +77,6 @@ def config(
     first = words[0] if words else None
     if action == "show":
         return _print_text(ask(directory, "config", version=first or ""), first is not None, as_json)
-    from node.commands.workflows.configuration import ConfigCommands
-
     commands = ConfigCommands(directory, wait, note, partial(_confirm, asks=not yes and may_prompt()))
     if action == "get":
         value = commands.get(words[0])

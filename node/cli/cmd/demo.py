@@ -5,6 +5,7 @@ import os
 import click
 
 from node.cli.options import command
+lazy from node.cli.demo.scenario import run
 
 
 @command("spore demo --keep")
@@ -14,7 +15,5 @@ def demo(keep: bool) -> int:
 
     Checks the guarantees by inspecting the files on disk. Exits 0 only if all of them hold.
     """
-    from node.cli.demo.scenario import run
-
     os.environ.pop("SPORE_TO", None)  # the demo's `spore run` would write to the user's bucket
     return run(keep)

@@ -8,6 +8,10 @@ import click
 from node.base.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED
 from node.base.render.text import counted, print_json, print_plain
 from node.cli.options import command, folder_argument
+lazy from node.commands.workflows.doctor.alerts import check_alerts, send_test
+lazy from node.commands.workflows.doctor.checks import diagnose
+lazy from node.commands.workflows.doctor.examination import examine
+lazy from node.commands.workflows.doctor.features import check_features, check_locks
 
 
 # JSON: Diagnosis
@@ -32,11 +36,6 @@ def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory
     It also probes the optional features of the kernel and the file system with temporary files, and says what each
     missing one costs. A missing feature is neither a problem nor a warning.
     """
-    from node.commands.workflows.doctor.alerts import check_alerts, send_test
-    from node.commands.workflows.doctor.checks import diagnose
-    from node.commands.workflows.doctor.examination import examine
-    from node.commands.workflows.doctor.features import check_features, check_locks
-
     place = folder or directory
     if test_alert:
         findings = [("alerts", send_test(place))]

@@ -5,6 +5,8 @@ from pathlib import Path
 from node.base.render.text import Fields, counted, in_bytes, print_facts, print_plain, print_table
 from node.cli.options import command, folder_argument
 from node.cli.stores import to_option, typed
+lazy from node.commands.workflows.disk_usage import PURPOSES, measure, run_rows
+lazy from node.run.agent.stored_runs import stored_runs
 
 RUN_COLUMNS = {"current": "current_bytes", "history": "history_bytes", "trash": "trash_bytes", "total": "bytes"}
 
@@ -20,14 +22,10 @@ def du(folder: Path | None, to: str | None, directory: Path, as_json: bool) -> N
     Measures the root and the data directory by purpose, and lists the largest groups of artifacts that are stored here.
     Shows the current files, the history and the trash of each run. Works without a running agent.
     """
-    from node.commands.workflows.disk_usage import measure, run_rows
-
     to = to if folder is None else typed(to)
     if to is None:
         print_facts({**measure(folder or directory)}, as_json, _print_disk)
         return
-    from node.run.agent.stored_runs import stored_runs
-
     with stored_runs(directory, to) as stored:
         runs = run_rows(stored.usage())
     print_facts({"bytes": sum(row["bytes"] for row in runs), "runs": runs}, as_json, _print_bucket)
@@ -46,8 +44,6 @@ def _print_runs(runs: list[Fields]) -> None:
 
 
 def _print_disk(facts: Fields) -> None:
-    from node.commands.workflows.disk_usage import PURPOSES
-
     rows = [
         (PURPOSES[row["purpose"]][0], f"{row['files']:,}", in_bytes(row["bytes"]), PURPOSES[row["purpose"]][1])
         for row in sorted(facts["purposes"], key=lambda row: -row["bytes"])

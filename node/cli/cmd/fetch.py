@@ -7,6 +7,8 @@ import click
 
 from node.cli.cmd.mirror import dry_option, exclude_option, follow_option, python_option, ssh_option
 from node.cli.options import command
+lazy from node.cli.views.mirror import finish
+lazy from node.commands.workflows.mirroring import run_fetch
 
 
 # JSON: MirrorResult
@@ -24,7 +26,4 @@ def fetch(directory: Path, as_json: bool, **options: Any) -> None:
     USER@HOST:PATH uses SSH. PATH may have wildcards. Running the command again resumes an interrupted copy and
     transfers only the changes.
     """
-    from node.cli.views.mirror import finish
-    from node.commands.workflows.mirroring import run_fetch
-
     finish([run_fetch(directory=directory, **options)], options["dry"], as_json)

@@ -24,6 +24,10 @@ from node.commands.workflows.resolution import resolve, takes_short_names
 from protocol import shell
 from protocol.errors import Code
 from storage import presence
+lazy from node.commands.restore import LocalPolicy, SnapshotChoice, restore
+lazy from node.commands.restore.artifacts import save_snapshot
+lazy from node.commands.workflows.get.download import fetch, fetch_below, is_folder
+lazy from storage.snapshots.entries import RESTORING
 
 STALE_FILES = (
     "this includes files that their writer has since deleted; to get a directory back exactly as it was, protect it "
@@ -58,8 +62,6 @@ def get(
     The file or directory appears under its name only after every byte is verified and on disk. NAME may be a file
     inside a directory artifact. If NAME ends in "/", everything below it is downloaded.
     """
-    from node.commands.workflows.get.download import fetch, fetch_below, is_folder
-
     if (at is not None or newest) and (here or version):
         option = "--newest" if at is None else "--at"
         raise CommandError(f"{option} cannot be combined with --here or --version", EXIT_USAGE)
@@ -103,16 +105,12 @@ def _print_download(facts: dict[str, Any], target: Path, as_json: bool, chosen: 
 
 
 def _save_snapshot(directory: Path, header: dict[str, Any], target: Path) -> dict[str, Any]:
-    from node.commands.restore.artifacts import save_snapshot  # its imports would slow down every other `get`
-
+    """Call `save_snapshot`. Passing that function itself would import it, and slow down every other `get`."""
     return save_snapshot(directory, header, target)
 
 
 def _restore(name: str, output: str | None, version: str, directory: Path, as_json: bool) -> None:
     """Restore the newest snapshot of a watched directory. Like any `get` of a directory, it changes no existing one."""
-    from node.commands.restore import LocalPolicy, SnapshotChoice, restore
-    from storage.snapshots.entries import RESTORING
-
     remedy = shell.command("spore", "restore", name.partition("/")[2])
     target, advice = Path(output or name.rpartition("/")[2]), f"`{remedy}`"
     if version:

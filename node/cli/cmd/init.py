@@ -14,6 +14,12 @@ from node.cli.options import command, folder_argument
 from node.commands.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
 from node.commands.workflows.hints import dir_option
 from protocol import shell
+lazy from node.base.host.log_file import LOG
+lazy from node.commands.workflows.background import ensure_agent
+lazy from node.commands.workflows.create_cluster import create_cluster
+lazy from node.commands.workflows.home_warnings import disk_warnings
+lazy from node.commands.workflows.rate_choice import limit_here, limit_setting
+lazy from node.config import load_fleet
 
 
 @command("spore init --node gpu-1 --host gpu-2=10.0.0.2:7946 --start")
@@ -43,11 +49,6 @@ def init(
     Creates the certificate authority, the node's identity and a commented hosts file in the data directory DIR. An
     existing hosts file in DIR is used unchanged.
     """
-    from node.commands.workflows.create_cluster import create_cluster
-    from node.commands.workflows.home_warnings import disk_warnings
-    from node.commands.workflows.rate_choice import limit_here, limit_setting
-    from node.config import load_fleet
-
     place, named, rate = folder or directory, node or host_name(), limit_setting(limit)
     option = dir_option(place)
     identity = create_cluster(place, cluster, named, address, others, start, rate)
@@ -74,9 +75,6 @@ def init(
 
 
 def start_agent(place: Path, peers_seconds: float) -> None:
-    from node.base.host.log_file import LOG
-    from node.commands.workflows.background import ensure_agent
-
     ensure_agent(place, peers_seconds)
     print(f"its agent is running and logs to {place / LOG}")
     option = dir_option(place)

@@ -2,7 +2,7 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -13,9 +13,18 @@ from node.cli.cmd.token import new_token, terms_options
 from node.cli.options import command
 from node.commands.workflows.hints import dir_option
 from protocol import shell
-
-if TYPE_CHECKING:
-    from node.agent.enrollment.installer import Bundle
+lazy from node.agent.enrollment.installer import Bundle, install_command, newest_bundles, template_variable
+lazy from node.agent.enrollment.invitations import join_command
+lazy from node.base.host.release import release_name
+lazy from node.commands.workflows.bundle_build import build_bundle
+lazy from node.commands.workflows.errors import usage_errors
+lazy from node.commands.workflows.home_warnings import disk_warnings, read_warnings
+lazy from node.commands.workflows.rate_choice import check_invited, limit_setting, limit_there
+lazy from node.commands.workflows.ssh_invitation import open_tunnel, parse_destination
+lazy from node.config.tunnel_routes import is_private
+lazy from node.peers.pki.tokens import parse_token
+lazy from protocol.fleet import BANDWIDTH_VARIABLE
+lazy from protocol.names import InvalidNameError, check_node
 
 BUILD = ("spore", "invite", "--build")
 
@@ -60,14 +69,6 @@ def invite(
     With --ssh, a machine that cannot dial this node reaches it through an SSH tunnel. The agent maintains the tunnel,
     and `spore status` shows it. HOST is `[USER@]HOST[:PORT]`, or a quoted command such as `ssh -p 2222 -i KEY gpu`.
     """
-    from node.agent.enrollment.installer import install_command, newest_bundles
-    from node.agent.enrollment.invitations import join_command
-    from node.commands.workflows.errors import usage_errors
-    from node.commands.workflows.rate_choice import check_invited, limit_setting, limit_there
-    from node.commands.workflows.ssh_invitation import parse_destination
-    from protocol.fleet import BANDWIDTH_VARIABLE
-    from protocol.names import InvalidNameError, check_node
-
     if sum(map(bool, (build, close, hosts))) > 1 or (tunnel_port and not hosts):
         raise click.UsageError("use only one of --build, --ssh and --close, and --tunnel-port only with --ssh")
     if close:
@@ -75,8 +76,6 @@ def invite(
         print_result(ask(directory, "close_ssh_tunnel", host=host), as_json, f"the tunnel to {host} is closed")
         return
     if build:
-        from node.commands.workflows.bundle_build import build_bundle
-
         with usage_errors(writing=directory):
             build_bundle(directory, build)
         return
@@ -110,8 +109,6 @@ def invite(
 
 def _open_tunnels(directory: Path, hosts: tuple[str, ...], port: int) -> int:
     """Return this node's port on all the machines, or 0 if there are none."""
-    from node.commands.workflows.ssh_invitation import open_tunnel, parse_destination
-
     for destination in list(map(parse_destination, hosts)):
         port = open_tunnel(directory, destination, port)
         closing = shell.command("spore", "invite", "--close", destination.name, *dir_option(directory))
@@ -120,10 +117,6 @@ def _open_tunnels(directory: Path, hosts: tuple[str, ...], port: int) -> int:
 
 
 def _warn_of_home(directory: Path, facts: dict[str, Any], as_json: bool) -> None:
-    from node.commands.workflows.home_warnings import disk_warnings, read_warnings
-    from node.config.tunnel_routes import is_private
-    from node.peers.pki.tokens import parse_token
-
     token = parse_token(facts["token"])
     if is_private(token.addresses[0]) and not (token.is_tunneled or as_json):
         advice = "for a machine outside this network, add `--ssh HOST`"
@@ -135,8 +128,6 @@ def _warn_of_home(directory: Path, facts: dict[str, Any], as_json: bool) -> None
 
 def _print_alternatives(directory: Path, installing: str | None, variables: dict[str, str], ephemeral: bool) -> None:
     """Print the installing line for templates, or say how to do without that line and how to get it."""
-    from node.agent.enrollment.installer import template_variable
-
     if installing:
         print(f"for a RunPod or Vast.ai template, the same line is:\n{template_variable(installing)}", file=sys.stderr)
         return
@@ -159,8 +150,6 @@ def _print_advice(bundles: list[Bundle], uses: int, ttl_seconds: float) -> None:
 
 
 def _warn_of_other_versions(bundles: list[Bundle]) -> None:
-    from node.base.host.release import release_name
-
     version = release_name().partition("-")[0]
     for bundle in bundles:
         if bundle.version != version:

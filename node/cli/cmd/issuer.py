@@ -6,6 +6,7 @@ import click
 
 from node.base.render.text import print_result
 from node.cli.options import command
+lazy from node.commands.workflows.certificates import add_issuer
 
 
 # JSON: NewIssuer
@@ -17,7 +18,5 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
     Run this on an issuer. It sends the key of the certificate authority to NODE, which must be running and have
     `issuer: true` in the hosts file: `spore config set hosts.NODE.issuer true`.
     """
-    from node.commands.workflows.certificates import add_issuer
-
     add_issuer(directory, node)
     print_result({"node": node, "issuer": True}, as_json, f"{node} can issue certificates now")

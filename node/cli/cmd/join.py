@@ -6,7 +6,6 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -16,9 +15,17 @@ from node.cli.cmd.init import host_name, start_agent
 from node.cli.options import command, folder_argument, usable_default_folder
 from node.commands.workflows.hints import dir_option
 from protocol import shell
-
-if TYPE_CHECKING:
-    from node.agent.enrollment.join import Joined
+lazy from node.agent.enrollment.join import Joined, JoinError, join_cluster
+lazy from node.agent.enrollment.token_role import role_messages
+lazy from node.commands.workflows.background import PEERS_SECONDS, agent_at, is_locked
+lazy from node.commands.workflows.certificates import former_name
+lazy from node.commands.workflows.errors import command_errors
+lazy from node.commands.workflows.join_options import read_issuer, read_whereabouts
+lazy from node.commands.workflows.joining import Joining, takes_token
+lazy from node.commands.workflows.rate_choice import limit_here, limit_setting
+lazy from node.commands.workflows.root_link import link_root, root_message
+lazy from node.config import inspect_file
+lazy from node.peers.pki.tokens import TokenError, parse_token
 
 
 @command("spore join TOKEN --node gpu-2 --start")
@@ -54,17 +61,6 @@ def join(
     --start any node, that has joined before applies the token and keeps its data. The default name of
     an ephemeral node ends in a random suffix, because rentals often share a hostname.
     """
-    from node.agent.enrollment.join import JoinError, join_cluster
-    from node.agent.enrollment.token_role import role_messages
-    from node.commands.workflows.background import PEERS_SECONDS, is_locked
-    from node.commands.workflows.certificates import former_name
-    from node.commands.workflows.errors import command_errors
-    from node.commands.workflows.join_options import read_issuer, read_whereabouts
-    from node.commands.workflows.joining import Joining, takes_token
-    from node.commands.workflows.rate_choice import limit_here, limit_setting
-    from node.commands.workflows.root_link import link_root, root_message
-    from node.peers.pki.tokens import TokenError, parse_token
-
     place = folder or directory
     word = sys.stdin.read() if word == "-" else word
     is_ephemeral = False
@@ -104,8 +100,6 @@ def join(
 
 def _start(place: Path, laptop: bool, start: bool) -> None:
     """Start a new node's agent, or say how to."""
-    from node.commands.workflows.background import PEERS_SECONDS, agent_at
-
     if laptop:
         (place / LAPTOP_MARK).touch()
         agent_at(place)
@@ -119,8 +113,6 @@ def _start(place: Path, laptop: bool, start: bool) -> None:
 
 def _print_address(joined: Joined, stated: str) -> None:
     """Say how to change the node's address if it has none, or not the one that the user stated."""
-    from node.config import inspect_file
-
     fleet, node = inspect_file(joined.hosts_file).fleet, joined.identity.node
     listed = (fleet.host(node).dial_address or "none") if fleet else stated
     if listed != stated and (stated or listed == "none"):

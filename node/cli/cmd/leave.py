@@ -9,6 +9,7 @@ from node.cli.cmd.drain import copies_option, deadline_option, request_drain
 from node.cli.options import command, folder_argument
 from node.commands.workflows.errors import row_code
 from protocol.errors import Code
+lazy from node.commands.workflows.leaving import abandon_node, leave_cluster
 
 
 @command("spore leave")
@@ -29,8 +30,6 @@ def leave(
     --abandon is for a machine that has since joined another cluster. It stops the old node and deletes nothing, but
     `spore safe` no longer checks that node's data. If the old node was the default one, the new node takes its place.
     """
-    from node.commands.workflows.leaving import abandon_node, leave_cluster
-
     place = folder or directory
     if abandon:
         successor = abandon_node(place)

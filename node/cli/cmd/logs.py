@@ -9,6 +9,9 @@ from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.cli.options import command
 from node.cli.stores import locations, opened, store_option, to_option, typed
 from protocol.errors import Code
+lazy from node.commands.workflows.lifecycle import log_command
+lazy from node.run.agent.bucket_reading import print_log_in
+lazy from node.run.logs import print_log
 
 NODE_ENTRIES = ("identity", "agent.log", "spot.log")  # one of these marks a data directory
 
@@ -57,22 +60,16 @@ def _is_run(subject: str) -> bool:
 def _show_run_log(
     directory: Path, to: str | None, stores: tuple[Path, ...], run: str, host: int, lines: int, follow: bool
 ) -> None:
-    from node.run.logs import print_log
-
     if stores:
         with opened(stores, to) as (_, served):
             print_log(served, run, host, lines, follow=False)
     elif to is not None:
-        from node.run.agent.bucket_reading import print_log_in
-
         print_log_in(directory, to, run, host, lines, follow)
     else:
         print_log(directory, run, host, lines, follow)
 
 
 def _show_agent_log(directory: Path, lines: int, follow: bool) -> None:
-    from node.commands.workflows.lifecycle import log_command
-
     words = log_command(directory, lines, follow)
     try:
         os.execvp(words[0], words)  # noqa: S606

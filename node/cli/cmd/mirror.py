@@ -9,6 +9,8 @@ from node.base.ipc.errors import CommandError
 from node.base.render.text import counted
 from node.cli.options import SECONDS, UserPath, command
 from protocol.errors import Code
+lazy from node.cli.views.mirror import finish, print_mirrors
+lazy from node.commands.workflows.mirroring import run_mirror
 
 _FILE = UserPath()
 dry_option = click.option("--dry-run", "dry", is_flag=True, help="List the changes without making them.")
@@ -56,9 +58,6 @@ def mirror(directory: Path, as_json: bool, **options: Any) -> None:
     With --once, exits 1 if a destination is down, a file was skipped or the source is empty, and 2 if all destinations
     refuse.
     """
-    from node.cli.views.mirror import finish, print_mirrors
-    from node.commands.workflows.mirroring import run_mirror
-
     result = run_mirror(directory=directory, as_json=as_json, **options)
     if result.background is not None:
         print_mirrors([result.background], [], as_json)

@@ -5,6 +5,8 @@ from pathlib import Path
 import click
 
 from node.cli.options import command
+lazy from node.cli.views.mirror import print_mirrors
+lazy from node.commands.workflows.mirroring import run_mirrors
 
 
 # JSON: MirrorList
@@ -16,7 +18,4 @@ def mirrors(action: str | None, names: tuple[str, ...], directory: Path, as_json
 
     Without NAME, `pause` and `resume` apply to all mirrors. `stop` needs a NAME if there are several.
     """
-    from node.cli.views.mirror import print_mirrors
-    from node.commands.workflows.mirroring import run_mirrors
-
     print_mirrors(*run_mirrors(action, names, directory), as_json)

@@ -10,6 +10,7 @@ from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.base.render.text import counted, print_facts, print_plain, print_table, yes
 from node.cli.options import UserPath, command
 from node.commands.workflows.resolution import takes_short_names
+lazy from node.commands.workflows.offline_plan import plan_offline
 
 
 # JSON: Plan
@@ -30,8 +31,6 @@ def plan(name: str, hosts_file: Path | None, origin: str | None, directory: Path
     the artifact need not exist.
     """
     if hosts_file is not None:
-        from node.commands.workflows.offline_plan import plan_offline
-
         facts = plan_offline(name, hosts_file, origin)
     elif origin is not None:
         raise CommandError("--origin needs --hosts; a running cluster knows the artifact's origin", EXIT_USAGE)

@@ -4,7 +4,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -24,10 +24,10 @@ from node.base.render.text import (
 from node.cli.options import SECONDS, command
 from node.commands.workflows.progress import Position, ProgressLine, ReplicationProgress, watching
 from protocol.multimap import grouped
-
-if TYPE_CHECKING:  # keeps `spore --help` from importing these
-    from node.commands.workflows.put.pipeline import Tally, Terms
-    from node.commands.workflows.put.sources import Source
+lazy from node.commands.workflows.artifact_names import name_sources
+lazy from node.commands.workflows.put.directories import MustSend, put_as_snapshot
+lazy from node.commands.workflows.put.pipeline import Pipeline, Tally, Terms
+lazy from node.commands.workflows.put.sources import Source
 
 
 # JSON: Put
@@ -59,9 +59,6 @@ def put(
     command returns once spore has its own copy on this node's disk. With --wait K, it returns once K other nodes have
     confirmed their copies too. Replacing an artifact that was put from another path needs --name.
     """
-    from node.commands.workflows.artifact_names import name_sources
-    from node.commands.workflows.put.pipeline import Terms
-
     if (domains or timeout) and not copies:
         raise CommandError("--domains and --timeout apply only to waiting; give --wait K with them", EXIT_USAGE)
     if folder and files != ("-",):
@@ -82,9 +79,6 @@ def put(
 
 
 def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> list[dict[str, Any] | CommandError]:
-    from node.commands.workflows.put.directories import MustSend, put_as_snapshot
-    from node.commands.workflows.put.pipeline import Pipeline
-
     line = ProgressLine("put")
     display = _Display(terms, line)
     with watching(directory, line, display.ask):
@@ -109,8 +103,6 @@ class _Display:
     """The progress line: bytes for one file, a file count for many, and replication progress with `--wait`."""
 
     def __init__(self, terms: Terms, line: ProgressLine) -> None:
-        from node.commands.workflows.put.pipeline import Tally
-
         self._terms, self._line = terms, line
         self._waiting = Position(0)
         self.tally = Tally(0)

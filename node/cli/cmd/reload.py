@@ -4,6 +4,7 @@ from pathlib import Path
 
 from node.base.render.text import plain
 from node.cli.options import command, folder_argument
+lazy from node.commands.workflows.lifecycle import reload_agent
 
 
 @command("spore reload")
@@ -13,7 +14,5 @@ def reload(folder: Path | None, directory: Path) -> None:
 
     Exits 2 if they are invalid. The agent then keeps its previous configuration.
     """
-    from node.commands.workflows.lifecycle import reload_agent
-
     waiting = reload_agent(folder or directory)
     print("the agent has reloaded its configuration", *(f"  but {plain(line)}" for line in waiting), sep="\n")

@@ -7,6 +7,7 @@ from node.base.ipc.client import ask
 from node.base.ipc.errors import NoAgentError
 from node.base.render.text import print_result
 from node.cli.options import command
+lazy from node.commands.workflows.certificates import renew_stopped_issuer
 
 
 # JSON: Renewal
@@ -21,8 +22,6 @@ def renew(directory: Path, as_json: bool) -> None:
     try:
         facts = ask(directory, "renew")
     except NoAgentError:
-        from node.commands.workflows.certificates import renew_stopped_issuer
-
         if (facts := renew_stopped_issuer(directory)) is None:
             raise
     until, authority = time.strftime("%Y-%m-%d", time.gmtime(facts["not_after"])), facts["certificate"][:16]

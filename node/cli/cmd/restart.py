@@ -4,6 +4,7 @@ from pathlib import Path
 
 from node.cli.cmd.stop import now_option
 from node.cli.options import command, folder_argument
+lazy from node.commands.workflows.lifecycle import restart_agent
 
 
 @command("spore restart")
@@ -15,7 +16,5 @@ def restart(folder: Path | None, now: bool, directory: Path) -> None:
     Use it after an upgrade, or to apply a setting that needs a restart. If the hosts file or the certificate would keep
     the agent from starting, it is not stopped.
     """
-    from node.commands.workflows.lifecycle import restart_agent
-
     restart_agent(folder or directory, now=now)
     print("the agent is running; `spore logs` shows its log")

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -33,11 +33,19 @@ from node.cli.stores import locations, opened, store_option, to_option
 from node.commands.workflows.hints import location_options
 from protocol import shell
 from protocol.errors import Code
-
-if TYPE_CHECKING:
-    from node.commands.restore import Restored
-    from node.commands.restore.selection import Selection
-    from node.commands.without_agent.view import StoreView
+lazy from node.commands.restore import Restored
+lazy from node.commands.restore.following import Follower, is_glob
+lazy from node.commands.restore.retired import kept_snapshots, retired_snapshots
+lazy from node.commands.restore.selection import Selection
+lazy from node.commands.restore.workflow import matching, restore_outside
+lazy from node.commands.without_agent.artifacts import restore_version, version_rows
+lazy from node.commands.without_agent.view import StoreView
+lazy from node.run.agent.bucket_access import node_for_run
+lazy from node.run.agent.bucket_directory import require_apart
+lazy from node.run.agent.bucket_reading import following, reading_run
+lazy from node.run.hosts.restored_saves import RunSaves
+lazy from protocol.runs.lines import Line
+lazy from protocol.streams.summary import short_name
 
 NAMED_MAX = 3
 WARNINGS_MAX = 1024  # that --follow remembers, so that it does not repeat them at each poll
@@ -138,8 +146,6 @@ def restore(
 
 
 def _target(name: str, path: Path | None, to: str | None, is_written: bool) -> Path:
-    from node.run.agent.bucket_directory import require_apart
-
     target = path or Path(Path(name).name)
     if is_written:
         require_apart(to, [target])
@@ -150,8 +156,6 @@ def _node_of(directory: Path, to: str | None, name: str, rolls_back: bool = Fals
     """Yield the data directory of the node to ask. A change to a run in a bucket is done once the context has ended."""
     if to is None:
         return nullcontext(directory)
-    from node.run.agent.bucket_access import node_for_run
-
     return node_for_run(directory, to, name, rolls_back)
 
 
@@ -159,8 +163,6 @@ def _source_of(directory: Path, to: str | None, name: str, needs_current: bool =
     """Like `_node_of`, for a command that only reads."""
     if to is None:
         return nullcontext(directory)
-    from node.run.agent.bucket_reading import reading_run
-
     return reading_run(directory, to, name, needs_current)
 
 
@@ -187,8 +189,6 @@ class _Request:
     @property
     def selection(self) -> Selection | None:
         """The paths that --only selects, or None for all."""
-        from node.commands.restore.selection import Selection
-
         return Selection(self.only) if self.only else None
 
 
@@ -204,9 +204,6 @@ def _check_choice(
 
 
 def _snapshots(data: Path, name: str, with_retired: bool) -> list[Fields]:
-    from node.commands.restore.retired import kept_snapshots, retired_snapshots
-    from node.run.hosts.restored_saves import RunSaves
-
     rows = [*kept_snapshots(data, name), *RunSaves(data, name).listed()]
     if with_retired:  # last, so that a snapshot which is retired in between is not missed
         rows += retired_snapshots(data, name, print_warning)
@@ -216,9 +213,6 @@ def _snapshots(data: Path, name: str, with_retired: bool) -> list[Fields]:
 
 def _from_stores(store: StoreView, data: Path, request: _Request, listing: bool, retired: bool) -> None:
     """Restore from the directories of `--store`, or list their snapshots."""
-    from node.commands.restore.workflow import matching
-    from node.commands.without_agent.artifacts import restore_version, version_rows
-
     name = request.name
     choice = request.choice
     is_directory = name.removeprefix("watch/") in store.directories()
@@ -244,8 +238,6 @@ def _from_stores(store: StoreView, data: Path, request: _Request, listing: bool,
 
 
 def _hold(request: _Request, to: str | None, label: str) -> None:
-    from node.commands.restore.workflow import matching
-
     name = request.name
     at, node, snapshot = request.choice
     with _node_of(request.directory, to, name) as data:
@@ -269,19 +261,12 @@ def _roll_back(request: _Request, to: str | None, snapshot: str, restores: bool)
 
 
 def _restore(data: Path, request: _Request) -> None:
-    from node.run.hosts.restored_saves import RunSaves
-
     saves = RunSaves(data, request.name, request.directory)
     selection = request.selection
     _report(saves.restore(request.target, *request.choice, request.keep_extra, print_warning, selection), request)
 
 
 def _follow(request: _Request, to: str | None, has_path: bool) -> None:
-    from node.commands.restore.following import Follower, is_glob
-    from node.run.agent.bucket_reading import following
-    from node.run.hosts.restored_saves import RunSaves
-    from protocol.streams.summary import short_name
-
     directory = request.directory
     pattern = short_name(request.name)
     if not has_path and is_glob(pattern):
@@ -327,10 +312,6 @@ def _restore_other_directories(data: Path, request: _Request, options: list[str]
 
     For its further directories, and after any other restore for those saves, print commands with the user's `options`.
     """
-    from node.commands.restore.workflow import restore_outside
-    from protocol.runs.lines import Line
-    from protocol.streams.summary import short_name
-
     name = short_name(request.name)
     prefix = name + DIRECTORY
     is_whole = request.choice == Choice() and not request.only

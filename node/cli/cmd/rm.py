@@ -6,7 +6,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -44,9 +43,9 @@ from node.commands.workflows.removal import (
 from node.commands.workflows.resolution import MISSING, resolve
 from protocol import shell
 from protocol.errors import Code
-
-if TYPE_CHECKING:
-    from protocol.retention.cleanup import Request
+lazy from node.commands.workflows.run_removal import ClusterRuns, matching, remove_each
+lazy from node.run.agent.stored_runs import stored_runs
+lazy from protocol.retention.cleanup import Request
 
 IN_TRASH = "deleted saves take space in the trash; --purge frees it at once"
 NOT_DELETED = "nothing was deleted"
@@ -134,8 +133,6 @@ def rm(
     save = (version or "").lower()
     options = _Options(dry_run, yes, as_json)
     if history or finished or to is not None or "/" in save:  # only the id of a run's snapshot has a slash
-        from protocol.retention.cleanup import Request
-
         if expire is not None or version == "":  # an unset variable must not select the whole run
             raise CommandError("runs take neither --expire (see --older-than) nor an empty --version", EXIT_USAGE)
         request = Request(history or save != "", save, finished, older_than or 0.0, purges, dry_run)
@@ -159,9 +156,6 @@ def rm(
 
 def _remove_runs(directory: Path, to: str | None, pattern: str, request: Request, options: _Options) -> None:
     """Apply a request to the runs that match a pattern. After a prompt, only what it has shown is deleted."""
-    from node.commands.workflows.run_removal import ClusterRuns, matching, remove_each
-    from node.run.agent.stored_runs import stored_runs
-
     if to != typed(to):  # the user may have forgotten the variable, and mean a cluster
         print_note(f"using the runs in {to}, because SPORE_TO is set")
     with closing(ClusterRuns(directory, request.purge)) if to is None else stored_runs(directory, to) as runs:

@@ -6,6 +6,8 @@ import click
 
 from node.base.render.text import print_json, print_to_stderr
 from node.cli.options import command
+lazy from node.commands.workflows.certificates import nodes_behind, other_issuers, rotate_authority
+lazy from node.peers.pki.rotation import state
 
 
 # JSON: RotationState
@@ -20,9 +22,6 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
     `begin` creates a second CA, which the nodes then trust too. After `switch`, the second CA signs, and existing
     tokens are invalid. After `end`, only the second CA is trusted.
     """
-    from node.commands.workflows.certificates import nodes_behind, other_issuers, rotate_authority
-    from node.peers.pki.rotation import state
-
     late = nodes_behind(directory)
     identity = rotate_authority(directory, step)
     if as_json:

@@ -4,15 +4,18 @@ import os
 import shlex
 import signal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from node.base.ipc.address import FOLDER_VARIABLE
 from node.cli.options import SECONDS, UserPath, command, usable_default_folder
-
-if TYPE_CHECKING:
-    from node.run.options import Options
+lazy from node.run.attempt import run_command
+lazy from node.run.hosts.launcher import detect
+lazy from node.run.options import InputOption, Options, ResumeOptions
+lazy from node.run.rehearsal import sequence
+lazy from node.run.restoring.inputs import check_options
+lazy from node.run.writer.directories import main_of_new_run
 
 WAIT_SECONDS = 120.0
 HOSTS_SECONDS = 900.0  # as long as torchrun waits for the other hosts
@@ -201,10 +204,6 @@ def run(
     the command's other saves in the working directory. Exits with the command's code, with 75 after a preemption, or
     with 74 if any of that is not safe. For a job on several hosts, run it on each of them.
     """
-    from node.run.hosts.launcher import detect
-    from node.run.options import InputOption, Options, ResumeOptions
-    from node.run.writer.directories import main_of_new_run
-
     given = tuple(each.resolve() for each in outputs)
     launch = detect(words, os.environ, hosts, host_rank)
     options = Options(
@@ -232,13 +231,8 @@ def run(
 
 
 def _start(options: Options, rehearse: bool, wait: float | None) -> int:
-    from node.run.attempt import run_command
-    from node.run.restoring.inputs import check_options
-
     check_options(options, rehearse)
     if rehearse:
-        from node.run.rehearsal import sequence
-
         return sequence.rehearse(options, REHEARSAL_SECONDS if wait is None else wait)
     return run_command(options)
 

@@ -21,6 +21,8 @@ from node.base.render.text import (
 from node.cli.options import command
 from node.cli.stores import locations, opened, store_option, to_option
 from protocol import shell
+lazy from node.run.agent.bucket_reading import runs_in
+lazy from node.run.hosts.restored_saves import RunSaves
 
 NAMED_MAX = 3  # nodes for each reason that the trash has nothing
 
@@ -45,8 +47,6 @@ def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: 
         with opened(stores, to) as (_, served):
             rows = _rows(served, name)
     elif to is not None:
-        from node.run.agent.bucket_reading import runs_in
-
         rows = runs_in(directory, to, name, _rows)
     else:
         rows = _rows(directory, name)
@@ -63,8 +63,6 @@ def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: 
 def _rows(data: Path, name: str | None) -> list[Row]:
     if name is None:
         return list(ask(data, "runs"))
-    from node.run.hosts.restored_saves import RunSaves
-
     return [row | {"history": RunSaves(data, name).reach()} for row in ask(data, "runs", name=name)]
 
 

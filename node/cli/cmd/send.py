@@ -7,6 +7,8 @@ import click
 
 from node.cli.cmd.mirror import dry_option, follow_option, limit_option, python_option, ssh_option
 from node.cli.options import command
+lazy from node.cli.views.mirror import finish
+lazy from node.commands.workflows.mirroring import run_send
 
 
 # JSON: MirrorResult
@@ -27,7 +29,4 @@ def send(directory: Path, as_json: bool, **options: Any) -> None:
     RUN is a path, or the name of a sweep in the current project. Targets are defined in the hosts file or in
     .hsm/sync_config.yaml. Nothing is deleted at a target, and the previous version of a replaced file is kept.
     """
-    from node.cli.views.mirror import finish
-    from node.commands.workflows.mirroring import run_send
-
     finish(run_send(directory=directory, **options), options["dry"], as_json)

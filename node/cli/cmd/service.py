@@ -9,6 +9,8 @@ import click
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.cli.options import command
 from protocol.errors import code_of
+lazy from node.commands.workflows import shutdown_delay, systemd
+lazy from node.commands.workflows.systemd_unit import Unit
 
 
 @command("spore service install")
@@ -26,9 +28,6 @@ def service(action: str, system: bool | None, name: str, directory: Path) -> Non
     As root, `install` also lets the agent delay a shutdown until new data is uploaded, and `remove` undoes that.
     `delay` changes only this setting of logind.
     """
-    from node.commands.workflows import shutdown_delay, systemd
-    from node.commands.workflows.systemd_unit import Unit
-
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
         raise CommandError(f"--name {name!r} is not a valid unit name; use letters, digits and '-'", EXIT_USAGE)
     unit = Unit(name.removesuffix(".service"), os.geteuid() == 0 if system is None else system)

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -26,10 +26,13 @@ from node.commands.workflows.errors import usage_errors
 from node.commands.workflows.progress import LOGGED_SECONDS, Position, ProgressLine
 from protocol import shell
 from protocol.errors import Code
-
-if TYPE_CHECKING:
-    from protocol.fleet import Fleet
-    from simulations import Case, Report
+lazy from node.cli.views.simulation_plot import draw
+lazy from node.cli.workload import read_disk, read_guests, read_write
+lazy from node.config import ConfigError, load_fleet
+lazy from protocol.fleet import Fleet
+lazy from simulations import Case, Report, Request, run_case, run_sampled
+lazy from simulations.remedies import tried
+lazy from simulations.shrink import shrink
 
 MEASURES = (
     "scenario", "seed", "nodes", "coverage", "hops", "seconds_to_full", "copies_per_node", "bytes_per_node_per_second",
@@ -105,9 +108,6 @@ def simulate(
     rolling-restart, flaky-wan, swarm, checkpoints, cleanups, shared-files, originals, weights, safety, streams,
     self-play, old-fleet, shards, runs, runs-home, runs-bucket, alerts, broadcast, `rehearsal`.
     """
-    from node.cli.workload import read_disk, read_guests, read_write
-    from simulations import Case, Request
-
     texts = (("kill", kill), ("partition", partition), ("fill", fill))
     requests = tuple(Request(option, text) for option, given in texts for text in given)
     what_if = [option for option, given in (*texts, ("write", write), ("guests", guests)) if given]
@@ -169,12 +169,8 @@ def _check_usage(
 
 
 def _run(case: Case, plot: Path | None) -> Report:
-    from simulations import run_case, run_sampled
-
     if plot is None:
         return run_case(case)
-    from node.cli.views.simulation_plot import draw
-
     report, samples = run_sampled(case)
     verdict = f"{_verdict(_facts(report))} ({report.nodes} nodes)"
     write_plot(plot, draw(samples, f"{report.reproduce} {shell.command('--plot', plot)}", verdict))
@@ -198,8 +194,6 @@ class _Reruns:
         self.line.show(Position(at_seconds, unit=SIMULATED, why="rerunning with another setting"))
 
     def remedies(self) -> list[dict[str, Any]]:
-        from simulations.remedies import tried
-
         found = []
         with suppress(_OutOfTimeError):
             for remedy in tried(self.case, self.report):
@@ -207,16 +201,12 @@ class _Reruns:
         return sorted(found, key=lambda remedy: remedy["lost"])
 
     def shrunk(self) -> dict[str, Any] | None:
-        from simulations.shrink import shrink
-
         if not self.report.violations:
             return None
         _, small = shrink(self.case, self.report, self._run)
         return {"reproduce": small.reproduce, "trace_hash": small.trace_hash, "violations": small.violations}
 
     def _run(self, case: Case) -> Report:
-        from simulations import run_case
-
         with suppress(_OutOfTimeError):
             if not self.over:
                 return run_case(case)
@@ -236,8 +226,6 @@ def _facts(report: Report) -> dict[str, Any]:
 
 
 def _fleet(hosts: Path) -> Fleet:
-    from node.config import ConfigError, load_fleet
-
     try:
         return load_fleet(hosts)
     except ConfigError as error:

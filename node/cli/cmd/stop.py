@@ -8,6 +8,7 @@ from node.base.ipc.errors import CommandError
 from node.base.render.text import print_to_stderr
 from node.cli.options import command, folder_argument
 from protocol.errors import Code
+lazy from node.commands.workflows.lifecycle import stop_agent
 
 now_option = click.option("--now", is_flag=True, help="Kill the agent without a final flush, for example if it hangs.")
 
@@ -21,8 +22,6 @@ def stop(folder: Path | None, now: bool, directory: Path) -> None:
     Waits until the agent has exited. Exits 1 if the final flush left data unreplicated. That data stays on this disk,
     and the agent replicates it after the next start.
     """
-    from node.commands.workflows.lifecycle import stop_agent
-
     stopped = stop_agent(folder or directory, now=now)
     if not stopped.was_running:
         print("the agent was not running")

@@ -13,6 +13,9 @@ from node.base.ipc.errors import NoAgentError
 from node.base.render.text import in_time, print_listing, print_result, print_table
 from node.cli.options import SECONDS, command
 from storage import presence
+lazy from node.commands.workflows.certificates import OfflineTokens, token_id
+lazy from node.config.errors import BadValueError
+lazy from node.config.values import read_bytes
 
 TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
 
@@ -75,8 +78,6 @@ def token(action: str | None, which: str | None, directory: Path, as_json: bool,
     elif action == "update":
         _update(directory, which, terms, as_json)
     else:
-        from node.commands.workflows.certificates import token_id
-
         row = _ask(directory, "revoke_token", token=token_id(which))
         stay = f"; the nodes that joined with it stay: {', '.join(row['nodes'])}" if row["nodes"] else ""
         print_result(row, as_json, f"token {row['id']} is revoked{stay}")
@@ -106,8 +107,6 @@ def new_token(
 
 
 def _update(directory: Path, which: str, terms: dict[str, Any], as_json: bool) -> None:
-    from node.commands.workflows.certificates import token_id
-
     others = {"ttl": TOKEN_SECONDS, "uses": 1, "ephemeral": False, "role": None, "read": (), "write": ()}
     if not terms["quota"] or any(terms[name] != default for name, default in others.items()):
         raise click.UsageError(
@@ -120,9 +119,6 @@ def _update(directory: Path, which: str, terms: dict[str, Any], as_json: bool) -
 def _size(text: str | None) -> int | None:
     if text is None:
         return None
-    from node.config.errors import BadValueError
-    from node.config.values import read_bytes
-
     try:
         return read_bytes(text, least=1)
     except BadValueError as error:
@@ -136,8 +132,6 @@ def _ask(directory: Path, request: str, **arguments: Any) -> Any:
     except NoAgentError:
         if not presence.is_dir(directory / "identity"):
             raise
-    from node.commands.workflows.certificates import OfflineTokens
-
     answer = getattr(OfflineTokens(directory), request)(**arguments)
     if request == "revoke_token":
         print("the other issuers accept the token until this node's agent runs: `spore start`", file=sys.stderr)

@@ -7,6 +7,8 @@ from typing import Any
 import click
 
 from node.cli.options import SECONDS, command
+lazy from node.cli.views.transfer import print_report
+lazy from node.commands.workflows.bucket_transfer import Options, run_transfer
 
 
 # JSON: TransferReport
@@ -40,7 +42,4 @@ def transfer(directory: Path, as_json: bool, **options: Any) -> None:
     One side is an s3://, gs:// or az:// URL, and the other is a directory or a file. Files that are identical at the
     destination are skipped, and nothing is deleted. Running the command again resumes an interrupted transfer.
     """
-    from node.cli.views.transfer import print_report
-    from node.commands.workflows.bucket_transfer import Options, run_transfer
-
     run_transfer(Options(directory=directory, as_json=as_json, print_report=partial(print_report, as_json), **options))

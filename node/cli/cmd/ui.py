@@ -6,6 +6,8 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+lazy import tempfile
+lazy import webbrowser
 
 import click
 
@@ -64,9 +66,6 @@ def _open(url: str) -> None:
 
     The file is in the home directory, because a sandboxed browser has its own /tmp.
     """
-    import tempfile
-    import webbrowser
-
     with (
         suppress(OSError, KeyboardInterrupt),  # the URL is already printed
         tempfile.NamedTemporaryFile("w", prefix="spore-ui-", suffix=".html", dir=Path.home()) as file,

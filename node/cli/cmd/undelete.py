@@ -24,6 +24,8 @@ from node.base.render.text import (
 from node.cli.options import command
 from node.cli.stores import to_option
 from protocol.errors import Code
+lazy from node.run.agent.stored_runs import stored_runs
+lazy from protocol.streams.summary import short_name
 
 
 # JSON: list[UndeleteRow]
@@ -70,9 +72,6 @@ def undelete(
 
 def _in_bucket(directory: Path, to: str, pattern: str, restores: bool, as_json: bool) -> None:
     """List or restore the runs that `spore rm --to` has deleted."""
-    from node.run.agent.stored_runs import stored_runs
-    from protocol.streams.summary import short_name
-
     with stored_runs(directory, to) as stored:
         rows = stored.trash(short_name(pattern))
         for row in rows if restores else ():

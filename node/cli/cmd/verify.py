@@ -12,6 +12,8 @@ from node.cli.stores import store_option, view_of
 from node.commands.workflows.progress import stream_result
 from protocol import shell
 from protocol.errors import Code
+lazy from node.commands.without_agent.check import check
+lazy from node.commands.workflows.offline import rebuild_manifest
 
 
 # JSON: VerifyResult
@@ -43,8 +45,6 @@ def verify(rebuild: bool, stores: tuple[Path, ...], directory: Path, as_json: bo
 
 
 def _verify_stores(stores: tuple[Path, ...], as_json: bool) -> None:
-    from node.commands.without_agent.check import check
-
     store = view_of(stores)
     result = check(store)
     print_facts(result, as_json, _print_stored)
@@ -74,8 +74,6 @@ def _print_verified(result: dict[str, Any]) -> None:
 
 
 def _rebuild(directory: Path, as_json: bool) -> None:
-    from node.commands.workflows.offline import rebuild_manifest
-
     manifest = directory / "manifest.db"
     aside = rebuild_manifest(manifest)
     if as_json:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from blake3 import blake3
+lazy import numpy
 
 from node.base.render.text import print_table
 from node.cli.demo.game import SelfPlay, count_games
@@ -192,8 +193,6 @@ class Demo:
         return content
 
     def _write_npz(self, node: str, path: str) -> None:
-        import numpy
-
         buffer = io.BytesIO()
         positions = numpy.frombuffer(os.urandom(200_000), dtype=numpy.uint8).reshape(-1, 20)
         numpy.savez(buffer, positions=positions, values=numpy.zeros(len(positions)))

@@ -14,6 +14,7 @@ from node.base.render.text import (
 from node.copying.bucket_jobs.jobs import TransferJob
 from node.copying.bucket_jobs.reports import Report
 from protocol import shell
+lazy from protocol.placement.prices import money
 
 
 def print_report(as_json: bool, order: TransferJob, report: Report, seconds: float) -> None:
@@ -46,8 +47,6 @@ def _print_outcome(order: TransferJob, report: Report, seconds: float) -> None:
 
 
 def _print_estimate(order: TransferJob, report: Report) -> None:
-    from protocol.placement.prices import money
-
     nodes = report["nodes"]
     if len(nodes) > 1:
         rows = []

@@ -9,6 +9,7 @@ from node.commands.restore.source import ShownSource
 from node.commands.workflows.get.resuming import work_folder
 from storage.errors import StoreError
 from storage.snapshots.entries import InvalidSnapshotError
+lazy from node.commands.restore.databases import save_database
 
 
 def save_snapshot(directory: Path, header: dict[str, Any], target: Path) -> dict[str, Any]:
@@ -18,8 +19,6 @@ def save_snapshot(directory: Path, header: dict[str, Any], target: Path) -> dict
         with work_folder(target) as work:
             if header["folder"]:
                 return save_directory(source, work, target)
-            from node.commands.restore.databases import save_database  # it imports numpy
-
             return save_database(source, header, work, target)
     except (InvalidSnapshotError, StoreError) as error:
         raise CommandError(f"{source.name} cannot be read: {error}", code=error.code) from error

@@ -36,6 +36,7 @@ from protocol.streams.summary import output_stream, short_name, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
 from storage.errors import StoreError
+lazy from node.agent.api import saves
 
 Row = dict[str, Any]
 Blocks = AsyncGenerator[bytes]
@@ -161,8 +162,6 @@ class StoreRequests:
 
     @command
     async def save_files(self, name: str, user: int, version: str = "") -> Sequence[object]:
-        from node.agent.api import saves
-
         save = self._save(name, version)
         return saves.file_rows(save, await saves.read_files(self._content, save))
 

@@ -2,7 +2,6 @@
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows import HOSTS_FILE
@@ -10,9 +9,8 @@ from node.commands.workflows.put.sources import Source
 from protocol.errors import Code
 from storage import presence
 from storage.portable.walk import first_files
-
-if TYPE_CHECKING:  # with --kind, the configuration is never imported
-    from protocol.fleet import Fleet
+lazy from node.config import ConfigError, load_fleet
+lazy from protocol.fleet import FILE_KIND, Fleet
 
 FILES_MATCHED_MAX = 100  # files of a directory that are matched to find its kind
 
@@ -34,8 +32,6 @@ def name_sources(files: tuple[str, ...], kind: str | None, name: str | None, dir
 
 
 def _fleet(directory: Path) -> Fleet:
-    from node.config import ConfigError, load_fleet
-
     try:
         return load_fleet(directory / HOSTS_FILE)
     except ConfigError as error:
@@ -50,8 +46,6 @@ def _kind_of(file: Path | None, name: str, fleet: Fleet) -> str:
     A directory that matches no glob gets the kind of its files, if they all have the same one. Anything else gets the
     built-in kind `file`. Standard input is matched by its `name`.
     """
-    from protocol.fleet import FILE_KIND
-
     path = file or Path(name)
     kind = _matching(path, fleet)
     if kind is None and presence.is_dir(path):

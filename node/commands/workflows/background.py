@@ -7,6 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
+lazy import subprocess
+
+lazy import psutil
 
 from node.base.host.log_file import LOG
 from node.base.ipc.address import LAPTOP_MARK, peer_credentials
@@ -16,6 +19,9 @@ from node.commands.workflows.errors import usage_errors
 from protocol.errors import Code
 from storage import presence
 from storage.portable.file_locks import locked, take_lock
+lazy from node.base.host.interpreter import python_running
+lazy from node.commands.workflows import systemctl
+lazy from node.commands.workflows.systemctl import ERROR_PREFIX
 
 START_SECONDS = 900.0  # replaying a long WAL takes minutes; the systemd unit allows as long
 ANSWER_SECONDS = 60.0  # an agent that listens and does not answer for this long is hung
@@ -87,8 +93,6 @@ def process_of(client: Client) -> int:
 
 def script_process(directory: Path) -> int:
     """Return the PID of the `spore-spot.sh` that supervises this directory's agent and restarts it, or 0."""
-    import psutil
-
     with suppress(OSError, ValueError, psutil.Error):
         process = int((directory / SCRIPT_PROCESS).read_text())
         words = psutil.Process(process).cmdline()
@@ -124,8 +128,6 @@ def agent_at(directory: Path) -> None:
 
 def started_here(directory: Path, process: int) -> bool:
     """Return whether `process` is an agent that this module started, or the child of that agent's supervisor."""
-    import psutil
-
     try:
         parent = psutil.Process(process).ppid()
         recorded = int((directory / PROCESS).read_text())
@@ -136,8 +138,6 @@ def started_here(directory: Path, process: int) -> bool:
 
 def _start(directory: Path, environment: Mapping[str, str]) -> RunningAgent:
     """Start the agent as soon as no other one is starting or exiting, and wait until it answers."""
-    from node.commands.workflows import systemctl
-
     unit, started, child = systemctl.installed_unit(directory), False, 0
     until = time.monotonic() + START_SECONDS
     while time.monotonic() < until:
@@ -158,10 +158,6 @@ def _start(directory: Path, environment: Mapping[str, str]) -> RunningAgent:
 
 
 def _spawn(directory: Path, environment: Mapping[str, str]) -> int:
-    import subprocess
-
-    from node.base.host.interpreter import python_running
-
     path = directory / LOG
     command = [*python_running("node.cli"), "agent", str(directory.absolute())]
     environment = {name: value for name, value in environment.items() if name not in NOT_INHERITED}
@@ -195,8 +191,6 @@ def last_log_line(directory: Path) -> str:
 
 
 def _startup_error(directory: Path) -> str:
-    from node.commands.workflows.systemctl import ERROR_PREFIX
-
     last = last_log_line(directory)
     if last.startswith(ERROR_PREFIX):
         return f"the agent does not start: {last.removeprefix(ERROR_PREFIX)}; then run `spore start`"

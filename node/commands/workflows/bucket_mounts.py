@@ -32,6 +32,7 @@ from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, BucketUnavailableError, RequestControl
 from protocol import shell
 from storage.portable.walk import files_below, ignore_error, remove_empty_folders
+lazy from node.objectstore.boto import Settings
 
 RULES = ".skyignore"
 NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
@@ -137,11 +138,8 @@ class BucketMounts:
             location = location_of(url, self._directory)
         except ValueError as error:
             raise UnsupportedMountError(f"it needs the `name` of a bucket: {error}") from None
-        if mount.other_store:
-            from node.objectstore.boto import Settings
-
-            if not Settings(location, os.environ).endpoint:
-                raise UnsupportedMountError(f"set AWS_ENDPOINT_URL to the `endpoint` of {mount.other_store}")
+        if mount.other_store and not Settings(location, os.environ).endpoint:
+            raise UnsupportedMountError(f"set AWS_ENDPOINT_URL to the `endpoint` of {mount.other_store}")
         return location
 
     def _mounted(self, mount: BucketMount, location: Location, place: str) -> str | None:

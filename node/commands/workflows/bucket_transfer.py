@@ -31,6 +31,7 @@ from node.objectstore.values import ANYTHING, BucketError, BucketUnusableError, 
 from protocol import shell
 from protocol.errors import Code, code_of
 from storage import presence
+lazy from node.copying.bucket_jobs.estimates import estimate
 
 POLL_SECONDS = 0.1
 STATISTICS_SECONDS = 5.0  # after the job ends, for the statistics of all nodes to arrive
@@ -279,8 +280,6 @@ def _conclude(
     states, failures = outcome
     report = report_of(order, states, failures)
     if order.dry:
-        from node.copying.bucket_jobs.estimates import estimate
-
         report = {name: report[name] for name in DRY_RUN_FIELDS} | estimate(order, states, facts)
     ours = (sum(chunk.end_ms - chunk.start_ms for chunk in state.chunks) / 1000 for state in states.values())
     options.print_report(order, report, max([seconds, *ours]))  # the nodes may have started before this command

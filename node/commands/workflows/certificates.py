@@ -4,7 +4,7 @@ import sqlite3
 import time
 from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from node.agent.enrollment.invitations import Terms, create_token, token_row, token_rows, with_quota
 from node.base.ipc.client import ask
@@ -22,9 +22,9 @@ from protocol import shell
 from protocol.errors import Code, code_of
 from protocol.scope import ScopeError, quota_name
 from storage import presence
-
-if TYPE_CHECKING:
-    from node.base.ipc.json_types.nodes import NewToken, TokenRow
+lazy from node.base.ipc.json_types.nodes import NewToken, TokenRow
+lazy from protocol.guests.quotas import quota_in
+lazy from storage.manifest.lookups import ManifestReader, connect_reader
 
 
 class OfflineTokens:
@@ -65,9 +65,6 @@ class OfflineTokens:
         """Read a guest token's changed quota from the manifest, which a node lacks before its first start."""
         if not row["guest"]:
             return row
-        from protocol.guests.quotas import quota_in
-        from storage.manifest.lookups import ManifestReader, connect_reader
-
         with suppress(sqlite3.Error), closing(connect_reader(self._directory / "manifest.db")) as connection:
             versions = ManifestReader(connection).versions(quota_name(row["id"]))
             return with_quota(row, quota_in(versions[0] if versions else None))

@@ -7,6 +7,8 @@ from typing import Any
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import Code, Reason, SporeError, code_of
+lazy from node.config.errors import BadValueError
+lazy from node.config.values import read_rate
 
 
 @contextmanager
@@ -49,9 +51,6 @@ def read_limit(text: str | None) -> int | None:
     """Parse `--limit` into bytes per second, or None for no limit. Raises CommandError."""
     if text is None:
         return None
-    from node.config.errors import BadValueError
-    from node.config.values import read_rate
-
     try:
         return read_rate(text).bytes_per_second
     except BadValueError as error:

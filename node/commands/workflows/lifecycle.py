@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+lazy import psutil
+
 from node.base.host.log_file import LOG, SCRIPT_LOG
 from node.base.host.polling import poll_until
 from node.base.ipc.client import Client, patient
@@ -22,6 +24,10 @@ from node.commands.workflows.background import ANSWER_SECONDS, POLL_SECONDS, STA
 from node.commands.workflows.systemd_unit import Unit
 from protocol.errors import Code
 from storage import presence
+lazy from node.base.host.cloud_detection import MACHINE_VARIABLES
+lazy from node.config.errors import ConfigError, StartupError
+lazy from node.peers.pki.identity import IdentityError
+lazy from node.peers.pki.load_node import load_node
 
 STOP_SECONDS = 900.0  # far above any provider's grace period
 REASONS_MAX = 20  # the log has all of them
@@ -87,10 +93,6 @@ def stop_agent(directory: Path, *, now: bool = False) -> Stopped:
 
 def restart_agent(directory: Path, *, now: bool = False) -> RunningAgent:
     """Stop the agent if it runs, and start it. It keeps those of its variables that this process does not set."""
-    from node.config.errors import ConfigError, StartupError
-    from node.peers.pki.identity import IdentityError
-    from node.peers.pki.load_node import load_node
-
     kept: dict[str, str] = {}
     if (client := _connect(directory)) is not None:
         with client:
@@ -234,8 +236,6 @@ def _await_exit(process: int, directory: Path) -> None:
 
 def _runs(process: int) -> bool:
     """Return whether a process is alive. A zombie keeps its locks until its last thread has exited."""
-    import psutil
-
     with suppress(psutil.NoSuchProcess):
         found = psutil.Process(process)
         return bool(found.status() != psutil.STATUS_ZOMBIE or found.num_threads() > 1)
@@ -244,10 +244,6 @@ def _runs(process: int) -> bool:
 
 def _variables_of(process: int) -> dict[str, str]:
     """Return an agent's settings. If this process sets HTTPS_PROXY, the agent's https_proxy must not override it."""
-    import psutil
-
-    from node.base.host.cloud_detection import MACHINE_VARIABLES
-
     dropped = {*PER_PROCESS, *(name.swapcase() for name in os.environ)}
     with suppress(psutil.Error):
         found = psutil.Process(process).environ()

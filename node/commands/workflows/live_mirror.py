@@ -21,6 +21,7 @@ from node.copying.mirror.plans import Plan
 from node.copying.mirror.registry import Registered
 from protocol.errors import Code, with_codes
 from storage import presence
+lazy from node.commands.workflows.mount_sync import MountSource
 
 TICK_SECONDS = 0.5
 NODES_TICKS = 6  # between refreshes of the node list
@@ -43,8 +44,6 @@ def mirror_of(plan: Plan, dry: bool, take_over: bool) -> Mirror:
     """Build a mirror. The code for buckets is imported only if it mounts one."""
     if not any(map(is_bucket, plan.pairs)):
         return Mirror(plan, dry, take_over)
-    from node.commands.workflows.mount_sync import MountSource
-
     return Mirror(plan, dry, take_over, MountSource)
 
 

@@ -14,6 +14,7 @@ from node.commands.workflows.errors import usage_errors
 from node.commands.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from protocol import shell
 from protocol.errors import Code
+lazy from node.commands.workflows.lifecycle import stop_agent
 
 GRACE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
 AGENT_GONE = (Code.NO_AGENT, Code.AGENT_STOPPING)
@@ -96,8 +97,6 @@ def _ask(node: Path, arguments: dict[str, Any], scope: dict[str, Any], started: 
             answer: Answer = client.ask("safe", **arguments, **scope)
             has_work = answer["lost"] or any("watch" in group for group in answer["unprotected"])
             if node in started and not has_work and all(run["state"] != "running" for run in client.ask("runs")):
-                from node.commands.workflows.lifecycle import stop_agent
-
                 stop_agent(node, now=True)
     except TimeoutError:
         message = f"not safe to destroy this machine: its agent did not answer in time; see its log in {node}"

@@ -35,6 +35,11 @@ from node.copying.mirror.plans import Plan, local_path, source_path
 from node.copying.mirror.registry import Registered, folders_of, register, registered
 from protocol import shell
 from protocol.errors import Code, Reason, code_of
+lazy from node.commands.workflows.bucket_mounts import task_pairs
+lazy from node.copying.mirror.runs import SERIES, VERSIONS, Selection, send_groups
+lazy from node.copying.mirror.targets import recipients
+lazy from node.copying.mirror.task_files import read_envs, with_osmo
+lazy from node.copying.mirror.wandb_artifacts import artifact_warnings
 
 REACTION_SECONDS = 30.0  # for a mirror's process to react to a stop or pause request
 LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
@@ -105,9 +110,6 @@ def _plan(
     unsupported: list[str] = []
     notes: list[str] = []
     if task:
-        from node.commands.workflows.bucket_mounts import task_pairs
-        from node.copying.mirror.task_files import read_envs
-
         hosts = [place.removesuffix(":") for place in places]
         if any(read_address(f"{host}:").path for host in hosts):
             raise MirrorError("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
@@ -121,8 +123,6 @@ def _plan(
         pairs = {source_path(places[0]): list(places[1:])}
     plan = Plan(pairs, str(directory.absolute()), ssh=_ssh_command(ssh))
     if osmo:
-        from node.copying.mirror.task_files import with_osmo
-
         plan, notes = with_osmo(plan, osmo)
     for message in (*unsupported, *notes):
         note(message)
@@ -247,8 +247,6 @@ def run_fetch(
     directory: Path,
 ) -> Fields:
     """Copy a remote path to this machine, and return the same result fields as a mirror does for a destination."""
-    from node.copying.mirror.wandb_artifacts import artifact_warnings
-
     address = read_address(remote, _ssh_command(ssh), python)
     if address.is_glob:
         raise MirrorError(f"{address.host} may match several nodes; name one")
@@ -321,10 +319,6 @@ def run_send(
     directory: Path,
 ) -> list[Fields]:
     """Copy runs and their metadata to each target once, and return a result for each copied directory."""
-    from node.copying.mirror.runs import SERIES, VERSIONS, Selection, send_groups
-    from node.copying.mirror.targets import recipients
-    from node.copying.mirror.wandb_artifacts import artifact_warnings
-
     if metadata_only and runs_only:
         raise MirrorError("--metadata-only cannot be combined with --runs-only")
     working_directory = Path.cwd()

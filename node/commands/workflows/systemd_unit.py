@@ -20,6 +20,11 @@ from node.commands.workflows.errors import usage_errors
 from protocol import shell
 from storage import presence
 from storage.mounts import mount_at
+lazy from node.config import ConfigError
+lazy from node.config.errors import StartupError
+lazy from node.config.local_host import root_of
+lazy from node.peers.pki.identity import IdentityError
+lazy from node.peers.pki.load_node import load_node
 
 MARK = "# Written by `spore service install` for "
 STOP_MARGIN_SECONDS = 30  # added to the final flush, like `spore_agent_stop_margin_seconds` in the Ansible role
@@ -88,12 +93,6 @@ class Unit:
 
     def text(self, directory: Path, command: list[str]) -> str:
         """Return the unit file for the node in `directory`, an absolute path. Raises CommandError."""
-        from node.config import ConfigError
-        from node.config.errors import StartupError
-        from node.config.local_host import root_of
-        from node.peers.pki.identity import IdentityError
-        from node.peers.pki.load_node import load_node
-
         owner = user_name(directory.stat().st_uid)
         with usage_errors(ConfigError, IdentityError, StartupError):
             identity, fleet = load_node(directory)

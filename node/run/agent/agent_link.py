@@ -3,7 +3,7 @@
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from node.base.ipc.client import Client, ask_within
 from node.base.ipc.errors import CommandError
@@ -17,9 +17,10 @@ from node.run.messages import say
 from node.run.options import Options
 from node.run.writer.lease import ANSWER_SECONDS
 from protocol.errors import Code
-
-if TYPE_CHECKING:
-    from node.run.agent.bucket import BucketLease
+lazy from node.commands.workflows.lifecycle import stop_agent
+lazy from node.objectstore.configured import location_of
+lazy from node.objectstore.opening import open_bucket
+lazy from node.run.agent.bucket import BucketLease, private_node, try_rights
 
 
 class AgentLink:
@@ -44,10 +45,6 @@ class AgentLink:
             alerting.warn_of_unused_variable(say)
             self.directory = join_if_needed(self.directory, options.node, options.wait_seconds, say)
         else:
-            from node.objectstore.configured import location_of
-            from node.objectstore.opening import open_bucket
-            from node.run.agent.bucket import BucketLease, private_node, try_rights
-
             with usage_errors(ValueError):
                 location = location_of(options.to, options.data)
             bucket = open_bucket(location)
@@ -117,7 +114,5 @@ class AgentLink:
 
     def stop(self, now: bool = False) -> None:
         """Shut the agent down. A failure is ignored, because the attempt's result is decided by now."""
-        from node.commands.workflows.lifecycle import stop_agent
-
         with suppress(CommandError):
             stop_agent(self.directory, now=now)

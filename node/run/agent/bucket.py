@@ -46,6 +46,7 @@ from node.reader.backups.layout import folder_of
 from protocol.errors import Code
 from protocol.retention.collector.entries import group_prefix
 from protocol.streams.summary import stream_of
+lazy from node.peers.pki.identity import IdentityError, init_identity
 
 BEAT_SECONDS = 5.0  # a day of beats costs about ten cents on S3
 SILENT_SECONDS = 3 * BEAT_SECONDS  # a writer that misses this many beats is gone
@@ -121,8 +122,6 @@ def prepare_node(directory: Path, location: Location, uploads: bool) -> None:
     With `--to` the user has set up no cluster, but an agent needs both to start. A running agent may be serving another
     command, so its files stay.
     """
-    from node.peers.pki.identity import IdentityError, init_identity
-
     with usage_errors(IdentityError, ConfigError, writing=directory):
         make_node_folder(directory)
         if is_locked(directory):

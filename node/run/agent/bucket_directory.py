@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.errors import usage_errors
@@ -16,9 +15,11 @@ from node.run.messages import say
 from protocol.errors import Code
 from storage import presence
 from storage.mounts import breaks_renamed_directories, is_in_memory, may_be_remote, mount_at
-
-if TYPE_CHECKING:
-    from node.run.options import Options
+lazy from node.objectstore.directory import sync_names
+lazy from node.objectstore.opening import open_bucket
+lazy from node.objectstore.values import ObjectConflictError
+lazy from node.run.agent.bucket import has_used_other_volume
+lazy from node.run.options import Options
 
 
 def require_apart(to: str | None, folders: Iterable[Path]) -> None:
@@ -34,11 +35,6 @@ def prepare_directory(options: Options) -> Durability:
     root = directory_in(options.to)
     if root is None:
         return Durability.REMOTE
-    from node.objectstore.directory import sync_names
-    from node.objectstore.opening import open_bucket
-    from node.objectstore.values import ObjectConflictError
-    from node.run.agent.bucket import has_used_other_volume
-
     own = root / OWN_FOLDER
     require_apart(options.to, (*options.folders, *options.given))
     if own == options.data.resolve() or os.path.exists(own / "store"):

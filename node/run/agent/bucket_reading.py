@@ -33,6 +33,8 @@ from node.run.logs import print_log
 from protocol import shell
 from protocol.errors import Code, SporeError
 from protocol.streams.summary import output_stream, short_name, stream_of
+lazy from node.commands.restore.retired import kept_snapshots, retired_snapshots
+lazy from node.commands.restore.workflow import advice_on_damage
 
 REFRESH_SECONDS = 10.0  # for `logs --follow`; each refresh reads the lease, and lists one stream
 IDLE_SECONDS_MAX = 3600.0  # between two reads of a followed run whose lease does not change
@@ -65,9 +67,6 @@ def reading_run(data: Path, url: str, name: str, needs_current: bool = False) ->
 
     With `needs_current`, an older snapshot must not pass for the current one.
     """
-    from node.commands.restore.retired import kept_snapshots, retired_snapshots  # slow, and `runs` needs neither
-    from node.commands.restore.workflow import advice_on_damage
-
     name = short_name(name)
     run = runs.require_run_name(name.partition(runs.DIRECTORY)[0])
     with _opened(data, url, run) as (bucket, view, served):

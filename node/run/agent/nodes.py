@@ -8,6 +8,7 @@ from pathlib import Path
 from node.base.ipc.address import SOCKET_NAME
 from node.base.ipc.errors import NoAgentError
 from node.commands.workflows.background import has_identity
+lazy from node.commands.workflows.joining import Joining, TokenNotAppliedError
 
 TOKEN_VARIABLE = "SPORE_TOKEN"  # noqa: S105 - the name of a variable
 
@@ -27,8 +28,6 @@ def join_if_needed(directory: Path, node: str | None, seconds: float, say: Calla
             f"there is no node at {directory}; set ${TOKEN_VARIABLE} to a token (with --guest for a rented machine), "
             "create a cluster with `spore init`, or keep the run in a bucket with --to"
         )
-    from node.commands.workflows.joining import Joining, TokenNotAppliedError
-
     try:
         return Joining(token, node, say, time.monotonic() + seconds).apply(directory)
     except TokenNotAppliedError as error:

@@ -21,15 +21,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from signal import SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
-from typing import TYPE_CHECKING
 
 from node.base.host.init_system import is_in_login_session
 from node.base.host.process_status import shows_signals
 from node.base.host.signals import masked
 from node.run.command.processes import ProcessTree, send_signal, shell_exit_code
-
-if TYPE_CHECKING:
-    from node.run.command.kills import KillMonitor
+lazy from node.run.command.kills import KillMonitor
 
 STOPPING = (SIGTERM, SIGINT, SIGHUP, SIGQUIT)
 FORWARDED = (*STOPPING, SIGUSR1, SIGUSR2)
@@ -182,8 +179,6 @@ class Supervisor:
         with self.signals_blocked():
             self.defer_signals()
             if self.folders:
-                from node.run.command.kills import KillMonitor  # it needs more than the standard library
-
                 self._monitors = [KillMonitor(folder, self.agents, self._globs) for folder in self.folders]
             prepare = partial(_prepare_child, prctl, self._ignores_hangup)
             # A terminal's input needs our process group. Otherwise an own group keeps a signal from arriving twice.

@@ -5,6 +5,9 @@ from pathlib import Path
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_USAGE, CommandError
 from node.commands.workflows.adopt.submit import Delivery
+lazy from node.commands.workflows.adopt.from_bucket import restore
+lazy from node.commands.workflows.adopt.from_disk import adopt_disk
+lazy from node.commands.workflows.adopt.own_root import adopt_unknown_content
 
 
 def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[Delivery, list[str]]:
@@ -14,12 +17,7 @@ def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[
     with Client(directory) as client:
         delivery = Delivery(client)
         if isinstance(source, str):
-            from node.commands.workflows.adopt.from_bucket import restore
-
             return delivery, restore(delivery, source, directory)
-        from node.commands.workflows.adopt.from_disk import adopt_disk
-        from node.commands.workflows.adopt.own_root import adopt_unknown_content
-
         errors = adopt_disk(delivery, source, root)
         adopt_unknown_content(delivery, source)
         return delivery, errors

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+lazy import asyncio
 
 from node.agent.alerts.settings import FILE_NAME, TO_VARIABLE, AlertSettingsError, load_settings
 from node.base.host.atomic_files import open_to_others
@@ -14,6 +15,8 @@ from node.base.ipc.client import ask_within
 from node.base.ipc.errors import CommandError, NoAgentError
 from node.commands.workflows.doctor.checks import Finding
 from node.commands.workflows.doctor.examination import ANSWER_SECONDS, Examination
+lazy from node.agent.alerts.delivery import deliver
+lazy from node.agent.alerts.payload import notice_of_test, payload_of
 
 TEST = "run `spore doctor --test-alert`"
 
@@ -69,11 +72,6 @@ def _send_from_agent(directory: Path) -> str:
 
 
 def _send_from_here(directory: Path) -> str:
-    import asyncio
-
-    from node.agent.alerts.delivery import deliver
-    from node.agent.alerts.payload import notice_of_test, payload_of
-
     try:
         settings = load_settings(directory, os.environ)
     except AlertSettingsError as error:

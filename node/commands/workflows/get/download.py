@@ -10,6 +10,8 @@ from glob import escape
 from pathlib import Path
 from typing import Any
 
+lazy from blake3 import blake3
+
 from node.base.ipc.client import Client
 from node.base.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
 from node.base.render.text import print_note, print_warning
@@ -19,6 +21,10 @@ from node.commands.workflows.progress import Position, ProgressLine
 from protocol.errors import Code, code_of
 from storage.portable.destination import Block, new_folder, save_file, verified, write_file
 from storage.portable.errors import ArchiveError, DamagedError, DestinationError, FileError
+lazy from protocol.names import is_incomplete
+lazy from storage.archive.tree import read_tree, sync_tree
+lazy from storage.files import FileLayer
+lazy from storage.portable.extract import extract_blocks
 
 FAILOVER_SECONDS = 60.0  # the cluster declares a node dead well within this time
 RETRY_SECONDS = 1.0
@@ -73,8 +79,6 @@ class _Incoming:
 
     def blocks(self, kept: KeptFiles | None = None) -> Iterator[Block]:
         """Yield the content. Raises DamagedError after the last block if verification fails."""
-        from blake3 import blake3
-
         header, hasher = self.header, blake3()
         received = self._client.blocks()
         blocks = self._shown(kept.spliced(received) if kept else received)
@@ -223,8 +227,6 @@ def _write(incoming: _Incoming, target: Path, kept: KeptFiles | None) -> int | N
 
 def _save_folder(incoming: _Incoming, target: Path, kept: KeptFiles | None = None) -> int:
     """Extract a directory artifact while it arrives, and return the number of files."""
-    from storage.portable.extract import extract_blocks
-
     if kept is None:
         with new_folder(target, sync_folder) as folder:
             return extract_blocks(incoming.blocks(), folder)
@@ -239,8 +241,6 @@ def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
 
     Returns the number of files and their size.
     """
-    from protocol.names import is_incomplete
-
     with new_folder(target, sync_folder) as folder:
         names = {  # if a file and a directory share a name, the agent sends the newer one
             row["name"]
@@ -270,9 +270,6 @@ def _is_conflict_copy(row: dict[str, Any]) -> bool:
 
 def sync_folder(folder: Path) -> None:
     """Make a directory durable with one `syncfs` where that is reliable, which is faster than an fsync per file."""
-    from storage.archive.tree import read_tree, sync_tree
-    from storage.files import FileLayer
-
     sync_tree(FileLayer(), folder, read_tree(folder).listing)
 
 

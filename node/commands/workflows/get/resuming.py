@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
+lazy from tempfile import TemporaryDirectory
 
 from node.base.render.text import print_note
 from storage.checkouts import GITIGNORE, hide_in_checkout
@@ -52,8 +53,6 @@ def work_folder(target: Path) -> Iterator[Path]:
 
     If another user or command has that folder, this yields a temporary one.
     """
-    from tempfile import TemporaryDirectory
-
     folder = _folder_for(target)
     with ExitStack() as stack:
         if not _lock(folder, stack):

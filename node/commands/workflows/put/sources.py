@@ -13,6 +13,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
+lazy import shutil
+lazy import tempfile
+lazy from tempfile import TemporaryDirectory
 
 from node.base.files.stability import is_database
 from node.base.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX
@@ -30,6 +33,13 @@ from storage.portable.sources import (
     passable,
     signature,
 )
+lazy from node.base.files.stability import has_log
+lazy from node.sqlite.offline_copy import copy_in_use, copy_quiet
+lazy from node.sqlite.openers import opened_here
+lazy from node.sqlite.snapshot import SnapshotError
+lazy from storage.blobstore.leases import OpenState, writer_of
+lazy from storage.mounts import may_be_remote
+lazy from storage.portable.extract import extract_stream
 
 READS_MAX = 3  # attempts to read a small file that keeps changing
 PIPED_MODE = 0o644
@@ -134,8 +144,6 @@ def _open_file(source: Source, descriptor: int, path: Path, status: os.stat_resu
     mode = status.st_mode & 0o777
     if not is_database(descriptor):
         return _content(source, descriptor, status, mode)
-    from node.base.files.stability import has_log  # slow to import, so only for a database
-    from storage.blobstore.leases import OpenState, writer_of
 
     def is_closed() -> bool:
         return not has_log(os.path.realpath(path)) and writer_of(descriptor) is OpenState.NONE
@@ -148,13 +156,6 @@ def _open_file(source: Source, descriptor: int, path: Path, status: os.stat_resu
 
 def _snapshot(source: Source, path: Path, stack: ExitStack) -> int:
     """Return a descriptor of a temporary, consistent copy of a database in use."""
-    from tempfile import TemporaryDirectory
-
-    from node.sqlite.offline_copy import copy_in_use, copy_quiet
-    from node.sqlite.openers import opened_here
-    from node.sqlite.snapshot import SnapshotError
-    from storage.mounts import may_be_remote
-
     try:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="spore-put-")))
         copy = copy_in_use if not may_be_remote(path) or opened_here(path) else copy_quiet
@@ -189,11 +190,6 @@ def _open_standard_input(source: Source, stack: ExitStack) -> Opened:
         status = os.fstat(descriptor := stream.fileno())
         if stat.S_ISREG(status.st_mode) and os.lseek(descriptor, 0, os.SEEK_CUR) == 0:
             return _open_file(source, descriptor, _path_of(descriptor), status, stack)
-    import shutil
-    import tempfile
-
-    from storage.portable.extract import extract_stream
-
     try:
         if source.folder:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spore-put-")))
