@@ -87,6 +87,7 @@ def _check_safetensors(file: File, size: int) -> State:
 
 # zip, which torch.save, Keras, Stable-Baselines3 and numpy.savez write: PKWARE's APPNOTE.TXT, 4.3.14 to 4.3.16
 
+_ZIP_SIGNATURE = b"PK\x03\x04"
 _ZIP_END = struct.Struct("<4s8xIIH")  # signature, size and offset of the central directory, length of the comment
 _ZIP64_LOCATOR = struct.Struct("<4s4xQ4x")  # signature, offset of the zip64 end record
 _ZIP64_END_BYTES = 56
@@ -94,29 +95,56 @@ _ZIP_COMMENT_MAX = 0xFFFF
 
 
 def _check_zip(file: File, size: int) -> State:
-    """Find the archive's end record. A member may be a zip too, but its end record has offsets within that member."""
+    """Find the end record of the file's last archive.
+
+    A shard of torch.distributed.checkpoint has one archive for each tensor, one after another (filesystem.py there,
+    _write_item). Such a file looks the same if it was cut between two of them, so it is never known to be whole.
+    """
     for comment_bytes in (0, _ZIP_COMMENT_MAX):
-        start = max(0, size - _ZIP_END.size - comment_bytes)
-        tail = _read(file, size - start, start)
+        tail_at = max(0, size - _ZIP_END.size - comment_bytes)
+        tail = _read(file, size - tail_at, tail_at)
         for found in re.finditer(rb"PK\x05\x06(?=.{18})", tail, re.DOTALL):
             _, directory_bytes, directory_at, comment_length = _ZIP_END.unpack_from(tail, found.start())
-            at = start + found.start()
-            is_own = directory_at + directory_bytes == at or _follows_zip64_end(file, at)
-            if is_own and at + _ZIP_END.size + comment_length <= size:
+            at = tail_at + found.start()
+            end = at + _ZIP_END.size + comment_length
+            if end > size or _starts_archive(file, end):
+                continue
+            start = _zip64_start(file, at)
+            if start is None:
+                start = at - directory_bytes - directory_at
+            if start == 0:
                 return State.WHOLE
+            if _follows_archive(file, start):  # otherwise it is a member of the archive
+                return State.UNKNOWN
     return State.CUT
 
 
-def _follows_zip64_end(file: File, at: int) -> bool:
+def _starts_archive(file: File, at: int) -> bool:
+    """Whether the bytes at an offset are the signature of an archive, or as much of it as the file has."""
+    head = _read(file, len(_ZIP_SIGNATURE), at)
+    return bool(head) and _ZIP_SIGNATURE.startswith(head)
+
+
+def _follows_archive(file: File, at: int) -> bool:
+    """Whether an end record without a comment ends at this offset."""
+    return at >= _ZIP_END.size and _read(file, 4, at - _ZIP_END.size) == b"PK\x05\x06"
+
+
+def _zip64_start(file: File, at: int) -> int | None:
+    """Return where the archive whose end record is at `at` begins, or None if it has no zip64 records."""
     locator_at = at - _ZIP64_LOCATOR.size
-    locator = _read(file, _ZIP64_LOCATOR.size, max(0, locator_at))
-    if len(locator) < _ZIP64_LOCATOR.size:
-        return False
-    signature, end_at = _ZIP64_LOCATOR.unpack(locator)
-    if signature != b"PK\x06\x07" or end_at > locator_at - _ZIP64_END_BYTES:
-        return False
-    record = _read(file, 12, end_at)  # the signature, and the length of the rest
-    return record.startswith(b"PK\x06\x06") and end_at + 12 + int.from_bytes(record[4:], "little") == locator_at
+    if locator_at < _ZIP64_END_BYTES:
+        return None
+    signature, stated_at = _ZIP64_LOCATOR.unpack(
+        _read(file, _ZIP64_LOCATOR.size, locator_at).ljust(_ZIP64_LOCATOR.size)
+    )
+    if signature != b"PK\x06\x07":
+        return None
+    if stated_at < locator_at:
+        record = _read(file, 12, stated_at)  # the signature, and the length of the rest
+        if record.startswith(b"PK\x06\x06") and stated_at + 12 + int.from_bytes(record[4:], "little") == locator_at:
+            return 0
+    return locator_at - _ZIP64_END_BYTES - stated_at
 
 
 # HDF5: HDF5 File Format Specification 3.0, II.A, "Format Signature and Superblock"
@@ -245,7 +273,7 @@ def _follows_joblib_array(file: File, at: int) -> bool:
 
 
 _CHECKS = {
-    b"PK\x03\x04": _check_zip,
+    _ZIP_SIGNATURE: _check_zip,
     b"\x89HDF\r\n\x1a\n": _check_hdf5,
     b"\x93NUMPY": _check_npy,
     b"PAR1\x15": _check_parquet,  # a Thrift structure follows the signature, whereas text may begin with PAR1 too

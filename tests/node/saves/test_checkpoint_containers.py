@@ -8,6 +8,7 @@ import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -76,6 +77,25 @@ def test_a_file_is_whole_only_with_its_last_byte(check: Check, name: str) -> Non
     assert check(content) is State.WHOLE
     for length in range(10, len(content)):
         assert check(content[:length]) is State.CUT, length
+
+
+def archive_of(tensor: bytes, is_zip64: bool) -> bytes:
+    """Return a zip with one member. `torch.save` adds the zip64 records to every archive."""
+    buffer = io.BytesIO()
+    with mock.patch("zipfile.ZIP_FILECOUNT_LIMIT", 0 if is_zip64 else 9), zipfile.ZipFile(buffer, "w") as archive:
+        archive.writestr("archive/data/0", tensor)
+    assert (b"PK\x06\x07" in buffer.getvalue()) == is_zip64
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize("is_zip64", [False, True])
+@pytest.mark.parametrize("tensor_bytes", [10, 100_000])
+def test_a_shard_of_many_archives_is_cut_off_only_inside_one(check: Check, is_zip64: bool, tensor_bytes: int) -> None:
+    archive = archive_of(bytes(tensor_bytes), is_zip64)
+    shard = archive * 3
+    assert check(shard) is check(archive * 2) is State.UNKNOWN
+    for missing_bytes in (1, 21, 22, 60, len(archive) // 2, len(archive) - 5, len(archive) - 1):
+        assert check(shard[:-missing_bytes]) is State.CUT, missing_bytes
 
 
 def test_a_large_pickle_is_checked_by_its_frames_or_its_last_byte(check: Check) -> None:
