@@ -138,7 +138,8 @@ class Azure(Bucket):
         """Yield a listing without the directories of a hierarchical namespace, which the SDK takes for empty blobs."""
 
         def list_page(marker: str | None, client: Any) -> tuple[list[Any], str | None]:
-            pages = client.list_blobs(prefix or None, include).by_page(marker)
+            # The SDK's default is Apache Arrow, which VERSION does not have.
+            pages = client.list_blobs(prefix or None, include, response_format="xml").by_page(marker)
             blobs = list(next(pages))
             rows = fromstring(CURRENT.get().reply.content).iterfind("Blobs/Blob")  # noqa: S314
             kinds = (row.findtext("Properties/ResourceType") for row in rows)
