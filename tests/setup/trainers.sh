@@ -7,8 +7,10 @@ python=${TRAINERS_PYTHON:-/usr/bin/python3} # a rented machine often trains with
 "$python" -m venv "$1"
 install="$1/bin/pip install --quiet --disable-pip-version-check --no-compile"
 $install "$torch" 2>/dev/null || $install --extra-index-url https://download.pytorch.org/whl/cpu "$torch"
-$install "$torch" "transformers>=5,<6" "accelerate>=1.15,<2" "lightning>=2.6,<3" \
-    "trl>=1.20,<2" "jsonargparse[signatures]>=4.55,<5" "keras>=3.16,<4"
+# Lightning 2.6 requires a jsonargparse below 5.
+$install "$torch" "transformers>=5.27,<6" "accelerate>=1.16,<2" "lightning>=2.6.6,<3" \
+    "trl>=1.21,<2" "jsonargparse[signatures]>=4.55,<5" "keras>=3.16,<4" \
+    "h5py>=3.16,<4" "lmdb>=3.1,<4" "duckdb>=2.0,<3"
 
 # The differential test puts one of these directories first on its path.
 $install --upgrade --no-deps --target "$1/peft" "peft==0.22.*"
@@ -17,4 +19,4 @@ $install --upgrade --no-deps --target "$1/transformers4" "transformers==4.57.*" 
 
 # In an environment of its own, because trainers that find TensorBoard choose another default logger.
 "$python" -m venv "$1/tensorboard"
-"$1/tensorboard/bin/pip" install --quiet --disable-pip-version-check "tensorboard>=2.21,<3"
+"$1/tensorboard/bin/pip" install --quiet --disable-pip-version-check "tensorboard>=2.22,<3"

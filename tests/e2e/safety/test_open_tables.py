@@ -1,23 +1,26 @@
 """A rental's open HDF5, LMDB and DuckDB files reach the trainer after a notice, with default settings."""
 
-from contextlib import ExitStack, closing
+import json
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.support.clusters.default_pairs import RENTAL, TORN, TRAINER, DefaultPair, default_pair
-from tests.support.programs.open_tables import TABLES, row
+from tests.support.clusters.rented import TRAINER_PYTHON
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.system, pytest.mark.ci]
 
+PROGRAM = (TRAINER_PYTHON, "-P", ROOT / "tests/support/programs/open_tables.py")
+LIBRARIES = ("hdf5", "lmdb", "duckdb")
 ROWS = 30
 NOTICE_SECONDS = 15  # as on a spot node of GKE
 
 
-def add_rows(tables: list, numbers: range) -> None:
-    for number in numbers:
-        for table in tables:
-            table.add(number)
+def add_rows(player: subprocess.Popen[str], count: int) -> None:
+    print(count, file=player.stdin, flush=True)
+    assert player.stdout.readline(), "the player has exited"
 
 
 def download_games(fleet: DefaultPair, target: Path) -> None:
@@ -35,24 +38,23 @@ def use_torn_copies(folder: Path) -> None:
 
 
 def test_each_library_finds_every_flushed_row_in_the_trainers_copy(tmp_path: Path) -> None:
-    with default_pair(tmp_path / "fleet") as fleet, ExitStack() as stack:
+    with default_pair(tmp_path / "fleet") as fleet:
         watched = fleet.disk(RENTAL) / "results"
-        tables = []
-        for top in (fleet.nodes[RENTAL].root / "games", watched):
-            for library, table in TABLES.items():
-                (top / library).mkdir(parents=True)
-                tables.append(stack.enter_context(closing(table(top / library))))
-        fleet.spore(RENTAL, "watch", str(watched))
+        command = [*PROGRAM, "write", fleet.nodes[RENTAL].root / "games", watched]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as player:
+            add_rows(player, 0)
+            fleet.spore(RENTAL, "watch", str(watched))
 
-        add_rows(tables, range(ROWS // 2))
-        assert not fleet.ask(RENTAL, "safe", deadline_seconds=2)["safe"]
-        fleet.give_notice(NOTICE_SECONDS)
-        add_rows(tables, range(ROWS // 2, ROWS))
-        assert fleet.wait_for_rental() == 1  # no copy of an open file counts as safe
+            add_rows(player, ROWS // 2)
+            assert not fleet.ask(RENTAL, "safe", deadline_seconds=2)["safe"]
+            fleet.give_notice(NOTICE_SECONDS)
+            add_rows(player, ROWS // 2)
+            assert fleet.wait_for_rental() == 1  # no copy of an open file counts as safe
 
-        download_games(fleet, tmp_path / "root")
-        fleet.spore(TRAINER, "restore", "results", str(tmp_path / "watch"))
+            download_games(fleet, tmp_path / "root")
+            fleet.spore(TRAINER, "restore", "results", str(tmp_path / "watch"))
     for place in ("root", "watch"):
-        for library, table in TABLES.items():
+        for library in LIBRARIES:
             use_torn_copies(tmp_path / place / library)
-            assert table.read(tmp_path / place / library) == [row(number) for number in range(ROWS)], (place, library)
+        found = json.loads(subprocess.check_output([*PROGRAM, "read", tmp_path / place]))
+        assert found == dict.fromkeys(LIBRARIES, [True] * ROWS), place

@@ -1,7 +1,16 @@
-"""Tables of the real h5py, LMDB and DuckDB, which a player keeps open and flushes after each row."""
+"""Tables of the real h5py, LMDB and DuckDB, which a player keeps open and flushes after each row.
+
+    open_tables.py write TOP...   reads a count from each input line, adds so many rows to every table, and answers
+    open_tables.py read TOP       prints, as JSON, which of the written rows each library finds
+
+It runs in the training environment. Each library has a directory below each TOP.
+"""
 
 from __future__ import annotations
 
+import json
+import sys
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
@@ -77,3 +86,34 @@ class DuckdbTable:
 
 
 TABLES = {"hdf5": Hdf5Table, "lmdb": LmdbTable, "duckdb": DuckdbTable}
+
+
+def write(tops: list[Path]) -> None:
+    with ExitStack() as stack:
+        tables = []
+        for top in tops:
+            for library, table in TABLES.items():
+                (top / library).mkdir(parents=True)
+                tables.append(stack.enter_context(closing(table(top / library))))
+        written = 0
+        for line in sys.stdin:
+            for _ in range(int(line)):
+                for table in tables:
+                    table.add(written)
+                written += 1
+            print(written, flush=True)
+
+
+def read(top: Path) -> dict[str, list[bool]]:
+    """Return for each row of each table whether it has the bytes that were written at its position."""
+    return {
+        library: [found == row(number) for number, found in enumerate(table.read(top / library))]
+        for library, table in TABLES.items()
+    }
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "write":
+        write([Path(top) for top in sys.argv[2:]])
+    else:
+        print(json.dumps(read(Path(sys.argv[2]))))
