@@ -60,6 +60,7 @@ def _all_tests() -> Check:
 
 def all_steps(workers: int) -> list[Check]:
     steps = [_all_tests()]
+    steps.append(Check("fresh-install", ".venv/bin/python -m tests.tools.fresh_install"))
     # Beside other steps, the seeds use the idle time. Slowing those would waste CPU, because their writers never pause.
     steps.append(_continuable("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py"))
     for name in tiers.RELEASE_STEPS:
