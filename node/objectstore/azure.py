@@ -23,7 +23,7 @@ from requests.adapters import HTTPAdapter
 from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, Plan, body_headers, etag_of, hex_of
 from node.objectstore.comparison import summed
 from node.objectstore.locations import Location, read_endpoint
-from node.objectstore.session import CURRENT, ISSUER_SECONDS, Body, Request, renewed
+from node.objectstore.session import CURRENT, ISSUER_SECONDS, Body, Request, credential_lookup, renewed
 from node.objectstore.transport import Transport
 from node.objectstore.values import (
     BucketCredentialsError,
@@ -86,6 +86,7 @@ class Azure(Bucket):
 
     def _credential(self) -> Any:
         if key := self._settings.get("accountkey"):
+            _check_account_key(key)
             return {"account_name": self._account, "account_key": key}
         return self._settings.get("sharedaccesssignature") or _identity(self._transport)
 
@@ -223,6 +224,13 @@ class _Adapter(HTTPAdapter):
         return self.build_response(request, self._transport.send(request.url, request.headers, request.body))
 
 
+def _check_account_key(key: str) -> None:
+    try:
+        base64.b64decode(key)
+    except ValueError:
+        raise BucketCredentialsError("the key of the Azure account is not base64; copy the whole key again") from None
+
+
 def _add_headers(exchange: Any) -> None:
     request, headers = CURRENT.get(), exchange.http_request.headers
     headers.update(request.headers)
@@ -243,22 +251,23 @@ def _identity(transport: Transport) -> Any:
         if "/metadata/identity/" in exchange.http_request.url:
             metadata_status = exchange.http_response.status_code
 
-    chain = DefaultAzureCredential(
-        exclude_shared_token_cache_credential=True,
-        exclude_visual_studio_code_credential=True,
-        exclude_powershell_credential=True,
-        disable_instance_discovery=bool(transport.env.get("AZURE_AUTHORITY_HOST")),  # for a private cloud
-        connection_verify=transport.issuer_authorities or True,
-        proxies={"http": ""},  # only the metadata service is asked without TLS
-        process_timeout=ISSUER_SECONDS,
-        raw_response_hook=note_status,
-    )
-    try:
-        chain.get_token("https://storage.azure.com/.default")
-    except ClientAuthenticationError:
-        if metadata_status in (410, 429) or metadata_status >= 500:
-            raise BucketUnavailableError(f"the metadata service answers {metadata_status}") from None
-        if transport.env.get("AZURE_TENANT_ID"):  # the message says why the configured identity failed
-            raise
-        raise BucketCredentialsError(NONE) from None
+    with credential_lookup():
+        chain = DefaultAzureCredential(  # it reads the configured certificate
+            exclude_shared_token_cache_credential=True,
+            exclude_visual_studio_code_credential=True,
+            exclude_powershell_credential=True,
+            disable_instance_discovery=bool(transport.env.get("AZURE_AUTHORITY_HOST")),  # for a private cloud
+            connection_verify=transport.issuer_authorities or True,
+            proxies={"http": ""},  # only the metadata service is asked without TLS
+            process_timeout=ISSUER_SECONDS,
+            raw_response_hook=note_status,
+        )
+        try:
+            chain.get_token("https://storage.azure.com/.default")
+        except ClientAuthenticationError:
+            if metadata_status in (410, 429) or metadata_status >= 500:
+                raise BucketUnavailableError(f"the metadata service answers {metadata_status}") from None
+            if transport.env.get("AZURE_TENANT_ID"):  # the message says why the configured identity failed
+                raise
+            raise BucketCredentialsError(NONE) from None
     return SimpleNamespace(get_token=partial(renewed, transport.control, chain.get_token))

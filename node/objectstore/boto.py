@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,19 +16,20 @@ from botocore import UNSIGNED, auth, exceptions
 from botocore.awsrequest import AWSResponse
 from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
-from botocore.credentials import ProcessProvider
+from botocore.credentials import Credentials, ProcessProvider, RefreshableCredentials
 from botocore.httpsession import URLLib3Session
 from botocore.loaders import Loader
 from botocore.session import Session
 
 from node.objectstore.locations import Location, read_endpoint
-from node.objectstore.session import CURRENT, ISSUER_SECONDS, renewed
+from node.objectstore.session import CURRENT, ISSUER_SECONDS, SilentSourceError, credential_lookup, renewed
 from node.objectstore.transport import Transport
 from node.objectstore.values import BucketCredentialsError, BucketUnusableError, RequestControl
 from protocol import shell
 
 REGION = "us-east-1"  # the default
 METADATA_SECONDS = 2.0  # short, because a metadata service is either local or absent
+SPARE_SECONDS = 600  # credentials that last this long stay in use while their source does not answer
 # CoreWeave and Tigris: https://docs.coreweave.com/docs/products/storage/object-storage/buckets/configure-endpoints
 VIRTUAL_HOSTS = ("cwobject.com", "cwlota.com", "t3.storage.dev", "fly.storage.tigris.dev")
 NONE = "there are no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
@@ -91,19 +93,40 @@ class Settings:
         chain = self.session.get_component("credential_provider")
         with suppress(exceptions.UnknownCredentialError):
             chain.get_provider("env").environ = self._env
+        metadata_seconds = max(METADATA_SECONDS, self.session.get_config_variable("metadata_service_timeout"))
         fetcher = chain.get_provider("iam-role")._role_fetcher  # botocore has no option to ignore HTTP_PROXY here
-        fetcher._session = URLLib3Session(timeout=max(METADATA_SECONDS, fetcher._timeout))
+        fetcher._session = URLLib3Session(timeout=metadata_seconds)
         if "login_session" in self.profile and shutil.which("aws"):  # botocore needs a compiled extension for it
             command = shell.command(
                 "aws", "configure", "export-credentials", "--profile", self.session.profile or "default"
             )
             profiles = {"profiles": {"cli": {"credential_process": command}}}
             chain.insert_after("shared-credentials-file", ProcessProvider("cli", lambda: profiles))
-        if (found := self.session.get_credentials()) is None:
-            raise BucketCredentialsError(f"{NONE}, or give this machine a role")
-        found.get_frozen_credentials()
-        if renew := getattr(found, "_refresh_using", None):
-            found._refresh_using = partial(renewed, control, renew)
+        with credential_lookup():
+            found = chain.load_credentials()
+            if found is None:
+                raise BucketCredentialsError(f"{NONE}, or give this machine a role")
+            credentials = _Expiring(found, control) if isinstance(found, RefreshableCredentials) else found
+        self.session.register_component("credential_provider", SimpleNamespace(load_credentials=lambda: credentials))
+
+
+class _Expiring(Credentials):  # type: ignore[misc]
+    """Credentials that botocore renews. It would do so in the request's thread, where an abort cannot end the wait."""
+
+    def __init__(self, source: Any, control: RequestControl) -> None:
+        self._source = source
+        self._control = control
+        self._latest = source.get_frozen_credentials()
+        super().__init__(self._latest.access_key, self._latest.secret_key, self._latest.token, source.method)
+
+    def get_frozen_credentials(self) -> Any:
+        current = self._source.get_frozen_credentials
+        try:
+            self._latest = renewed(self._control, current) if self._source.refresh_needed() else current()
+        except SilentSourceError:
+            if self._source.refresh_needed(SPARE_SECONDS):
+                raise
+        return self._latest
 
 
 def s3_client(location: Location, transport: Transport, anonymous: bool) -> Any:
@@ -206,9 +229,10 @@ def _note_region(parsed_response: Any, context: Any, **_: object) -> None:
 class _StoreClockSigner(auth.S3SigV4Auth):  # type: ignore[misc]
     """Signs with the store's time. botocore does not correct a wrong clock."""
 
-    def _modify_request_before_signing(self, request: Any) -> None:
+    def canonical_request(self, request: Any) -> Any:
         request.context["timestamp"] = timestamp()
-        super()._modify_request_before_signing(request)
+        request.headers.replace_header("X-Amz-Date", request.context["timestamp"])
+        return super().canonical_request(request)
 
 
 def timestamp() -> str:

@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -21,7 +22,7 @@ from node.objectstore import boto
 from node.objectstore.bucket import Part, hex_of
 from node.objectstore.locations import read_endpoint
 from node.objectstore.s3 import S3
-from node.objectstore.session import Request, renewed
+from node.objectstore.session import Request, credential_lookup, renewed
 from node.objectstore.transport import Transport
 from node.objectstore.values import (
     ANYTHING,
@@ -33,6 +34,9 @@ from node.objectstore.values import (
 
 ENDPOINT = "https://storage.googleapis.com"
 SCOPES = ["https://www.googleapis.com/auth/cloud-platform"]  # a token exchange requires this scope
+METADATA_ADDRESS = "169.254.169.254"
+PROBE_SECONDS = 3  # per probe of the metadata service, as in google-auth
+PROBE_PAUSE_SECONDS = 1.0  # before the second probe; twice as long before the third
 NONE = (
     "there are no credentials for GCS: set GOOGLE_APPLICATION_CREDENTIALS, or `gcloud auth application-default login`"
 )
@@ -146,22 +150,23 @@ def _sign(key: str, secret: str, request: Any, **_: object) -> None:
 def _default_token(transport: Transport) -> Callable[[], str]:
     """Return a function that gives a valid token of google-auth, or else the one of the user's `gcloud` login."""
     import google.auth
-    from google.auth import _cloud_sdk, compute_engine
+    from google.auth import compute_engine
     from google.auth.transport.requests import Request as Issuer
     from requests import Session
 
     env, authorities = transport.env, transport.issuer_authorities
-    sdk: Any = _cloud_sdk  # it has no type hints
     session: Any = Session()
     session.request = partial(session.request, proxies={"http": ""}, verify=authorities)  # for the metadata service
     issuer = Issuer(session)
     account: Any
-    if env.get("GOOGLE_APPLICATION_CREDENTIALS") or os.path.exists(sdk.get_application_default_credentials_path()):
-        account, _ = google.auth.default(SCOPES, issuer)
-    elif _has_metadata_service(env, issuer):
+    if env.get("GOOGLE_APPLICATION_CREDENTIALS") or os.path.exists(_default_login_path()):
+        with credential_lookup():
+            account, _ = google.auth.default(SCOPES, issuer)
+    elif _has_metadata_service(transport, issuer):
         account = compute_engine.Credentials()  # type: ignore[no-untyped-call]
     else:
-        return _gcloud_output().strip
+        with credential_lookup():
+            return _gcloud_output().strip
 
     def current() -> str:
         if not account.valid:
@@ -171,17 +176,33 @@ def _default_token(transport: Transport) -> Callable[[], str]:
     return current
 
 
-def _has_metadata_service(env: Mapping[str, str], issuer: object) -> bool:
-    """Decide like google-auth, but probe only once beside `gcloud`, where each command would wait for 12 seconds."""
-    from google.auth.compute_engine import _metadata
+def _default_login_path() -> str:
+    """Return the file of `gcloud auth application-default login`. google-auth reads the process's environment."""
+    folder = os.environ.get("CLOUDSDK_CONFIG", os.path.expanduser("~/.config/gcloud"))
+    return os.path.join(folder, "application_default_credentials.json")
 
-    sdk: Any = _metadata  # it has no type hints
+
+def _has_metadata_service(transport: Transport, issuer: Callable[..., Any]) -> bool:
+    """Decide like google-auth, but probe only once beside `gcloud`, where each command would wait for 12 seconds."""
+    from google.auth import compute_engine
+    from google.auth.exceptions import TransportError
+
+    env = transport.env
     if env.get("NO_GCE_CHECK", "").lower() == "true":
         return False
+    if env.get("GCE_METADATA_HOST") or compute_engine.detect_gce_residency_linux():  # type: ignore[no-untyped-call]
+        return True
+    url = f"http://{env.get('GCE_METADATA_IP') or METADATA_ADDRESS}"
+    stated_seconds = env.get("GCE_METADATA_TIMEOUT", "")
+    seconds = int(stated_seconds) if stated_seconds.isdecimal() else PROBE_SECONDS
     probes = 1 if shutil.which("gcloud") else 3
-    return bool(
-        env.get("GCE_METADATA_HOST") or sdk.detect_gce_residency_linux() or sdk.ping(issuer, retry_count=probes)
-    )
+    for failures in range(probes):
+        transport.control.stopped.wait(failures * PROBE_PAUSE_SECONDS)
+        transport.control.check()
+        with suppress(TransportError):
+            response = issuer(url, headers={"metadata-flavor": "Google"}, timeout=seconds)
+            return bool(response.status == 200 and response.headers.get("metadata-flavor") == "Google")
+    return False
 
 
 def _gcloud_output() -> str:

@@ -2,6 +2,9 @@
 
 The SDKs make one attempt per call. Their own retries end after a count instead of a time, cannot be interrupted, and do
 not continue a download. Every call can be repeated, because each write has a condition or a part number.
+
+A failure is a fault of the credentials only if the store rejects them, or if it occurs within `credential_lookup`. Any
+other failure without a response is the SDK's own. It is not repeated, because the same call would fail again.
 """
 
 import hashlib
@@ -12,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
@@ -44,7 +48,6 @@ DAMAGES_MAX = 3  # this many checksum errors are not transient
 ISSUER_SECONDS = 20  # per request to a token server
 LOOKUP_SECONDS = 90.0  # for credentials: the SDKs wait forever for a program, and Azure's retries for up to 75 s
 RELOAD_SECONDS = 30.0  # a denial reloads credentials of this age, since the user may have replaced them
-SILENT = "their source does not answer"
 
 TRANSIENT_STATUSES = {307, 408, 429, 500, 502, 503, 504}
 DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody"}
@@ -124,6 +127,21 @@ class _CallerError(Exception):
     """Carries an error of the caller's code past the handlers for network errors."""
 
 
+class _SkewError(Exception):
+    """Carries the rejection of a request that was signed with another time than the store's."""
+
+
+class _CredentialLookupError(Exception):
+    """Carries an error that an SDK raised while it loaded or renewed credentials."""
+
+
+class SilentSourceError(_CredentialLookupError):
+    """A lookup of credentials has not ended within LOOKUP_SECONDS."""
+
+    def __init__(self) -> None:
+        super().__init__(TimeoutError("their source does not answer"))
+
+
 class Provider(Protocol):
     """The part of a `Bucket` that its session needs."""
 
@@ -147,7 +165,8 @@ class Session:
         """Return the result of `call(client)`. Raises BucketError, and the errors of the body and of `receive`."""
         _check_key(request.key)
         control = self._control
-        failing_since, failures, damages, is_reloaded = 0.0, 0, 0, False
+        failing_since, failures, damages = 0.0, 0, 0
+        is_reloaded = is_clock_corrected = False
         while True:
             control.check()
             headers = request.headers
@@ -158,6 +177,10 @@ class Session:
                 result = self._attempt(request, call, client)
                 control.trouble = NO_REASON
                 return result
+            except _SkewError as skew:
+                if is_clock_corrected:
+                    raise skew.args[0] from None
+                is_clock_corrected = True
             except BucketCredentialsError:
                 if is_reloaded or client is None:
                     raise
@@ -197,9 +220,9 @@ class Session:
             failure = self._failure(error, request)
         finally:
             CURRENT.reset(current)
-        if request.skew_seconds != used_skew_seconds:  # the signature had the wrong time
+        if request.skew_seconds != used_skew_seconds:
             self._skew_seconds = request.skew_seconds
-            failure = BucketCredentialsError(str(failure))
+            raise _SkewError(failure)
         is_stale = failure.status == 403 and time.monotonic() - self._connected_at > RELOAD_SECONDS
         if is_stale or isinstance(failure, BucketCredentialsError):
             self._discard(client)
@@ -212,10 +235,15 @@ class Session:
                 self._client, self._connected_at = start_call("credentials", self._bucket.connect), time.monotonic()
             client, began = self._client, self._connected_at
         _await_lookup(self._control, client, began)
-        if error := client.exception() if client.done() else TimeoutError(SILENT):
-            self._discard(client)
-            raise self._failure(error, Request("GET"))
-        return client
+        error = client.exception() if client.done() else SilentSourceError()
+        if error is None:
+            return client
+        self._discard(client)
+        if isinstance(error, BucketError):
+            raise error
+        if isinstance(error, _CredentialLookupError):
+            raise self._lookup_failure(error.args[0])
+        raise BucketUnusableError(f"{self._bucket.named('')} cannot be used: {_sdk_failure(error)}")
 
     def _discard(self, client: Future[Any]) -> None:
         with self._lock:
@@ -223,12 +251,17 @@ class Session:
                 self._client = None
 
     def _failure(self, error: BaseException, request: Request) -> BucketError:
-        """Without a response of the store, an error of the SDK is about the credentials."""
         if isinstance(error, BucketError):
             return error
+        if isinstance(error, _CredentialLookupError):
+            return self._lookup_failure(error.args[0])
         if request.reply.status:
             return self._rejection(request)
-        why = " ".join(str(error).split())[:300] or type(error).__name__
+        kind = BucketError if request.key else BucketUnusableError  # the SDK may accept other keys
+        return kind(f"{self._bucket.named(request.key)} cannot be {_verb(request)}: {_sdk_failure(error)}")
+
+    def _lookup_failure(self, error: BaseException) -> BucketError:
+        why = _one_line(error) or type(error).__name__
         kind = BucketUnavailableError if self._bucket.is_outage(error) else BucketCredentialsError
         return kind(f"the credentials for {self._bucket.named('')} cannot be obtained: {why}")
 
@@ -236,8 +269,7 @@ class Session:
         reply, bucket, name = request.reply, self._bucket.named(""), self._bucket.named(request.key)
         code = reply.headers.get("x-ms-error-code") or reply.element("Code")
         answer = f"{reply.status} {code}".strip() + f": {reply.element('Message')}".rstrip(": ")
-        verb = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}.get(request.method)
-        kind, text = BucketError, f"{name} cannot be {verb or 'written'}: {answer}{_proxy_hint(request)}"
+        kind, text = BucketError, f"{name} cannot be {_verb(request)}: {answer}{_proxy_hint(request)}"
         if reply.status in TRANSIENT_STATUSES or code in TRANSIENT_CODES:
             kind, text = BucketUnavailableError, answer
         elif reply.status == 401 or BAD_KEY.match(answer.partition(" ")[2]):
@@ -261,14 +293,26 @@ class Session:
         return error
 
 
+@contextmanager
+def credential_lookup() -> Iterator[None]:
+    """Attribute the block's errors to the credentials. The SDKs raise built-in errors for malformed files."""
+    try:
+        yield
+    except BucketError, ImportError, MemoryError:
+        raise
+    except Exception as error:
+        raise _CredentialLookupError(error) from None
+
+
 def renewed(control: RequestControl, renew: Callable[..., Any], *arguments: object, **options: object) -> Any:
     """Call an SDK's renewal of credentials. It is part of a request, so an abort or a timeout must end the wait."""
     control.check()
     lookup = start_call("credentials", partial(renew, *arguments, **options))
     _await_lookup(control, lookup, time.monotonic())
     if not lookup.done():
-        raise TimeoutError(SILENT)
-    return lookup.result()
+        raise SilentSourceError
+    with credential_lookup():
+        return lookup.result()
 
 
 def _await_lookup(control: RequestControl, lookup: Future[Any], began: float) -> None:
@@ -299,6 +343,22 @@ def _check_key(key: str) -> None:
         raise BucketError(f"{key!a} cannot be the name of an object: it is not UTF-8") from None
     if size > KEY_BYTES_MAX:
         raise BucketError(f"{key[:60]!r}… cannot be the name of an object: it has more than {KEY_BYTES_MAX} bytes")
+
+
+def _verb(request: Request) -> str:
+    verbs = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}
+    return verbs.get(request.method, "written")
+
+
+def _one_line(error: BaseException) -> str:
+    return printable(" ".join(str(error).split())[:300])
+
+
+def _sdk_failure(error: BaseException) -> str:
+    """Describe an error that an SDK raised before it sent a request."""
+    cause = f"{type(error).__name__}: {_one_line(error)}".removesuffix(": ")
+    advice = "check the bucket's name and options, and reinstall spore if they are right"
+    return f"the provider's SDK failed before it sent a request ({cause}); {advice}"
 
 
 def _proxy_hint(request: Request) -> str:

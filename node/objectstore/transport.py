@@ -29,6 +29,7 @@ KEPT_SECONDS = 30.0  # a NAT gateway may silently forget a connection that is id
 CONNECTIONS_MAX = 256  # idle ones per server
 ANSWER_BYTES_MAX = 32 << 20  # a listing of 5,000 escaped names of 1 KiB, with their properties
 REDIRECTS_MAX = 5  # per download; a store needs one to reach its CDN
+DEFAULT_PORTS = {"http": 80, "https": 443}
 SKEW_SECONDS = 120  # stores tolerate 15 minutes, so a smaller clock skew cannot explain a rejection
 
 
@@ -115,7 +116,7 @@ class Transport:
             headers = {**headers, "accept-encoding": "gzip"}
         parts = urlsplit(url)
         try:
-            port = parts.port or urllib3.connection.port_by_scheme[parts.scheme]
+            port = parts.port or DEFAULT_PORTS[parts.scheme]
             proxy = proxy_url(self.env, parts.scheme, parts.hostname or "", port)
             pool = self._manager(parts.scheme, proxy).connection_from_url(url)
             pool.ConnectionCls = _SecureConnection if parts.scheme == "https" else _Connection

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,15 +20,17 @@ from unittest.mock import patch
 from urllib.parse import parse_qsl
 
 import pytest
+from botocore.credentials import RefreshableCredentials
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from node.objectstore import session
+from node.objectstore import gcs, session
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.transport import Transport
 from node.objectstore.values import (
     BucketCredentialsError,
+    BucketDeniedError,
     BucketError,
     BucketUnavailableError,
     BucketUnusableError,
@@ -126,7 +128,8 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     seconds: list[float] = []
     monkeypatch.setattr("google.auth._exponential_backoff.time", SimpleNamespace(sleep=seconds.append))
     monkeypatch.setattr("azure.core.pipeline.transport.HttpTransport.sleep", lambda _, pause: seconds.append(pause))
-    monkeypatch.setattr(f"{GCE}.detect_gce_residency_linux", lambda: False)
+    monkeypatch.setattr("google.auth.compute_engine.detect_gce_residency_linux", lambda: False)
+    monkeypatch.setattr(gcs, "PROBE_PAUSE_SECONDS", 0)
     return seconds
 
 
@@ -381,6 +384,15 @@ def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     assert of_google(issuer, CLOSED) == "printed"
 
 
+@pytest.mark.parametrize(("folder", "is_named"), [(".config/gcloud", False), ("elsewhere", True)])
+def test_googles_default_login_is_found(issuer: Issuer, tmp_path: Path, folder: str, is_named: bool) -> None:
+    (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / folder / "application_default_credentials.json").write_text(json.dumps(service_account(issuer)[0]))
+    named = {"CLOUDSDK_CONFIG": str(tmp_path / folder)} if is_named else {}
+    assert of_google(issuer, {"NO_GCE_CHECK": "true", **named}) == "first"
+    assert "assertion" in issuer.forms[-2]
+
+
 def test_an_hmac_key_signs_with_googles_names(issuer: Issuer) -> None:
     """https://cloud.google.com/storage/docs/authentication/signatures"""
     keys = {"GS_ACCESS_KEY_ID": KEY, "GS_SECRET_ACCESS_KEY": SECRET}
@@ -533,6 +545,30 @@ def test_an_abort_ends_the_wait_for_a_renewal(issuer: Issuer, url: str) -> None:
             thread.join()
 
 
+@pytest.mark.parametrize(("lasts_seconds", "is_usable"), [(800, True), (60, False)])
+def test_credentials_that_last_stay_in_use_while_their_source_is_silent(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch, lasts_seconds: int, is_usable: bool
+) -> None:
+    released = threading.Event()
+
+    def hang(asked: Asked, _: object) -> Reply:
+        released.wait(60)
+        return issuer._answer(asked)
+
+    issuer.lasts_seconds = lasts_seconds
+    monkeypatch.setattr(RefreshableCredentials, "refresh_needed", lambda _, within=900: lasts_seconds < within)
+    with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
+        assert list(bucket.objects("")) == []
+        monkeypatch.setattr(session, "LOOKUP_SECONDS", 0.2)
+        issuer.gate.fail(9, hang, lambda asked: "token" in asked.key)
+        with nullcontext() if is_usable else pytest.raises(BucketCredentialsError, match="does not answer"):
+            assert list(bucket.objects("")) == []
+    released.set()
+    for thread in threading.enumerate():  # it must end while the environment points at the mock
+        if thread.name == "credentials":
+            thread.join()
+
+
 def test_keys_region_and_endpoint_need_no_valid_profile(issuer: Issuer) -> None:
     keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_PROFILE": "absent"}
     assert of_aws(issuer, keys | {"AWS_REGION": "eu-west-1"}) == ""
@@ -581,3 +617,88 @@ def test_only_an_outage_of_googles_token_server_is_transient(
     with pytest.raises(raised, match="refused") as failure:
         of_google(issuer, {"GOOGLE_APPLICATION_CREDENTIALS": str(tmp_path / "key.json")})
     assert failure.type is raised
+
+
+# --- failures that are not about the credentials ---
+
+KEYS = {
+    "AWS_ACCESS_KEY_ID": KEY,
+    "AWS_SECRET_ACCESS_KEY": SECRET,
+    "GOOGLE_OAUTH_ACCESS_TOKEN": "own",
+    "AZURE_STORAGE_KEY": "a2V5",
+}
+BOTO_CALL, BOTO_CLIENT = "botocore.client.BaseClient._make_api_call", "botocore.session.Session.create_client"
+
+
+@pytest.mark.parametrize(
+    ("url", "broken", "raised"),
+    [
+        ("s3://bucket", BOTO_CLIENT, BucketUnusableError),
+        ("s3://bucket", BOTO_CALL, BucketError),
+        ("gs://google", BOTO_CLIENT, BucketUnusableError),
+        ("gs://google", BOTO_CALL, BucketError),
+        ("az://firm@azure", "azure.storage.blob.ContainerClient.__init__", BucketUnusableError),
+        ("az://firm@azure", "azure.storage.blob.BlobClient.get_blob_properties", BucketError),
+    ],
+)
+def test_a_failure_of_the_sdk_is_neither_blamed_on_the_credentials_nor_repeated(
+    issuer: Issuer, url: str, broken: str, raised: type[Exception]
+) -> None:
+    with (
+        patch(broken, side_effect=ValueError("not in this API version")) as call,
+        open_bucket(read_location(url, issuer.gate.url), env=issuer.env | KEYS) as bucket,
+        pytest.raises(BucketError, match=r"SDK failed .*ValueError: not in this API version") as failure,
+    ):
+        bucket.stat("a")
+    assert (failure.type, failure.value.code, call.call_count) == (raised, "bucket_error", 1)
+
+
+@pytest.mark.parametrize(
+    ("lookup", "more", "words"),
+    [
+        (of_aws, {**KEYS, "AWS_REGION": "eu west"}, "InvalidRegionError"),
+        (of_aws, {**KEYS, "AWS_METADATA_SERVICE_TIMEOUT": "soon"}, "ValueError"),
+        (lambda issuer, more: signed_listing(issuer, "az://firm@azure", more), {}, "only supported with HTTPS"),
+    ],
+)
+def test_a_wrong_setting_is_not_blamed_on_the_credentials(
+    issuer: Issuer, lookup: Callable, more: dict[str, str], words: str
+) -> None:
+    with pytest.raises(BucketUnusableError, match=words) as failure:
+        lookup(issuer, more)
+    assert failure.value.code == "bucket_error"
+
+
+@pytest.mark.parametrize(("lookup", "module"), [(of_google, "google.auth"), (of_azure, "azure.identity")])
+def test_a_missing_library_is_not_blamed_on_the_credentials(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch, lookup: Callable, module: str
+) -> None:
+    monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(BucketUnusableError, match="ModuleNotFoundError") as failure:
+        lookup(issuer, {})
+    assert failure.value.code == "bucket_error"
+
+
+def test_a_denial_by_servers_with_different_clocks_is_not_blamed_on_the_credentials(issuer: Issuer) -> None:
+    def deny(asked: Asked, _: object) -> Reply:
+        issuer.gate.clock_seconds += 3600
+        return error(403, "AccessDenied")
+
+    issuer.gate.rule = deny
+    with pytest.raises(BucketDeniedError):
+        of_aws(issuer, KEYS)
+    assert len(issuer.gate.seen) == 2
+
+
+def test_a_truncated_azure_key_is_a_fault_of_the_credentials(issuer: Issuer) -> None:
+    with pytest.raises(BucketCredentialsError, match="not base64"):
+        signed_listing(issuer, "az://firm@azure", {"AZURE_STORAGE_KEY": "a2V5c"})
+
+
+def test_a_rejected_renewal_is_a_fault_of_the_credentials(issuer: Issuer) -> None:
+    issuer.lasts_seconds = 60  # google-auth renews such a token before each request
+    with open_bucket(read_location("gs://google", issuer.gate.url), env=issuer.env) as bucket:
+        assert list(bucket.objects("")) == []
+        issuer.gate.fail(9, Reply(403), lambda asked: asked.key.startswith("computeMetadata/"))
+        with pytest.raises(BucketCredentialsError, match="cannot be obtained"):
+            list(bucket.objects(""))
