@@ -9,6 +9,7 @@
 The result is `spore-<version>-<hash>-linux-<machine>.tar.gz`, by default in `bundles/` of this machine's data
 directory, where `spore invite` finds it. Unpacked anywhere, `bin/spore` runs without root or a system Python. `bin/`
 has nothing else, so it can be on a trainer's PATH. `client/` has the Python client's wheel for training environments.
+The libraries have the versions in requirements-dev.txt.
 The first member, `release`, contains `<version>-<hash>`, so that the archive can be renamed.
 """
 
@@ -26,6 +27,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PYTHON = "3.15"
+CONSTRAINTS = ROOT / "requirements-dev.txt"  # the versions that the tests use
 GLIBC_MINOR = 28  # Debian 10, Ubuntu 20.04 and RHEL 8 have glibc 2.28
 OLDEST_GLIBC_MINOR = 17  # `manylinux2014`; older wheels do not exist for this Python
 EARLIEST_ZIP_TIME = 315532800  # 1980
@@ -109,7 +111,7 @@ def build(machine: str, out: Path) -> Path:
             _run("strip", "--strip-debug", tree / "libexec/python")
         _progress(2, "building spore and downloading its dependencies")
         agent, client = build_wheels(python, work / "wheels")
-        _install_spore(python, machine, agent, tree)
+        install_spore(python, machine, agent, tree)
         (tree / "client").mkdir()
         shutil.copy(client, tree / "client")
         _progress(3, "copying libraries and compiling")
@@ -124,7 +126,8 @@ def build(machine: str, out: Path) -> Path:
         (tree / "bin/spore").chmod(0o755)
         if machine == native:
             sdks = "azure.identity, google.auth, node.objectstore.azure, node.objectstore.gcs"
-            _run(tree / "libexec/python", "-I", "-c", f"import node.agent.daemon, node.cli.app, numpy, {sdks}")
+            modules = f"compression.zstd, node.agent.daemon, node.cli.app, numpy, {sdks}"
+            _run(tree / "libexec/python", "-I", "-c", f"import {modules}")
         _progress(4, "writing the archive")
         return _pack(tree, _release_name(agent, client, tree, work / native), machine, out)
 
@@ -167,12 +170,12 @@ def build_wheels(python: Path, work: Path) -> tuple[Path, Path]:
     return agent, client
 
 
-def _install_spore(python: Path, machine: str, agent: Path, tree: Path) -> None:
-    """Install the agent and its dependencies, without their tests and scripts."""
+def install_spore(python: Path, machine: str, agent: Path, tree: Path) -> None:
+    """Install the agent and the tested versions of its dependencies, without their tests and scripts."""
     # pip only compares the names of platforms, so it needs those of the older glibc versions too.
     tags = [f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, OLDEST_GLIBC_MINOR - 1, -1)]
     platforms = [f"--platform={tag}_{machine}" for tag in (*tags, "manylinux2014")]
-    options = ("--only-binary=:all:", "--no-compile", "--target", tree / PACKAGES)
+    options = ("--only-binary=:all:", "--no-compile", "--constraint", CONSTRAINTS, "--target", tree / PACKAGES)
     _run(python, "-m", "pip", "install", *options, *platforms, agent)
     packages = tree / PACKAGES
     services = [each for each in (packages / "botocore/data").iterdir() if each.is_dir()]

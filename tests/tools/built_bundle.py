@@ -33,8 +33,7 @@ def built_bundle() -> Path:
         if not any(folder.glob("*.tar.gz")):
             shutil.rmtree(BUILDS, ignore_errors=True)
             command = [sys.executable, "deploy/standalone.py", "--machine", os.uname().machine, "--out", folder]
-            pinned = os.environ | {"PIP_CONSTRAINT": "requirements-dev.txt"}
-            subprocess.run(command, cwd=ROOT, env=pinned, check=True)
+            subprocess.run(command, cwd=ROOT, check=True)
         return next(folder.glob("*.tar.gz"))
 
 
