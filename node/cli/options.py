@@ -61,7 +61,7 @@ wide_option = click.option(
 )
 
 
-class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3, not in 8.1
+class Seconds(click.ParamType[float]):
     """A duration: plain seconds, or with a unit (90s, 5m, 1h, 7d)."""
 
     name = "seconds"

@@ -8,9 +8,8 @@ from collections import deque
 from contextlib import suppress
 from typing import Any, BinaryIO
 
-from jeepney import DBusAddress, DBusErrorResponse, MatchRule, Properties, message_bus, new_method_call
+from jeepney import DBusAddress, DBusErrorResponse, MatchRule, MessageType, Properties, message_bus, new_method_call
 from jeepney.io.blocking import open_dbus_connection
-from jeepney.wrappers import unwrap_msg
 
 MANAGER = DBusAddress("/org/freedesktop/login1", "org.freedesktop.login1", "org.freedesktop.login1.Manager")
 ANSWER_SECONDS = 25.0  # the usual timeout of D-Bus; a call may have to start logind and polkit
@@ -57,4 +56,7 @@ class Logind:
         return int(value)
 
     def _call(self, message: object) -> Any:
-        return unwrap_msg(self._bus.send_and_get_reply(message, timeout=ANSWER_SECONDS))
+        reply = self._bus.send_and_get_reply(message, timeout=ANSWER_SECONDS)
+        if reply.header.message_type is MessageType.error:
+            raise DBusErrorResponse(reply)
+        return reply.body

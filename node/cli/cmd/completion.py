@@ -117,8 +117,10 @@ def _remove(shell: str) -> None:
     print(f"completion is disabled in every new {shell}")
 
 
-class AgentNames(click.types.StringParamType):
+class AgentNames(click.ParamType[str]):
     """A string parameter whose completions come from the agent."""
+
+    name = "text"
 
     def __init__(self, names: Callable[[Client, str], Iterable[str]]) -> None:
         self._names = names
@@ -137,12 +139,14 @@ class AgentNames(click.types.StringParamType):
         return [CompletionItem(name) for name in names if name.startswith(incomplete) and re.fullmatch(WORD, name)]
 
 
-class PathText(click.types.StringParamType):
+class PathText(click.ParamType[str]):
     """A string parameter that is usually a path. It asks the shell to complete file names, which is off by default."""
+
+    name = "text"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Expand `~` in an option, because shells leave it in `--option=~/x`."""
-        text = super().convert(value, param, ctx)
+        text = click.STRING.convert(value, param, ctx)
         return os.path.expanduser(text) if isinstance(param, click.Option) else text
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
