@@ -35,6 +35,7 @@ class Index:
     depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.runs.resuming`
     unreadable: dict[str, str] = field(default_factory=dict)  # why these paths are missing or outdated
     withheld: set[int] = field(default_factory=set)  # the parts with git-ignored files, which guests do not get
+    knows_shards: bool = False  # a watch of 0.10.0 or later wrote it; see `node.commands.restore.misjudged_shards`
 
     def encode(self) -> bytes:
         fields = {
@@ -54,6 +55,7 @@ class Index:
             "depths": self.depths,
             "unreadable": self.unreadable,
             "withheld": sorted(self.withheld & self.parts.keys()),
+            "knows_shards": self.knows_shards,
         }
         fields |= {key: value for key, value in optional.items() if value}
         return json.dumps(fields, separators=(",", ":")).encode()
@@ -81,6 +83,7 @@ def parse_index(content: bytes) -> Index:
             depths=dict(fields.get("depths", {}).items()),
             unreadable=dict(fields.get("unreadable", {}).items()),
             withheld=set(fields.get("withheld", ())),
+            knows_shards=fields.get("knows_shards") is True,
         )
         if _is_valid(index):
             return index
