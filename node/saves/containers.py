@@ -10,6 +10,7 @@ import os
 import pickletools
 import re
 import struct
+from collections.abc import Iterator
 from enum import Enum
 
 HEAD_BYTES = 64  # has every signature, and an HDF5 superblock up to its end-of-file address
@@ -92,6 +93,7 @@ _ZIP_END = struct.Struct("<4s8xIIH")  # signature, size and offset of the centra
 _ZIP64_LOCATOR = struct.Struct("<4s4xQ4x")  # signature, offset of the zip64 end record
 _ZIP64_END_BYTES = 56
 _ZIP_COMMENT_MAX = 0xFFFF
+ZIP_HEAD_BYTES = 1 << 20  # searched for the end of an archive that other data follows; about a millisecond
 
 
 def _check_zip(file: File, size: int) -> State:
@@ -101,22 +103,27 @@ def _check_zip(file: File, size: int) -> State:
     _write_item). Such a file looks the same if it was cut between two of them, so it is never known to be whole.
     """
     for comment_bytes in (0, _ZIP_COMMENT_MAX):
-        tail_at = max(0, size - _ZIP_END.size - comment_bytes)
-        tail = _read(file, size - tail_at, tail_at)
-        for found in re.finditer(rb"PK\x05\x06(?=.{18})", tail, re.DOTALL):
-            _, directory_bytes, directory_at, comment_length = _ZIP_END.unpack_from(tail, found.start())
-            at = tail_at + found.start()
-            end = at + _ZIP_END.size + comment_length
-            if end > size or _starts_archive(file, end):
-                continue
-            start = _zip64_start(file, at)
-            if start is None:
-                start = at - directory_bytes - directory_at
-            if start == 0:
-                return State.WHOLE
-            if _follows_archive(file, start):  # otherwise it is a member of the archive
-                return State.UNKNOWN
+        for start in _last_archives(file, size, max(0, size - _ZIP_END.size - comment_bytes), size):
+            return State.WHOLE if start == 0 else State.UNKNOWN
+    for _ in _last_archives(file, size, 0, min(size, ZIP_HEAD_BYTES)):
+        return State.UNKNOWN  # the program has written other data after it
     return State.CUT
+
+
+def _last_archives(file: File, size: int, low: int, high: int) -> Iterator[int]:
+    """Yield the start of each archive whose end record is between two offsets, and that no other archive follows."""
+    window = _read(file, high - low, low)
+    for found in re.finditer(rb"PK\x05\x06(?=.{18})", window, re.DOTALL):
+        _, directory_bytes, directory_at, comment_length = _ZIP_END.unpack_from(window, found.start())
+        at = low + found.start()
+        end = at + _ZIP_END.size + comment_length
+        if end > size or _starts_archive(file, end):
+            continue
+        start = _zip64_start(file, at)
+        if start is None:
+            start = at - directory_bytes - directory_at
+        if start == 0 or _follows_archive(file, start):  # otherwise it is a member of the archive
+            yield start
 
 
 def _starts_archive(file: File, at: int) -> bool:
@@ -211,7 +218,9 @@ _PICKLE_HEADERS = [bytes([0x80, protocol]) for protocol in range(2, 6)]
 # The protocol, and a frame or an opcode that begins a container, an object or a torch.save from before 1.6.
 _PICKLE_START = re.compile(rb"\x80[\x02\x03][\]}(c\x8a]|\x80[\x04\x05][\x95\]}(]")
 _LEGACY_TORCH_MAGIC = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")  # torch/serialization.py, _legacy_save
+_LEGACY_TORCH_PICKLES = 5  # that number, a version, the machine's types, the object, and the keys of its tensors
 _STOP, _FRAME = b".", b"\x95"
+_FULL_FRAME_BYTES = 64 << 10  # Lib/pickle.py, _FRAME_SIZE_TARGET
 _LINE_BYTES_MAX = 1024  # the arguments that end with a newline are names and numbers
 _ARGUMENT_BYTES = {each.code.encode("latin-1"): each.arg.n if each.arg else 0 for each in pickletools.opcodes}
 _LENGTH_BYTES = {
@@ -227,8 +236,8 @@ def _check_pickle(file: File, size: int, at: int = 0) -> State:
     ends_with_stop = _read(file, 1, size - 1) == _STOP
     by_last_byte = State.UNKNOWN if ends_with_stop else State.CUT
     start = _read(file, 4096, at)
-    if _LEGACY_TORCH_MAGIC in start[:32]:  # its tensors follow the pickles, so its last byte means nothing
-        by_last_byte = State.UNKNOWN
+    if _LEGACY_TORCH_MAGIC in start[:32]:
+        return _check_legacy_torch(file, size, at)
     if b"joblib.numpy_pickle" in start:  # it puts the bytes of arrays between the opcodes
         return by_last_byte
     for _ in range(OPCODES_MAX):
@@ -237,18 +246,44 @@ def _check_pickle(file: File, size: int, at: int = 0) -> State:
         opcode = _read(file, 1, at)
         if opcode not in _ARGUMENT_BYTES:
             return State.UNKNOWN if ends_with_stop or not _follows_joblib_array(file, at) else State.CUT
-        at = _after_opcode(file, opcode, at + 1)
-        if opcode == _FRAME and at <= size and _is_last_frame(file, at):
+        end = _after_opcode(file, opcode, at + 1)
+        if end is None:
+            return by_last_byte
+        if opcode == _FRAME and end <= size and _is_last_frame(file, end):
+            if end == size and end - at >= _FULL_FRAME_BYTES:  # a full frame may end with a number that equals STOP
+                return State.UNKNOWN
             opcode = _STOP
+        at = end
         if opcode == _STOP and at == size:
             return State.WHOLE
         if opcode == _STOP and _read(file, 2, at) not in _PICKLE_HEADERS:
-            return State.UNKNOWN  # other data follows, such as the tensors of a torch.save from before 1.6
+            return State.UNKNOWN  # other data follows
     return by_last_byte
 
 
-def _after_opcode(file: File, opcode: bytes, at: int) -> int:
-    """Return the offset after the argument that begins at `at`, or after the whole frame."""
+def _check_legacy_torch(file: File, size: int, at: int) -> State:
+    """Find a cut within the pickles of a `torch.save` in the format from before 1.6.
+
+    The tensors follow them as raw bytes, so such a file is never known to be whole. The writer flushes after the last
+    pickle, where a kill therefore often ends the file.
+    """
+    pickles = 0
+    for _ in range(OPCODES_MAX):
+        if at >= size:
+            return State.CUT
+        opcode = _read(file, 1, at)
+        end = _after_opcode(file, opcode, at + 1) if opcode in _ARGUMENT_BYTES else None
+        if end is None or opcode == _FRAME:  # a frame hides its STOP
+            break
+        at = end
+        pickles += opcode == _STOP
+        if pickles == _LEGACY_TORCH_PICKLES or (opcode == _STOP and at == size):
+            break
+    return State.UNKNOWN
+
+
+def _after_opcode(file: File, opcode: bytes, at: int) -> int | None:
+    """Return the offset after the argument that begins at `at`, or after the frame. None if a line is too long."""
     count = _ARGUMENT_BYTES[opcode]
     width = 8 if opcode == _FRAME else _LENGTH_BYTES.get(count, 0)
     if width:
@@ -256,7 +291,8 @@ def _after_opcode(file: File, opcode: bytes, at: int) -> int:
     if count != pickletools.UP_TO_NEWLINE:
         return at + count
     lines = _read(file, _LINE_BYTES_MAX, at).split(b"\n")[: 2 if opcode in b"ci" else 1]  # a module and a name
-    return at + sum(len(line) + 1 for line in lines)
+    length = sum(len(line) + 1 for line in lines)
+    return at + length if length <= _LINE_BYTES_MAX else None
 
 
 def _is_last_frame(file: File, at: int) -> bool:

@@ -24,6 +24,7 @@ from storage.portable.no_follow import FILE_FLAGS
 
 PARSED_BYTES_MAX = 64 << 20  # for files read whole; a long run's trainer_state.json has about 10 MB
 HEAD_BYTES = 64 << 10  # read from a longer trainer_state.json, whose first fields take a few hundred bytes
+SEARCH_BYTES = 1 << 20  # read at a time by a search
 _STATE_END = b"\n}\n"
 GARBLED = containers.State.GARBLED.value
 UNREADABLE = "cannot be read"
@@ -112,6 +113,15 @@ def read_trainer_state(path: Path) -> dict[str, Any]:
     if not (has_history and is_finished):
         raise DamagedError(GARBLED)
     return parse_json(fields + b"}")
+
+
+def contains(path: Path, wanted: bytes) -> bool:
+    """Return whether a file of any size has a sequence of bytes. Raises DamagedError."""
+    with opened(path) as file:
+        for at in range(0, size_of(file), SEARCH_BYTES):
+            if wanted in os.pread(file.fileno(), SEARCH_BYTES + len(wanted), at):
+                return True
+    return False
 
 
 def read_shards(path: Path) -> dict[str, int]:

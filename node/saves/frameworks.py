@@ -17,6 +17,7 @@ from pathlib import Path
 from node.saves.containers import ENDINGS
 from node.saves.formats import (
     DamagedError,
+    contains,
     damage_of,
     has_exit_record,
     read_json,
@@ -268,14 +269,20 @@ def _check_tensors(checkpoint: Checkpoint, above: str, indexes: list[str]) -> No
 
 
 def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
-    """DeepSpeed: each rank writes model and optimizer partitions, which state the partition count."""
+    """DeepSpeed: each rank writes model and optimizer partitions, which state the partition count.
+
+    With sequence parallelism, releases before 0.19.5 put the rank in the sequence after `mp_rank_`, although the model
+    has one partition (runtime/sequence_parallel/parallel_state_sp.py). All optimizer partitions then form one set.
+    """
     models = {match[1]: name for name in sorted(files) if (match := MODEL.fullmatch(name))}
-    if models and len(models) < (ranks := read_ranks(checkpoint.file(above + min(models.values())))[1]):
+    ranks = read_ranks(checkpoint.file(above + min(models.values())))[1] if models else 0
+    if len(models) < ranks:
         raise IncompleteError(f"only {len(models)} of {ranks} files {above}mp_rank_*_model_states.pt are there")
     there: dict[str, list[str]] = defaultdict(list)
     for name in files:
         if match := OPTIMIZER.fullmatch(name):
-            there[match[1] + "*" + match[2]].append(name)
+            suffix = "_mp_rank_*_optim_states.pt" if ranks == 1 else match[2]
+            there[f"{match[1]}*{suffix}"].append(name)
     if not there:
         return
     total = read_ranks(checkpoint.file(above + min(min(parts) for parts in there.values())))[0]
@@ -415,11 +422,19 @@ def optimizer_partitions(checkpoint: Checkpoint) -> None:
 def megatron(checkpoint: Checkpoint) -> None:
     """Require what Megatron-LM writes last: `metadata.json` (megatron/core/dist_checkpointing/serialization.py, save),
     or the tracker file for the legacy format with one directory per rank. The torch rules cover its other formats.
+
+    The format with `metadata.json` is recognized by its common state: a file, or in later releases an entry of a shard.
     """
     if any(name.startswith("mp_rank_") for name in checkpoint.names):
         tracked("latest_checkpointed_iteration.txt")(checkpoint)
-    elif checkpoint.has("common.pt"):
+    elif checkpoint.has("common.pt") or _has_common_state(checkpoint):
         checkpoint.read("metadata.json", read_json)
+
+
+def _has_common_state(checkpoint: Checkpoint) -> bool:
+    """Whether `.metadata` has the key of Megatron's common state (dist_checkpointing/mapping.py, unique_key)."""
+    key = b"common_state/shard_0_1"
+    return checkpoint.has(".metadata") and checkpoint.read(".metadata", lambda path: contains(path, key))
 
 
 def olmo_core(checkpoint: Checkpoint) -> None:

@@ -140,8 +140,11 @@ class _Share:
         data, models = read_ranks(self.checkpoint.file(above + model))
         models = max(1, models)
         data = data or read_ranks(self.checkpoint.file(above + first[0]))[0] or self._world(len(states)) // models
+        # See `frameworks._check_partitions`. The ranks of one sequence are adjacent, and usually on one host.
+        sequence_ranks = len({match[2] for match in states}) if models == 1 else 1
         for number in range(min(data * models, RANKS_MAX)):
-            self.listed[f"{above}{first[1]}{number % data}_mp_rank_{number // data:02d}_optim_states.pt"] = THERE
+            second = number // data + number % sequence_ranks
+            self.listed[f"{above}{first[1]}{number % data}_mp_rank_{second:02d}_optim_states.pt"] = THERE
 
     def add_verl(self, above: str, files: Files) -> None:
         """verl: the names have the world size. The driver, on any host, writes `data.pt` after all roles.

@@ -11,6 +11,8 @@ from storage.archive.tree import read_tree
 from tests.support.disks.folders import write_folder
 from tests.support.programs.checkpoints import (
     COMPLETE,
+    PARTITION,
+    SHARDED,
     SHARDS,
     STATE,
     WEIGHTS,
@@ -420,3 +422,23 @@ def test_a_rank_of_the_hugging_face_writer_needs_only_its_own_parts(tmp_path: Pa
     tensor = len(header).to_bytes(8, "little") + header + b"1"
     stages = {f"shard-0000{rank}-model-0000{rank}-of-00002.safetensors": tensor for rank in (1, 2)}
     assert lacks(write_folder(tmp_path / "step-100", stages)) == ""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("model_ranks", "is_whole"), [(1, True), (2, False)])
+def test_deepspeed_may_name_its_files_after_the_ranks_of_a_sequence(
+    tmp_path: Path, model_ranks: int, is_whole: bool
+) -> None:
+    model = saved({"mp_world_size": model_ranks})
+    files = {f"mp_rank_0{rank}_model_states.pt": model for rank in range(model_ranks)}
+    files |= {f"zero_pp_rank_{rank}_mp_rank_0{rank}_optim_states.pt": PARTITION for rank in range(2)}
+    folder = write_folder(tmp_path / "global_step5", files)
+    set_back(folder, 400)
+    assert (not lacks(folder)) == is_whole
+    (folder / "zero_pp_rank_1_mp_rank_01_optim_states.pt").unlink()
+    assert lacks(folder).startswith("only 1 of 2 files ")
+
+
+@pytest.mark.costly
+def test_megatrons_plain_sharded_format_has_no_marker(tmp_path: Path) -> None:
+    assert lacks(write_folder(tmp_path / "iter_0000100", SHARDED)) == ""

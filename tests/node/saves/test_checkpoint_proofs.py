@@ -13,7 +13,7 @@ from node.saves.proofs import is_share, proof_of
 from protocol.shares.records import SUM_MODULUS, Job
 from storage.archive.tree import read_tree
 from tests.support.disks.folders import write_folder
-from tests.support.programs.checkpoints import STATE, WEIGHTS, below, lacks
+from tests.support.programs.checkpoints import STATE, WEIGHTS, below, lacks, saved
 from tests.support.programs.layouts import LAYOUTS, Files, rank_metadata
 
 
@@ -108,3 +108,15 @@ def test_without_a_job_ranks_that_save_alone_must_cover_each_tensor(
 ) -> None:
     files = {f"__{rank}_0.distcp": bytes(100) for rank in ranks}
     assert lacks(write_folder(tmp_path / "a", files | {f"__{r}.metadata": rank_metadata(r, 2) for r in ranks})) == why
+
+
+def test_deepspeed_may_name_its_files_after_the_ranks_of_a_sequence(tmp_path: Path) -> None:
+    shares = [
+        {f"zero_pp_rank_{rank}_mp_rank_0{rank % 2}_optim_states.pt": STATE for rank in ranks}
+        for ranks in ((0, 1), (2, 3))
+    ]
+    shares[0]["mp_rank_00_model_states.pt"] = saved({"dp_world_size": 4, "mp_world_size": 1})
+    hosts = Hosts(tmp_path, "global_step5", told=True)
+    assert hosts.is_whole(shares)
+    del shares[1]["zero_pp_rank_3_mp_rank_01_optim_states.pt"]
+    assert not hosts.is_whole(shares)
