@@ -140,7 +140,6 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table:
     functions = "\n".join(inspect.getsource(table) for table in tables)
-    functions = functions.replace("node.agent.api.service", "node.base.ipc.routes")  # where 0.8.0 has `ROUTES`
     calls = ", ".join(f"{table.__name__!r}: {table.__name__}()" for table in tables)
     lines = [
         "from __future__ import annotations",

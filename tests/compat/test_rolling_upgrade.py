@@ -14,7 +14,6 @@ import pytest
 from node.cli.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.support.clusters import released
 from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, lines, running
-from tests.support.clusters.guests import selected
 from tests.support.clusters.live_databases import CREATE, FILL, PLAY
 from tests.support.clusters.rented import Machine
 from tests.support.clusters.versions import runs
@@ -163,8 +162,6 @@ def test_a_fleet_with_a_guest_an_nfs_group_and_a_run_is_upgraded_while_games_flo
             player.await_delivery(fleet)
             assert player.delivered(fleet) == moves_in(player.root / f"games/{player.name}.db")
         assert {row["policy"] for row in fleet.ask("learner", "peers") if row["node"] in hosts} == {"same"}
-        # The release would store checkpoints file by file beside a node that it has marked as older.
-        assert selected(fleet, "learner", "SELECT name FROM records WHERE name LIKE 'spore/older/%'") == []
         assert [line for node in ORDER for line in lines(fleet, node) if "Traceback" in line] == []
 
         for node in set(ORDER) - {"learner"}:

@@ -22,7 +22,7 @@ with zipfile.ZipFile(f"{sys.argv[1]}/last.pt", "w") as file:
 
 @pytest.fixture(autouse=True)
 def one_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each release runs in its own directory, with another command. Release 0.8.0 has no such option."""
+    """Each release runs in its own directory, with another command."""
     monkeypatch.setenv("SPORE_SAME_RUN", "1")
 
 

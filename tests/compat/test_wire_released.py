@@ -40,7 +40,7 @@ def test_the_release_reads_every_message_of_this_tree(released_code: Path) -> No
 def test_the_release_reads_an_audit_that_states_checksums(released_code: Path) -> None:
     question = Confirm((bytes(32),), 7, ("alpha",), checksums=(5,))
     (frame,) = echoed(released_code, [encode(question).hex()])
-    assert decode(bytes.fromhex(frame)).digests == question.digests
+    assert decode(bytes.fromhex(frame)) == question
 
 
 @pytest.mark.ci

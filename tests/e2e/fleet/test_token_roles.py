@@ -1,4 +1,4 @@
-"""Tests `spore token --role` on real agents, also beside release 0.8.0."""
+"""Tests `spore token --role` on real agents, also beside the last release."""
 
 from collections.abc import Iterator
 from pathlib import Path

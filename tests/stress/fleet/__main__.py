@@ -20,14 +20,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.stress.fleet import base, enclosure
-from tests.stress.fleet.control_machine import LOGS, ControlMachine, fetch_wheels
+from tests.stress.fleet.control_machine import LOGS, ControlMachine, build_released
 from tests.stress.fleet.fleet import Fleet
 from tests.stress.fleet.forms import FORMS, MACHINES
 from tests.stress.fleet.hosts import TestHost, run, start
 from tests.tools.built_bundle import built_bundle
 
 NEEDED = ("mmdebstrap", "unshare", "ip", "mount", "ssh", "ssh-keygen", "apt-config")
-WHEELS = "SPORE_FLEET_WHEELS"  # directory of the downloaded wheels, for the sandbox, which has no network
+RELEASED = "SPORE_FLEET_RELEASED"  # the last release and its bundle, for the sandbox, which has no network
 BUNDLE = "SPORE_FLEET_BUNDLE"  # the bundle with Python; set it to test one that is already built
 WORK_BYTES = 12 << 30  # tmpfs limit; `upgrade` takes about 5 GB, and the agents use only 70% of a disk
 
@@ -54,15 +54,15 @@ def main() -> int:
         print(f"the fleet test cannot run: {problem}")
         return 1
     began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="spore-wheels-") as wheels:
+    with tempfile.TemporaryDirectory(prefix="spore-released-") as released:
         with ThreadPoolExecutor(1) as beside:
             building = beside.submit(base.root)
             os.environ[BUNDLE] = os.environ.get(BUNDLE) or str(built_bundle())
-            if FORMS[form].needs_wheels:
-                fetch_wheels(Path(wheels))
+            if FORMS[form].needs_released:
+                build_released(Path(released))
             building.result()
         print(f"base root and bundle: {time.monotonic() - began:.0f} s", flush=True)
-        os.environ[WHEELS] = wheels
+        os.environ[RELEASED] = released
         code = enclosure.reenter([form], Path(tempfile.gettempdir()))
     print(f"the fleet test ({form}) took {time.monotonic() - began:.0f} s: {'failed' if code else 'passed'}")
     return code
@@ -72,7 +72,7 @@ def create_fleet(name: str, work: Path) -> Fleet:
     """Start a form's machines. Their disks are on tmpfs, because they need not outlive the run."""
     form = FORMS[name]
     run("mount", "-t", "tmpfs", "-o", f"size={WORK_BYTES}", "fleet", str(work))
-    control = ControlMachine(work, Path(os.environ[WHEELS]), Path(os.environ[BUNDLE]), LOGS / name)
+    control = ControlMachine(work, Path(os.environ[RELEASED]), Path(os.environ[BUNDLE]), LOGS / name)
     hosts = [
         TestHost(host, MACHINES.index(host) + 1, work, base.root(), host in form.with_systemd)
         for host in (*form.hosts, *form.spare)

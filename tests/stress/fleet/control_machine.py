@@ -9,12 +9,12 @@ import shutil
 import subprocess
 import sys
 import time
-import tomllib
 from dataclasses import dataclass, field
 from importlib.metadata import distribution
 from pathlib import Path
 
 from tests.stress.fleet.hosts import run
+from tests.support.clusters.released import checked_out
 
 PROJECT = Path(__file__).resolve().parents[3]
 LOGS = PROJECT / "build" / "fleet"  # the output of each command in the latest run of each form
@@ -44,7 +44,7 @@ class ControlMachine:
     """The control machine, created once per run in the work directory."""
 
     work: Path
-    wheels: Path
+    released: Path  # a checkout of the last release with its bundle, if the form needs one
     bundle: Path
     logs: Path
     state: list[str] = field(default_factory=list)  # `cd` and `.` commands, replayed before every later command
@@ -114,13 +114,6 @@ class ControlMachine:
         shutil.rmtree(tree)
         self.use(release)
 
-    def check_out(self, commit: str) -> Path:
-        """Extract an earlier commit into the work directory, under its name."""
-        archive = str(self.work / f"{commit}.tar")
-        run("git", "archive", f"--prefix={commit}/", "--output", archive, commit, cwd=PROJECT)
-        run("tar", "--extract", "--file", archive, cwd=self.work)
-        return self.work / commit
-
     def other_ansible(self) -> str:
         """Return the command for an Ansible in a separate environment that has every package except this project.
 
@@ -145,7 +138,6 @@ class ControlMachine:
                 "HOME": str(self.home),
                 "TZ": "PST8",  # the hosts use UTC
                 "PIP_NO_INDEX": "1",
-                "PIP_FIND_LINKS": str(self.wheels),
                 "ANSIBLE_NOCOLOR": "1",
                 "ANSIBLE_SSH_EXTRA_ARGS": known_hosts,
             },
@@ -168,15 +160,7 @@ class ControlMachine:
         return CommandResult(done.stdout, changed)
 
 
-def python_of_hosts() -> str:
-    """Return the version of the hosts' Python, such as 3.11. They have this machine's distribution."""
-    return Path("/usr/bin/python3").resolve().name.removeprefix("python")
-
-
-def fetch_wheels(folder: Path) -> None:
-    """Download the wheels for the older kind of bundle from pip's configured index."""
-    project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
-    wanted = [*project["build-system"]["requires"], *project["project"]["dependencies"], "pip"]
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet"]
-    options = ["--only-binary=:all:", "--python-version", python_of_hosts(), "--dest", str(folder)]
-    run(*pip, *options, *wanted, seconds=600)
+def build_released(folder: Path) -> None:
+    """Extract the last release into a directory, and build its bundle there as its `make bundle` does."""
+    checked_out(folder)
+    run(sys.executable, "deploy/standalone.py", "--out", "dist", "--link", cwd=folder, seconds=COMMAND_TIMEOUT_SECONDS)

@@ -15,7 +15,7 @@ class Form:
     hosts: tuple[str, ...] = MACHINES[:5]  # taken from the guide's hosts file
     spare: tuple[str, ...] = ("zeta", "eta")
     with_systemd: tuple[str, ...] = ("alpha", "beta", "gamma", "delta", "zeta")
-    needs_wheels: bool = False  # to build the last release's older kind of bundle
+    needs_released: bool = False  # it installs the last release's bundle
 
 
 REALISTIC_SETUP = (
@@ -94,7 +94,7 @@ FORMS = {
         hosts=("alpha", "gamma", "delta", "epsilon"),
         spare=("beta", "zeta", "eta", "theta"),
         with_systemd=("alpha", "gamma", "delta"),
-        needs_wheels=True,
+        needs_released=True,
     ),
     "full": Form(FULL),
     "up": Form((sequence.the_page_takes_five_addresses_to_a_verified_cluster,)),

@@ -4,20 +4,18 @@ delta is a further player, which misses the upgrade. The agents begin with the a
 """
 
 import shutil
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import yaml
 
-from tests.stress.fleet.control_machine import python_of_hosts
 from tests.stress.fleet.fleet import HOSTS_FILE, Fleet
 from tests.stress.fleet.hosts import LOGIN
 from tests.stress.fleet.loop import LARGE_GAMES, TRAINERS, TRAINING_SECONDS
 from tests.stress.fleet.training import Training
 from tests.stress.fleet.usage import ABSENT, RENTAL, rent
-from tests.support.clusters.released import COMMIT, VERSION
+from tests.support.clusters.released import VERSION
 from tests.support.programs.self_play_programs import MODEL, OLD_SCHEMA
 
 WITH_OWN_ACCOUNT = ("gamma", "delta", "epsilon")
@@ -30,7 +28,6 @@ install -d -o spore -g spore -m 2775 data data/games models
 
 
 def the_released_playbook_installs_the_fleet(fleet: Fleet) -> None:
-    """It installs the release's older kind of bundle, which has no Python of its own."""
     fleet.edit_host("delta", "provider: lambda, role: training", "provider: runpod, role: selfplay, ephemeral: true")
     (fleet.control.playbooks / "host_vars").mkdir()
     settings = dict.fromkeys(WITH_OWN_ACCOUNT, "spore_agent_user: spore\n")
@@ -39,10 +36,9 @@ def the_released_playbook_installs_the_fleet(fleet: Fleet) -> None:
     for file, text in variables.items():
         file.write_text(text)
 
-    old = fleet.control.check_out(COMMIT)
+    old = fleet.control.released
     fleet.control.shell(". .venv/bin/activate")
     fleet.control.shell("cd deploy/ansible")
-    fleet.control.shell(f"{sys.executable} {old}/deploy/bundle.py --python {python_of_hosts()}")
     inventory = fleet.control.playbooks / HOSTS_FILE
     fleet.control.shell(f"env -C {old}/deploy/ansible PYTHONPATH={old} ansible-playbook -i {inventory} site.yml")
     assert all(fleet.release(host.name).startswith(VERSION) for host in fleet.hosts)
@@ -54,7 +50,7 @@ def the_released_playbook_installs_the_fleet(fleet: Fleet) -> None:
 
 def a_rental_joins_through_the_released_script_and_the_loop_starts(fleet: Fleet) -> None:
     for file in ("dist/spore-bundle.tar.gz", "deploy/spot/spore-spot.sh"):
-        shutil.copy(fleet.control.work / COMMIT / file, fleet.host("zeta").home)
+        shutil.copy(fleet.control.released / file, fleet.host("zeta").home)
     token = fleet.as_user("alpha", "spore token --ephemeral --role selfplay").strip()
     variables = f"SPORE_TOKEN={token} SPORE_BUNDLE=spore-bundle.tar.gz SPORE_NODE={RENTAL}"
     fleet.as_user("zeta", f"{variables} sh spore-spot.sh start")

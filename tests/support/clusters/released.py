@@ -14,8 +14,8 @@ from node.cli.demo.local_fleet import LocalFleet
 from tests.support.paths import ROOT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
-COMMIT = "622cda06"
-VERSION = "0.8.0"
+COMMIT = "75ad4eb6e"
+VERSION = "0.9.0"
 
 
 def sources(commit: str, *paths: str) -> dict[str, bytes]:

@@ -19,14 +19,4 @@ class Correction(NamedTuple):
     values: dict[str, tuple[Any, Any]]
 
 
-CORRECTIONS: tuple[Correction, ...] = (
-    Correction(
-        users.helm_user,
-        "The Helm chart refuses unquoted numbers",
-        {
-            "one thread": (["train", "1"], 1),
-            "one epoch": (["train", "--epochs", "1"], 1),
-            "other numbers": (["train", "1000000", "0.5", "1.0", "true", "8"], 1),
-        },
-    ),
-)
+CORRECTIONS: tuple[Correction, ...] = ()

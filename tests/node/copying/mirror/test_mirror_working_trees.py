@@ -252,7 +252,7 @@ def test_a_released_endpoint_and_its_ledger_keep_working(
 
     @contextmanager
     def released(*_: object) -> Iterator[Channel]:
-        program = "from node.external.mirror.endpoint.service import main; main()"
+        program = "from node.copying.mirror.endpoint.service import main; main()"
         command = [sys.executable, "-E", "-S", "-c", program]
         with subprocess.Popen(command, cwd=released_code, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             yield Channel(process.stdout.fileno(), process.stdin.fileno())
