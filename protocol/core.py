@@ -635,20 +635,14 @@ class NodeCore:
         if rows.holdings and len(self.inbound.wanted) <= PUMP_AT_ONCE_MAX:
             self.inbound.pump()
 
-    def _on_features(self, node: NodeId) -> None:
-        """Apply a record about a node's features. A stale one about this node would mislead its peers."""
-        if node != self.ctx.node:
-            self.members.update_liveness(node)
-        elif correction := capabilities.declaration(self.ctx):
-            self.acceptance.declare(correction)
-
     def _note_declaration(self, record: Record) -> None:
         """Apply a control record: a node's removal or return, or a pin or broadcast, which starts a fetch."""
         if self.removed_nodes.on_record(record):
             self.sweep.hurry(self.ctx.now_ms)  # a removed node's copies stop counting, so repair begins
             self._replan()
-        if node := capabilities.described_by(record):
-            self._on_features(node)
+        is_own_features = record.name == capabilities.folders_name(self.ctx.node)
+        if is_own_features and (correction := capabilities.declaration(self.ctx)):
+            self.acceptance.declare(correction)  # a stale record would mislead the members of 0.9.0
         for hold in input_holds.on_record(self.streams, record):
             self.acceptance.declare(hold)
         held_copies.copy_linked(self.streams, self.publications, record)

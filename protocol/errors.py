@@ -210,8 +210,8 @@ class Code(StrEnum):
     # A node refused the connection or the request.
     # Remedy: Read the message and that node's log.
     PEER_REJECTED = auto()
-    # A node runs a release before 0.8.0, or a node of 0.8.0 does not know a member's features.
-    # Remedy: Upgrade that node to 0.8.0, and then to the current release.
+    # A node runs a release before 0.9.0.
+    # Remedy: Upgrade that node to 0.9.0, and then to the current release.
     PEER_TOO_OLD = auto()
     # A node or server sent an invalid message.
     # Remedy: Check that the address belongs to spore. If it does, report a bug.

@@ -59,8 +59,8 @@ class Hello:
     """Opens a session.
 
     `boot` numbers the node's runs. `fold` is the checksum of its rows, which lets equal nodes skip a comparison.
-    `incarnation` and `instance` are its SWIM identity. `folders`, `tables` and `features` announce to 0.8.0 what the
-    sender supports (see gossip/capabilities.py). Their defaults describe an agent that omits them, which is refused.
+    `incarnation` and `instance` are its SWIM identity. `release` and `features` decide whether the sender is admitted
+    (see gossip/capabilities.py). Their defaults describe an agent that omits them, which is refused.
     """
 
     cluster: str
@@ -69,9 +69,7 @@ class Hello:
     fold: tuple[int, int]
     incarnation: int
     instance: int
-    folders: bool = False
-    tables: bool = False
-    release: str = ""  # the sender's version, for display only
+    release: str = ""  # the name of the sender's release
     features: str = ""  # separated by spaces
 
 
@@ -372,7 +370,7 @@ BUSY = "busy"  # a temporary refusal: the receiver has too many transfers
 FETCHING = "fetching"  # an acceptance: the receiver downloads it piece by piece, and a receipt follows
 WRONG_BYTES = "wrong bytes"  # part of a receipt's failure reason if the data did not match its digest
 LEAVING = "leaving"  # the receiver is about to stop
-# An offer that does not fit on a disk is refused with one of these phrases. Do not reword them: 0.8.0 reads them too.
+# An offer that does not fit on a disk is refused with one of these phrases. Do not reword them: 0.9.0 reads them too.
 NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
 OVER_QUOTA = "the guest token's quota is"  # begins the refusal of a guest's offer
 

@@ -141,7 +141,6 @@ async def wait_for_copies(context: AgentContext, index: Record, demand: Demand =
         if is_durable(view, index, demand):
             return
         if 0 < until_ms <= context.now_ms():
-            # Released clients recognize a timeout by the end of the message.
             raise StreamError(Reason(Code.TIMEOUT, f"{called(index.name)} has too few copies; it stays accepted here"))
         await asyncio.sleep(RECHECK_SECONDS)
 

@@ -8,7 +8,6 @@ from protocol.alerts.records import NodeReport, all_reports, all_sent
 from protocol.alerts.reports import Stated, stated_by, without_commands
 from protocol.alerts.values import NEAR_CAP_POINTS, Event, Inputs, Key, Problem, duration
 from protocol.clock import age_ms
-from protocol.gossip.capabilities import too_old_reason
 from protocol.gossip.members import RENTAL_EXPECTED_MS, Membership
 from protocol.gossip.own_row import UNSENT_BYTES_MAX
 from protocol.gossip.routine_rows import RECENT_MS, has_routine_rows
@@ -194,9 +193,7 @@ class Survey:
         members = self._members
         is_alive = members.is_alive(node)
         is_slow = is_alive and members.is_connected(node)
-        if members.is_too_old(node) and not is_alive:
-            self._add(Problem(Event.NODE_DOWN, node, too_old_reason(f"the agent of {node}"), RESTART))
-        elif not (is_answering(members, node) or is_slow):
+        if not (is_answering(members, node) or is_slow):
             remove = shell.command("spore", "remove", node)
             message = f"{node} is down or cannot be reached; start its agent; if it is lost for good, run `{remove}`"
             self._add(Problem(Event.NODE_DOWN, node, message, RESTART))

@@ -24,7 +24,6 @@ from random import Random
 from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
-from protocol.gossip.capabilities import is_recorded_as_too_old
 from protocol.gossip.features import FEATURES
 from protocol.gossip.guest_view import GuestView
 from protocol.gossip.live_members import LiveMembers, placement_fields
@@ -142,7 +141,7 @@ class Membership:
         row = self.own_row.for_handshake()
         checksum = self.ctx.catalog.sketch().fold()
         hello = Hello(self.ctx.fleet.cluster, row, boot, checksum, self.swim.incarnation, self.instance)
-        return replace(hello, folders=True, tables=True, features=" ".join(FEATURES))
+        return replace(hello, features=" ".join(FEATURES))
 
     # --- liveness and copies ---
 
@@ -192,10 +191,6 @@ class Membership:
         is_recent = self._age_ms(row) < GUEST_SILENT_MS
         is_after_disconnect = row.seq > self._guest_seq_at_disconnect.get(node, 0)
         return is_recent and is_after_disconnect and row.presence is Presence.IN
-
-    def is_too_old(self, node: NodeId) -> bool:
-        """Whether a member runs a release whose sessions we refuse. A session proves that its record is outdated."""
-        return node not in self.sessions and is_recorded_as_too_old(self.ctx, node)
 
     def is_connected(self, node: NodeId) -> bool:
         """Whether a member or a guest has a session with this node."""
@@ -599,7 +594,7 @@ class Membership:
         if row is None or node == self.ctx.node or node in self.guests:
             return
         self._update_rings(row)
-        if self.swim.is_alive(node) and node not in self.removed and not self.is_too_old(node):
+        if self.swim.is_alive(node) and node not in self.removed:
             self.alive[node] = row
             if before is None:
                 self._peer_table.add(node, "" if node in self.peers else row.address, is_needed=True)

@@ -683,7 +683,6 @@ class ReplicationBacklog:
         around = self.pool_of(wait.record, wait.copies, wait.domains)
         have = len(self.receipts(wait.record))
         why = f" ({self.why(pending, around)})" if pending else ""
-        # Clients of 0.8.0 match this wording.
         text = f"{wait.record.name} has {have} of {around.copies} receipts{why}; it stays accepted here"
         return Reason(Code.TIMEOUT, text)
 

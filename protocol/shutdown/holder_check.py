@@ -120,6 +120,5 @@ class HolderCheck:
     def _refusal(self, record: Record, counted: set[NodeId]) -> Answer:
         missing = {receipt.node for receipt in self.backlog.receipts(record).values()} - counted
         detail = f" (no confirmation from {', '.join(sorted(missing)[:3])})" if missing else ""
-        # Clients of 0.8.0 recognize a timeout by the end of the message.
         why = f"{called(record.name)} has too few copies{detail}; it stays accepted here"
         return Answer(self.event.request, Reason(Code.TIMEOUT, why))

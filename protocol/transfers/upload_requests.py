@@ -31,7 +31,7 @@ class RequestedUpload:
 
 
 def not_fetched(record: Record, why: str) -> Reason:
-    """Return the error for a user's failed download. Do not reword it: clients of 0.8.0 match the text."""
+    """Return the error for a user's failed download."""
     code = Code.DISK_FULL if code_in(why) is Code.DISK_FULL else Code.UNAVAILABLE
     return Reason(code, f"{record.name} could not be fetched: {why}")
 

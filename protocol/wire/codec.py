@@ -122,11 +122,12 @@ RELEASE_CHARACTERS_MAX = 64  # a version and a build hash
 
 def _pack_hello(x: m.Hello) -> Packed:
     fields = [x.cluster, pack_member(x.member), x.boot, x.fold, x.incarnation, x.instance]
-    return [*fields, x.folders, x.tables, x.release, x.features]
+    unused_flags = [True, True]  # 0.9.0 finds the later fields by their position
+    return [*fields, *unused_flags, x.release, x.features]
 
 
 def _unpack_hello(f: Packed) -> m.Hello:
-    """Also decode the shorter `Hello` of a release before 0.8.0, so that its refusal can name the upgrade."""
+    """Also decode the shorter `Hello` of an early release, so that its refusal can name the upgrade."""
     return m.Hello(
         cluster=as_text(f[0], 64, "cluster"),
         member=unpack_member(f[1]),
@@ -134,8 +135,6 @@ def _unpack_hello(f: Packed) -> m.Hello:
         fold=_unpack_fold(f[3]),
         incarnation=as_int(f[4], INCARNATION_MAX, "incarnation"),
         instance=as_int(f[5], SEQ_MAX, "instance"),
-        folders=_has_flag(f, 6),
-        tables=_has_flag(f, 7),
         release=f[8][:RELEASE_CHARACTERS_MAX] if len(f) > 8 and isinstance(f[8], str) else "",
         features=as_text(f[9], 1_000, "features") if len(f) > 9 and isinstance(f[9], str) else "",
     )

@@ -251,21 +251,21 @@ def test_a_later_run_catches_up_a_host_that_missed_an_upgrade_or_a_rollback(mach
 
 @pytest.mark.root
 @pytest.mark.soak
-def test_no_playbook_changes_a_host_while_a_release_from_before_0_8_0_is_involved(machine: Machine) -> None:
-    machine.write("opt/second/releases/one/bin/spore", "#!/bin/sh\necho spore, version 0.7.0\n")
+def test_no_playbook_changes_a_host_while_a_release_from_before_0_9_0_is_involved(machine: Machine) -> None:
+    machine.write("opt/second/releases/one/bin/spore", "#!/bin/sh\necho spore, version 0.8.0\n")
     for host in ("alpha", "second"):
         machine.shell(f"mkdir -p {host}/identity && ln -s releases/one opt/{host}/current")
     listing = "find opt/alpha opt/second alpha second -maxdepth 2 -printf '%p %l\\n' | sort"
     before = machine.shell(listing)
     options = "--limit alpha,second -e spore_agent_bundle=/srv/spore-two.tar.gz"
     for playbook in ("site", "upgrade"):
-        machine.play(f"spore.fleet.{playbook} {options}", code=2, refusal="Go through 0.8.0")
+        machine.play(f"spore.fleet.{playbook} {options}", code=2, refusal="Go through 0.9.0")
     assert machine.shell(listing) == before
 
     for host in ("alpha", "second"):
         machine.shell(f"cd opt/{host} && mv current previous && ln -s releases/two current")
     before = machine.shell(listing)
-    machine.play(f"spore.fleet.rollback {options}", code=2, refusal="Go through 0.8.0")
+    machine.play(f"spore.fleet.rollback {options}", code=2, refusal="Go through 0.9.0")
     assert machine.shell(listing) == before
 
 

@@ -66,8 +66,8 @@ def test_a_failed_drain_is_undone_and_names_the_variable(prefix: Path) -> None:
     assert "-e spore_agent_copies_left=K" in done.stdout
 
 
-@pytest.mark.parametrize(("version", "refused"), [("0.7.0", True), ("0.8.0", False), ("0.10.0", False), (None, False)])
-def test_a_release_from_before_0_8_0_is_refused(prefix: Path, version: str | None, refused: bool) -> None:
+@pytest.mark.parametrize(("version", "refused"), [("0.8.0", True), ("0.9.0", False), ("0.10.0", False), (None, False)])
+def test_a_release_from_before_0_9_0_is_refused(prefix: Path, version: str | None, refused: bool) -> None:
     """Without a version, the host has no release yet."""
     if version:
         spore = prefix / "previous/bin/spore"
@@ -76,7 +76,7 @@ def test_a_release_from_before_0_8_0_is_refused(prefix: Path, version: str | Non
         spore.chmod(0o755)
     done = play(prefix, "check_release", spore_agent_checked_release="previous")
     assert (done.returncode != 0) == refused, done.stdout
-    assert ("Go through 0.8.0" in done.stdout) == refused
+    assert ("Go through 0.9.0" in done.stdout) == refused
 
 
 @pytest.mark.soak

@@ -80,7 +80,7 @@ def _without_copy(world: int, path: Path, name: str, directory: Location | None)
         is_ample = free_bytes is None or free_bytes >= COPY_FACTOR * size
         if is_ample and here["device"] != path.stat().st_dev:  # the trainer's own volume may have a hidden quota
             return None
-        may_share = path.is_dir() and here["usable"] and not is_ample
+        may_share = path.is_dir() and not is_ample
         if may_share and not here["in_one_piece"]:
             return _as_one_share(world, path, name, here["node"], directory)
         kind, _, artifact = name.partition("/")
@@ -140,10 +140,10 @@ def _inode_of(path: Path) -> int:
 
 
 def _node(name: str, directory: Location | None) -> tuple[str, bool]:
-    """Return this rank's node, or "" if it cannot store shares, and whether the name's policy needs one artifact."""
+    """Return this rank's node, or "" if it can use no agent, and whether the name's policy needs one artifact."""
     with suppress(api.NoAgent, api.NotAllowed):
         here = ask(directory, "share_host", name=name)
-        return str(here["node"]) if here["usable"] else "", here["in_one_piece"]
+        return str(here["node"]), here["in_one_piece"]
     return "", False
 
 

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from node.peers.pki.admission import PeerRejectedError
 from node.peers.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
 from node.peers.sessions.dialer import explain_dial_error, route_to
-from node.sqlite.copies import ANY_SIZE, KEY_CHARACTERS_MAX, TIME_IS_UP, Copies, QueryResult, RowQuery
+from node.sqlite.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Copies, QueryResult, RowQuery
 from protocol.errors import Code, CodedError, Reason
 from protocol.fleet import split_address
 from protocol.values import DIGEST_BYTES, Digest, NodeId
@@ -42,13 +42,12 @@ async def answer(copies: Copies, body: bytes) -> list[QueryResult]:
             "key": str() | None as key,
             "digests": list(listed),
             "seconds": int() | float() as seconds,
-            **optional,
+            "counted_bytes_max": int(counted_bytes_max),
         } if len(listed) <= DIGESTS_MAX and 0 <= seconds <= SECONDS_MAX and all(map(is_usable, (table, column, key))):
             digests = [bytes.fromhex(str(each)) for each in listed]
-            counted_bytes_max = optional.get("counted_bytes_max", ANY_SIZE)
-            if all(len(digest) == DIGEST_BYTES for digest in digests) and isinstance(counted_bytes_max, int):
+            if all(len(digest) == DIGEST_BYTES for digest in digests):
                 return await copies.look(digests, RowQuery(table, column, key, counted_bytes_max), seconds)
-    raise ValueError("a database query needs table, column, key, digests and seconds, each within its bounds")
+    raise ValueError("a database query needs table, column, key, digests, seconds and counted_bytes_max, within bounds")
 
 
 def is_usable(text: str | None) -> bool:

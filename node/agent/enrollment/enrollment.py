@@ -17,7 +17,6 @@ from node.base.host.unix_time import unix_ms
 from node.base.ipc.errors import ApiError
 from node.config import HOSTS_FILE_NAME
 from protocol.events import Declare
-from protocol.gossip.capabilities import declared
 from protocol.gossip.documents import CONFIGS
 from protocol.gossip.removed_nodes import removed_name
 from protocol.guests import clocks
@@ -93,8 +92,6 @@ class Enrollment:
             raise JoinRejectedError("guest", refusal)
         if grant.scope and (why := clocks.join_refusal(request.node, request.clock_ms - unix_ms())):
             raise JoinRejectedError("clock", why)
-        if not grant.scope:  # or agents of 0.8.0 would refuse guests until the new member's agent has started
-            context.post(declared(request.node, request.features))
         if grant.ephemeral or request.node in context.fleet.hosts:
             return
         entry = entry_for(request.whereabouts, {host.dial_address for host in context.fleet.hosts.values()}, grant.role)

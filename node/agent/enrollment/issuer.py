@@ -38,7 +38,6 @@ from protocol.effects import Report
 from protocol.errors import Code, SporeError
 from protocol.gossip.capabilities import is_too_old, too_old_reason
 from protocol.gossip.config_history import ConfigVersion
-from protocol.gossip.features import FEATURES
 from protocol.names import InvalidNameError, check_node
 from protocol.scope import ScopeError, parse_scope
 
@@ -70,7 +69,6 @@ class JoinRequest:
     node: str
     csr_pem: bytes
     whereabouts: Whereabouts = field(default_factory=Whereabouts)
-    features: tuple[str, ...] = ()  # those that this release knows too
     certificate_pem: bytes = b""  # of a node that rejoins
     renewal_csr_pem: bytes = b""  # for that certificate's key
     clock_ms: int = 0  # the joiner's wall clock
@@ -311,7 +309,6 @@ class JoinServer(AppServer):
                 "ca": self._issuer.ca_pem.decode(),
                 "certificate": certificate.decode(),
                 "hosts_file": hosts_file,
-                "seeds": [],  # joiners of 0.8.0 require the field, and do not use it
                 "config": version.payload() if version else None,
             }
         )
@@ -335,15 +332,13 @@ def _read_request(body: bytes, remote: str) -> JoinRequest:
         if not are_strings(texts.values()):
             raise TypeError
         secret, csr = bytes.fromhex(texts["secret"]), texts["csr"].encode()
-        stated = str(fields.get("features", ""))
-        if is_too_old(stated):
+        if is_too_old(str(fields.get("features", ""))):
             raise JoinRejectedError("unusable", f"{too_old_reason('the joining agent')}. The token was not used")
-        features = tuple(feature for feature in FEATURES if feature in stated.split())
         certificate, renewal_csr = (fields.get(name, "").encode() for name in ("certificate", "renewal_csr"))
         whereabouts = whereabouts_of(fields, remote)
         clock_ms = int(fields["clock_ms"])
         return JoinRequest(
-            texts["token_id"], secret, texts["node"], csr, whereabouts, features, certificate, renewal_csr, clock_ms
+            texts["token_id"], secret, texts["node"], csr, whereabouts, certificate, renewal_csr, clock_ms
         )
     except (AttributeError, OverflowError, ValueError, TypeError, KeyError, RecursionError) as error:
         raise JoinRejectedError("unusable", "the join request cannot be read: use the same version of spore") from error

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from node.base.ipc.json_types.nodes import SshTunnel
 
 FILE = "ssh_tunnels.json"
-OUTAGES_FILE = "ssh_outages.json"  # a separate file, because 0.8.0 rejects a tunnel with an unknown field
+OUTAGES_FILE = "ssh_outages.json"  # a separate file, because 0.9.0 rejects a tunnel with an unknown field
 HEARTBEAT_SECONDS = 2.0
 BACKOFF_SHARE = 0.1  # the delay is this share of the outage, so that a short outage ends soon
 BACKOFF_SECONDS_MAX = 120.0

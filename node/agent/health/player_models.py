@@ -78,7 +78,7 @@ class PlayerModels:
         if kind is None or node == ctx.node:
             return kind is not None and self._agent.core.policy.wants(model)
         if node in members.guests:
-            return kind.name in report.model_kinds or not report.plays  # a guest on 0.8.0 reports nothing
+            return kind.name in report.model_kinds or not report.plays  # its first report may be on the way
         row = members.row(node)
         is_wanted = row is not None and not row.excluded and wanted_by_role(kind, row.role)
         return is_wanted and ctx.fleet.receives(node, kind.name)

@@ -2,7 +2,7 @@
 
 Trash is local to each store and is not replicated, so `spore undelete` asks every node. The request is JSON with
 `pattern` and the cursor `after`; the answer has `entries` and the next cursor. The first page includes the
-indexes of live files and directories; agents of 0.8.0 add them only if the request has `snapshots`.
+indexes of live files and directories.
 With `retired`, it asks for a stream's retired snapshots, and with `erased`, whether the node has applied some erasures.
 With `emptied`, it asks the node to delete a run's retired snapshots.
 """
@@ -222,7 +222,7 @@ async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict
     async def collect(node: NodeId) -> None:
         after = ""
         for _ in range(PAGES_MAX):
-            fields = await _post(context, node, {"pattern": pattern, "after": after, "snapshots": True}, PAGE_SECONDS)
+            fields = await _post(context, node, {"pattern": pattern, "after": after}, PAGE_SECONDS)
             for each in map(Trashed.unpacked, fields["entries"]):
                 name = version_name(each.record)
                 if selects(pattern, name):

@@ -34,7 +34,7 @@ class Client(FramedConnection):
 
     Raises NoAgentError if no agent listens, and CommandError if this user may not use the socket. With `seconds`, an
     operation that blocks for longer raises TimeoutError. Requests raise AgentResponseError if the agent responds with
-    an error, and CommandError if it closes the connection or is older than 0.8.0.
+    an error, and CommandError if it closes the connection or is older than 0.9.0.
     """
 
     def __init__(self, directory: Path, seconds: float | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Checks that the running agent is of release 0.8.0 or later, so that callers can rely on its responses.
+"""Checks that the running agent is of release 0.9.0 or later, so that callers can rely on its responses.
 
 The Python client ships this file too, so it must run on Python 3.9 with the standard library alone.
 """
@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-# This request exists since 0.8.0. Without its argument, the agent refuses it as invalid and does no work.
-PROBE = "config_effects"
+# This request exists since 0.9.0. Without its argument, the agent refuses it as invalid and does no work.
+PROBE = "on_players"
 # Starting, stopping and restarting need only `limit` and `events`, so they can replace an agent of any release.
 UNCHECKED_REQUESTS = (PROBE, "limit", "events")
 
@@ -32,4 +32,4 @@ def is_too_old(agent: Any, directory: Path, command: str) -> bool:
 
 
 def too_old_message(directory: Path) -> str:
-    return f"the agent at {directory} is older than 0.8.0; upgrade spore there, and run `spore restart`"
+    return f"the agent at {directory} is older than 0.9.0; upgrade spore there, and run `spore restart`"

@@ -18,7 +18,7 @@ def peers(directory: Path, as_json: bool) -> None:
 
 def _print_with_players(rows: list[dict[str, Any]]) -> None:
     print_peers(rows)
-    if players := [peer["player"] for peer in rows if peer.get("player")]:  # the agent may be older
+    if players := [peer["player"] for peer in rows if peer["player"]]:
         print()
         print_players(players)
 

@@ -25,6 +25,5 @@ def pin(name: str, node: str, directory: Path, as_json: bool) -> None:
 
 def set_pin(name: str, node: str, directory: Path, as_json: bool, pinned: bool) -> None:
     facts = ask(directory, "pin", name=name, node=node, pinned=pinned)
-    was_pinned = facts.get("was_pinned", True)  # the agent may not have restarted since an upgrade
-    state = "is pinned" if pinned else "is no longer pinned" if was_pinned else "was not pinned"
+    state = "is pinned" if pinned else "is no longer pinned" if facts["was_pinned"] else "was not pinned"
     print_result(facts, as_json, f"{facts['name']} {state} to {facts['node']}")

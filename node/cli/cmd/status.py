@@ -131,9 +131,9 @@ def _print_disk(disk: dict[str, Any], without_space: int) -> None:
     takes = "accepting" if disk["accepting"] else "failing" if disk["trouble"] else "full, still sending"
     if without_space and disk["accepting"]:
         takes = f"too full for {counted(without_space, 'wanted file')}"
-    unit = " of the inodes" if disk.get("by_inodes") else ""
+    unit = " of the inodes" if disk["by_inodes"] else ""
     print(f"disk     {disk['used_percent']:g}%{unit} used, accepts replicas up to {disk['cap_percent']:g}%: {takes}")
-    if disk["cap_percent"] <= disk["used_percent"] < disk.get("only_copy_cap_percent", 0):
+    if disk["cap_percent"] <= disk["used_percent"] < disk["only_copy_cap_percent"]:
         print(f"         data that has no other copy is accepted up to {disk['only_copy_cap_percent']:g}%")
     most = f" (at most {in_bytes(disk['max_bytes'])})" if disk["max_bytes"] else ""
     ours = f"{in_bytes(disk['held_bytes'])} of replicas{most}, {in_bytes(disk['own_bytes'])} of own artifacts"

@@ -1,8 +1,8 @@
 """Sends the HTTP chunks of a body compressed, wherever that is faster (see `protocol.links.compression`).
 
-A client asks for them with the header in `ACCEPTED`. Any upload may have them, but an agent of 0.8.0 sends them only
-after a response with that header. A compressed HTTP chunk has the extension `;z`, and is one block of `byte_planes`.
-`ChunkedBody` unpacks it, so the frames and chunks above never see compression, and are verified as usual.
+A client asks for them with the header in `ACCEPTED`. Any upload may have them. A compressed HTTP chunk has the
+extension `;z`, and is one block of `byte_planes`. `ChunkedBody` unpacks it, so the frames and chunks above never see
+compression, and are verified as usual.
 """
 
 from collections.abc import Callable

@@ -17,7 +17,6 @@ from node.peers.content.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.parallelism import FAR_MS, connections_for
 
-SIDE_HEADER = "spore-side-connections"  # an agent of 0.8.0 opens none unless the `100 Continue` has it
 NEAR_CHUNKS_MIN, FAR_CHUNKS_MIN = 32, 4  # per connection; fewer are sent before a new connection is up to speed
 BYTES_PER_SECOND_MIN = 128 << 10  # a slower link is full, and each share of it could look stalled
 LIMIT_BYTES_PER_SECOND = 2 << 20  # the part of a rate limit that justifies one more connection

@@ -29,7 +29,7 @@ from functools import partial
 from typing import Protocol
 
 from node.peers.content.block_delta import hints_length, read_runs, runs_length, send_hints, send_runs
-from node.peers.content.compression import ACCEPTED, BodyWriter, Compressor, Pace, accepts
+from node.peers.content.compression import BodyWriter, Compressor, Pace, accepts
 from node.peers.content.http1 import (
     BULK_ALPN,
     HASH_ONLY_HEADER,
@@ -45,7 +45,6 @@ from node.peers.content.http1 import (
     response_head,
 )
 from node.peers.content.inbox import Expected, Inbox
-from node.peers.content.parallel_upload import SIDE_HEADER
 from node.peers.content.possession import Possession
 from node.peers.content.range_reader import buffer_for, span_of
 from node.peers.content.receiver import Receiver, WrongBytesHook
@@ -260,7 +259,7 @@ class _Connection:
             refusal = self._server.tunnel(self._stream, head)
             return bool(refusal) and self._refuse(503, refusal, keep=False)
         if method == "POST" and path in (GUESS_PATH, FORWARDED_PATH) and self._server.speculative_uploads:
-            return self._json(200, self._server.speculative_uploads(self._stream, head), keep, ACCEPTED)
+            return self._json(200, self._server.speculative_uploads(self._stream, head), keep)
         if method == "POST":
             if push := _PUSH.fullmatch(path):
                 return self._push(int(push[1]), bool(push[2]), head, keep)
@@ -427,7 +426,7 @@ class _Connection:
         why = "the upload was interrupted"
         try:
             if waits:
-                self._stream.send(response_head(100, {**ACCEPTED, SIDE_HEADER: 1}))
+                self._stream.send(response_head(100, NO_HEADERS))
             self._stream.flow()
             self._stream.may_be_silent = lambda: any(side.abort for side in expected.sides)
             receiver.receive()

@@ -314,7 +314,7 @@ class TokenStore:
             parsed = self._parsed
             if parsed is None or parsed[0] != content:
                 written = json.loads(content)
-                stored = written.get("entries", written["tokens"])
+                stored = written["entries"] if "entries" in written else written["tokens"]
                 parsed = self._parsed = (content, {token_id: entry_of(fields) for token_id, fields in stored.items()})
             return dict(parsed[1])
         except FileNotFoundError:
@@ -325,7 +325,7 @@ class TokenStore:
             ) from error
 
     def _write(self, entries: dict[str, TokenEntry]) -> None:
-        """Write `entries`. Release 0.2.0 stored them as `tokens`, and 0.8.0 still requires that key."""
+        """Write `entries`. Release 0.2.0 stored them as `tokens`, and 0.9.0 still requires that key."""
         whole = {token_id: entry.fields() for token_id, entry in entries.items()}
         content = json.dumps({"version": 1, "tokens": {}, "entries": whole}).encode()
         replace_file(self._path, content)

@@ -57,7 +57,7 @@ class Unreached:
         self._logged[peer] = self.why[peer]
 
     def too_old(self, peer: NodeId) -> None:
-        """Record that a peer runs a release before 0.8.0, and log that once."""
+        """Record that a peer runs a release before 0.9.0, and log that once."""
         self.why[peer] = too_old_reason("its agent")
         if peer not in self.old_peers:
             self._log(peer)

@@ -71,7 +71,7 @@ class _RejectedError(Exception):
 
 
 class _TooOldError(_RejectedError):
-    """A peer runs a release before 0.8.0. Such a release logs the reason of a close frame."""
+    """A peer runs a release before 0.9.0. Such a release logs the reason of a close frame."""
 
     def __init__(self) -> None:
         super().__init__(CODE_REFUSED, too_old_reason("your agent"))
@@ -343,7 +343,7 @@ class Sessions:
             raise _RejectedError(CODE_REFUSED, f"the hello names {hello.member.node!r}, the certificate {peer!r}")
         self.releases[peer] = hello.release
         forget_oldest(self.releases, RELEASES_MAX)
-        if is_too_old(hello.features):
+        if is_too_old(hello.features, hello.release):
             self.unreached.too_old(peer)
             raise _TooOldError
         return hello

@@ -210,9 +210,7 @@ class BucketLease:
         self._key = lease_key(bucket, run)
         self._run = run
         self._say = say
-        # Release 0.8.0 refuses to hold a snapshot of a live run whose lease lacks `holds`.
-        self._own = {"token": secrets.token_hex(8), "node": socket.gethostname(), "beat": 0, "holds": 1}
-        self._own["command"] = command
+        self._own = {"token": secrets.token_hex(8), "node": socket.gethostname(), "beat": 0, "command": command}
         self._ended = threading.Event()
         self._writing = threading.Lock()
         self.state = ""  # as `read` last found it

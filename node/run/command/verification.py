@@ -126,7 +126,7 @@ class Verification:
             observed = files[: runs.READ_FILES_MAX]
             path = self._checkpoint.path
             response = self._ask("run_expect", files=observed, checkpoint=path, depths=uses_depths, required=required)
-            self._witness = _Witness(self._checkpoint.root, response.get("files", ()))  # 0.8.0 names none
+            self._witness = _Witness(self._checkpoint.root, response["files"])
         if required:
             self._label(b"%d" % time.time_ns())
 

@@ -22,7 +22,7 @@ hosts:
   b: {{issuer: false}}
   c: {{}}
 """
-DISK = {"used_percent": 10, "cap_percent": 70, "accepting": True, "trouble": ""}
+DISK = {"used_percent": 10, "cap_percent": 70, "accepting": True, "trouble": "", "by_inodes": False}
 STATUS = {"node": "a", "uptime_seconds": 5, "release": "1.0", "disk": DISK, "needed_copies": 2}
 STATUS |= {"config": {"differing": []}, "excluded": False, "only_copy": ""}
 STATUS |= {"lag_advice": {}, "role_notice": "", "delivery": {"wanted": 0}}

@@ -1,4 +1,4 @@
-"""The commands and the Python client refuse an agent from before 0.8.0, but can still replace it."""
+"""The commands and the Python client refuse an agent from before 0.9.0, but can still replace it."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def test_a_command_says_to_upgrade_and_prints_no_result(old_agent: Agent, words:
     Path("a").write_bytes(b"weights")
     result = spore(*words.split())
     assert (result.exit_code, result.stdout, printed_code(result.stderr)) == (2, "", "unsupported_request")
-    assert "older than 0.8.0" in result.stderr
+    assert "older than 0.9.0" in result.stderr
     assert "spore restart" in result.stderr
 
 

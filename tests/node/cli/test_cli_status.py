@@ -9,6 +9,7 @@ import pytest
 from tests.support.components.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
 
 DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}
+DISK |= {"by_inodes": False, "only_copy_cap_percent": 70.0}
 DISK["trouble"] = ""
 BYTES = {"held_bytes": 3 << 30, "own_bytes": 1 << 20, "other_bytes": 2 << 40}
 

@@ -6,7 +6,6 @@ from protocol.alerts import reports
 from protocol.alerts.cluster import Survey
 from protocol.alerts.records import RENEWED
 from protocol.alerts.values import Event, Inputs, Problem, shortened
-from protocol.gossip.capabilities import folders_name
 from protocol.wire.fields import as_meta
 from tests.support.core.cores import NAMES, Bench, member, record
 
@@ -33,14 +32,6 @@ def test_a_node_lists_what_another_reports_until_that_one_is_down(alpha):
     alpha.loses("beta")
     assert [problem.key for problem in survey(alpha).listed()] == [(Event.NODE_DOWN, "beta")]
     assert BACKUP.key in survey(alpha).undecided
-
-
-def test_the_problem_of_a_refused_member_names_the_upgrade(alpha):
-    alpha.told("gamma", record(folders_name("beta"), 0, "beta", meta=(("features", "guests streams"),)))
-    alpha.loses("beta")
-    (problem,) = survey(alpha).listed()
-    assert problem.key == (Event.NODE_DOWN, "beta")
-    assert problem.message.startswith("the agent of beta is older than 0.8.0: upgrade it to 0.8.0, then")
 
 
 @pytest.mark.parametrize(("code", "missing"), [(Event.FILES_UNPROTECTED, set()), (Event.AT_RISK, {"pod"})])

@@ -1,16 +1,12 @@
-"""The features that a node announces to 0.8.0, and the members that run an earlier release."""
-
-from dataclasses import replace
+"""The features that a node announces to 0.9.0, and the releases that it refuses."""
 
 import pytest
 
-from protocol.gossip.capabilities import declaration, declared, folders_name, is_too_old, older_name
-from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.swim.claims import Claim, Claims, Standing, first_incarnation
+from protocol.gossip.capabilities import declaration, declared, folders_name, is_too_old
 from protocol.values import Record, text_in
-from tests.support.core.cores import NOW, Bench, member, record, store_of
+from tests.support.core.cores import NOW, Bench, record
 
-OF_0_8_0 = "batches forgetting groups guests replicas rewrites streams subscriptions"
+OF_0_9_0 = "batches forgetting groups guests replicas rewrites streams subscriptions"
 OF_0_7_0 = "batches forgetting guests replicas streams subscriptions"
 
 
@@ -23,29 +19,19 @@ def recorded_features(alpha: Bench) -> str:
     return text_in(current.meta, "features") if current else ""
 
 
-def hears_of_gamma(*rows: Record) -> Bench:
-    """Return a node that has no session with gamma, which beta reports as alive."""
-    alpha = Bench().boot().connect("beta")
-    alpha.told("beta", member("gamma"))
-    alpha.hears("beta", Claims((Claim("gamma", Standing.ALIVE, first_incarnation(1), 1),)))
-    assert alpha.core.members.is_alive("gamma")
-    alpha.told("beta", *rows)
-    return alpha
-
-
-def test_a_node_announces_what_0_8_0_looks_for() -> None:
+def test_a_node_announces_what_0_9_0_looks_for() -> None:
     alpha = Bench().boot()
     hello = alpha.core.hello()
-    assert (hello.folders, hello.tables, hello.features) == (True, True, OF_0_8_0)
+    assert hello.features == OF_0_9_0
     event = declaration(alpha.core.ctx)
-    assert (event.name, event.meta) == ("spore/folders/alpha", (("features", OF_0_8_0),))
+    assert (event.name, event.meta) == ("spore/folders/alpha", (("features", OF_0_9_0),))
     alpha.done(event)
     assert declaration(alpha.core.ctx) is None
 
 
 def test_a_start_replaces_the_record_of_an_earlier_release() -> None:
     alpha = Bench().has(features_record("alpha", OF_0_7_0)).boot()
-    assert declaration(alpha.core.ctx) == declared("alpha", tuple(OF_0_8_0.split()))
+    assert declaration(alpha.core.ctx) == declared("alpha", tuple(OF_0_9_0.split()))
 
 
 @pytest.mark.parametrize("origin", ["alpha", "beta"])
@@ -53,41 +39,15 @@ def test_a_stale_record_that_arrives_after_the_start_is_corrected(origin: str) -
     alpha = Bench().boot().connect("beta")
     alpha.done(declaration(alpha.core.ctx))
     alpha.told("beta", features_record("alpha", OF_0_7_0, origin, NOW + 5_000))
-    assert recorded_features(alpha) == OF_0_8_0
+    assert recorded_features(alpha) == OF_0_9_0
 
 
-def test_a_node_that_is_marked_as_older_declares_its_features() -> None:
-    alpha = Bench().boot().connect("beta")
-    alpha.told("beta", record(older_name("alpha"), 0, "beta"))
-    assert recorded_features(alpha) == OF_0_8_0
+@pytest.mark.parametrize("features", ["", OF_0_7_0])
+def test_an_agent_without_the_required_feature_is_too_old(features: str) -> None:
+    assert is_too_old(features)
 
 
-def test_only_releases_before_0_8_0_are_too_old() -> None:
-    stated = ["", OF_0_7_0, OF_0_8_0, f"{OF_0_8_0} later"]
-    assert list(map(is_too_old, stated)) == [True, True, False, False]
-
-
-@pytest.mark.parametrize(
-    "evidence",
-    [
-        features_record("gamma", OF_0_7_0),
-        replace(features_record("gamma", ""), meta=()),
-        record(older_name("gamma"), 0, "beta"),
-    ],
-    ids=["0.7.0", "0.2.0", "0.1.0"],
-)
-def test_a_refused_member_is_no_holder_until_its_upgrade_although_0_8_0_reports_it_alive(evidence: Record) -> None:
-    alpha = hears_of_gamma(evidence)
-    members = alpha.core.members
-    assert not members.is_alive("gamma")
-    assert "gamma" not in [candidate.node for candidate in members.candidates(alpha.store)]
-    alpha.tick(REPAIR_GRACE_MS)
-    assert not members.counts("gamma", store_of("gamma"))
-
-    alpha.told("beta", features_record("gamma", OF_0_8_0, at_ms=alpha.now_ms))
-    assert members.is_alive("gamma")
-
-
-def test_a_session_outweighs_a_stale_record() -> None:
-    alpha = hears_of_gamma(features_record("gamma", OF_0_7_0)).connect("gamma")
-    assert alpha.core.members.is_alive("gamma")
+def test_the_name_of_the_release_tells_0_8_0_from_later_ones() -> None:
+    names = ["0.8.0", "0.8.0-1a2b3c", "0.9.0", "0.10.0", "0.80.0", "1.0.8.0", "spot-a1B2c3", ""]
+    assert [name for name in names if is_too_old(OF_0_9_0, name)] == ["0.8.0", "0.8.0-1a2b3c"]
+    assert not is_too_old(f"{OF_0_9_0} later")

@@ -32,7 +32,9 @@ QUIET_STATUS: JsonObject = {  # the fields of a status that have nothing to repo
 DISK: JsonObject = {
     **dict.fromkeys(("held_bytes", "own_bytes", "other_bytes", "plain_bytes", "trash_bytes", "excess_bytes"), 0),
     "used_percent": 41.0,
+    "by_inodes": False,
     "cap_percent": 70.0,
+    "only_copy_cap_percent": 90.0,
     "accepting": True,
     "max_bytes": None,
     "trouble": "",

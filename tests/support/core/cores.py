@@ -70,7 +70,7 @@ def fleet(*hosts: Host, **settings: Any) -> Fleet:
 
 def hello(node: str, fold: tuple[int, int], boot: int = 1, **facts: Any) -> m.Hello:
     incarnation = claims.first_incarnation(boot)
-    return m.Hello("test", member(node, **facts), boot, fold, incarnation, boot, True, True, "", " ".join(FEATURES))
+    return m.Hello("test", member(node, **facts), boot, fold, incarnation, boot, "", " ".join(FEATURES))
 
 
 class Bench:

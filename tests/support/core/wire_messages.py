@@ -36,7 +36,7 @@ SKETCH.apply([1 << 40, 2 << 40, 3])
 
 # One of each type, with no field at its default.
 MESSAGES: dict[str, m.Message] = {
-    "hello": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9, True, True, "0.8.0", "groups rewrites"),
+    "hello": m.Hello("fleet", MEMBER, 7, (12, 1 << 63), 7 << 20, 9, "0.8.0", "groups rewrites"),
     "rows": m.RowsMessage(Rows((RECORD,), (HOLDING,), (MEMBER,))),
     "cells": m.CellsMessage(SKETCH.cells(0, 3)),
     "cells wanted": m.CellsWanted(900),

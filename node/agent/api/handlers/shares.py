@@ -54,7 +54,7 @@ class ShareHandler:
         may_hide_quota = free_bytes is not None and await asyncio.to_thread(probe, store.root, store.device)
         return {
             "node": self.agent.node,
-            "usable": True,  # clients of 0.8.0 read it
+            "usable": True,  # clients of 0.9.0 read it
             "in_one_piece": in_one_piece,
             "free_bytes": free_bytes,
             "device": store.device if may_hide_quota else None,

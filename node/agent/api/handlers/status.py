@@ -27,7 +27,6 @@ from protocol.alerts.lag import ADVICE_SECONDS
 from protocol.alerts.values import NEAR_CAP_POINTS
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND, Host
-from protocol.gossip.capabilities import too_old_reason
 from protocol.maintenance.recommendations import members_summary
 from protocol.placement.roles import role_notice, scope_notice
 from protocol.swim.claims import Standing
@@ -247,8 +246,6 @@ class StatusHandler:
             host = agent.fleet.host(node)
             member = members.row(node) or self._as_listed(node, host)
             failure = agent.sessions.unreached.why.get(node) or ways.get(node, "")
-            if not failure and members.is_too_old(node):  # two nodes behind NAT never dial each other
-                failure = too_old_reason("its agent")
             rows.append(
                 {
                     "node": node,

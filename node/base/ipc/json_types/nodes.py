@@ -37,9 +37,9 @@ class Survival(TypedDict):
 
 class Disk(TypedDict):
     used_percent: float  # of the bytes or of the inodes, whichever is higher
-    by_inodes: NotRequired[bool]  # `used_percent` is that of the inodes
+    by_inodes: bool  # `used_percent` is that of the inodes
     cap_percent: float
-    only_copy_cap_percent: NotRequired[float]  # for data that has no other copy
+    only_copy_cap_percent: float  # for data that has no other copy
     accepting: bool
     capacity_bytes: int
     held_bytes: int  # replicas
@@ -75,7 +75,7 @@ class MemberCounts(TypedDict):
     alive: int
     suspect: int
     down: int  # the absent nodes that have a problem: persistent ones, and rentals whose data is missed
-    absent: NotRequired[int]  # also the rentals that vanished with any data at risk
+    absent: int  # also the rentals that vanished with any data at risk
 
 
 class RepairStatus(TypedDict):

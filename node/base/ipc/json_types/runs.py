@@ -144,7 +144,7 @@ class PartHeader(TypedDict):
 
 class ShareHost(TypedDict):
     node: str
-    usable: bool  # every member can store shares
+    usable: bool  # always true
     in_one_piece: bool  # the policy for `name` needs one artifact
     free_bytes: int | None  # in the root; null without `name`
     device: int | None  # the root's device number, or null where no hidden quota is expected

@@ -149,7 +149,7 @@ def _clocks(found: Examination) -> Iterator[Finding]:
 def _disks(found: Examination) -> Iterator[Finding]:
     status = found.status
     disk, holds = status["disk"], not status["excluded"]
-    unit = " by its inodes" if disk.get("by_inodes") else ""
+    unit = " by its inodes" if disk["by_inodes"] else ""
     usage = f"the disk is {disk['used_percent']:g}% full{unit}, and the cap for replicas is {disk['cap_percent']:g}%"
     yield Finding("ok", usage if holds else "this node stores no replicas for others")
     if advice := disk.get("advice"):

@@ -95,7 +95,7 @@ def examine(directory: Path) -> Examination:
     _ask_agent(found)
     joined = [stored_role(directory), *(peer[key] for peer in found.peers for key in ("node", "role"))]
     found.hosts_file = inspect_file(directory, joined)
-    if all(peer.get("player") for peer in found.peers if peer["role"].startswith(GUEST_ROLE)):
+    if all(peer["player"] for peer in found.peers if peer["role"].startswith(GUEST_ROLE)):
         found.hosts_file = found.hosts_file.strict()  # a guest's role is unknown here, but a player cannot publish
     if systemctl.is_booted() and not laptop:
         found.starts_at_boot = systemctl.installed_unit(directory) is not None

@@ -18,7 +18,7 @@ import pytest
 
 from node.agent.api.handlers.find import _question
 from node.agent.dbsearch.queries import QueryFailedError, _read, answer
-from node.sqlite.copies import COUNTED_BYTES_MAX, TIME_IS_UP, Copies, QueryResult, RowQuery
+from node.sqlite.copies import ANY_SIZE, COUNTED_BYTES_MAX, TIME_IS_UP, Copies, QueryResult, RowQuery
 from protocol.errors import Code
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob
 from storage.blobstore.safe_paths import place_of, signature_of
@@ -86,7 +86,7 @@ def test_a_search_by_primary_key_reads_at_most_twice_as_much_at_ten_times_the_si
         assert asyncio.run(answer(copies, json.dumps(request).encode())) == [QueryResult("done", True)]
         costs.append(psutil.Process().io_counters().read_chars - before)
     assert costs[1] <= 2 * costs[0]
-    del request["counted_bytes_max"]  # release 0.8.0 prints the count of every hit
+    request["counted_bytes_max"] = ANY_SIZE
     assert asyncio.run(answer(copies, json.dumps(request).encode())) == [QueryResult("done", True, rows)]
 
 

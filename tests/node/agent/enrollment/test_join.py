@@ -344,7 +344,9 @@ def good_body(token: str, request: bytes, **changed: Any) -> bytes:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("features", ["", "batches forgetting guests replicas streams subscriptions"])
-def test_an_agent_from_before_0_8_0_is_told_to_upgrade_and_keeps_its_token(a: Identity, features: str) -> None:
+def test_an_agent_without_the_required_feature_is_told_to_upgrade_and_keeps_its_token(
+    a: Identity, features: str
+) -> None:
     _, csr = create_csr("b")
 
     async def story() -> None:
@@ -355,8 +357,8 @@ def test_an_agent_from_before_0_8_0_is_told_to_upgrade_and_keeps_its_token(a: Id
             del fields["clock_ms"]
             status, answer = await post(issuer, json.dumps(fields).encode())
             assert (status, answer["reason"]) == (403, "unusable")
-            assert "older than 0.8.0: upgrade it" in answer["error"]
-            assert "older than 0.8.0: upgrade it" in issuer.reports[-1].message
+            assert "older than 0.9.0: upgrade it" in answer["error"]
+            assert "older than 0.9.0: upgrade it" in issuer.reports[-1].message
             status, _ = await post(issuer, good_body(token, create_csr("b")[1]))
             assert status == 200
 

@@ -49,6 +49,6 @@ def test_hours_of_failure_add_up_across_restarts(tmp_path: Path, run_state: str,
     ssh.unlink()
     assert asyncio.run(home.runs_for(hours)) == ["down"]
     [stored] = json.loads((tmp_path / "identity/ssh_tunnels.json").read_text())
-    assert stored.keys() == {"host", "arguments", "port", "path", "auth_socket"}, "0.8.0 rejects other fields"
+    assert stored.keys() == {"host", "arguments", "port", "path", "auth_socket"}, "0.9.0 rejects other fields"
     assert asyncio.run(home.runs_for(1)) == []
     assert asyncio.run(home.runs_for(0)) == []

@@ -218,7 +218,7 @@ def test_issuers_merge_uses_and_revocations_in_any_order(tmp_path: Path, book: T
 def test_the_store_of_an_older_release_keeps_its_remaining_uses(tmp_path: Path, book: TokenStore) -> None:
     plain, path = create(book, uses=2), tmp_path / TOKENS_FILE
     redeem(book, plain, "b1")
-    assert json.loads(path.read_text())["tokens"] == {}, "0.8.0 requires the key"
+    assert json.loads(path.read_text())["tokens"] == {}, "0.9.0 requires the key"
     store_as_release_0_2_0(path)
     assert redeem(book, plain, "b2") == (False, False)
     assert refusal(book, plain, "b3") == "used_up"

@@ -1,4 +1,4 @@
-"""Tests that an agent from before 0.8.0 gets no session, and that both ends learn of the upgrade."""
+"""Tests that an agent from before 0.9.0 gets no session, and that both ends learn of the upgrade."""
 
 import asyncio
 import time
@@ -13,10 +13,11 @@ from node.peers.sessions.session import CODE_REFUSED, SessionLimits
 from protocol.effects import Report
 from protocol.errors import Code
 from protocol.events import SessionDown
+from protocol.gossip.features import FEATURES
 from tests.support.components.net import Node, a_fixture, b_fixture, run, until  # noqa: F401 - fixtures
 from tests.support.components.sessions import hello_frame, is_up, kinds, raw_session
 
-UPGRADE = "is older than 0.8.0: upgrade it to 0.8.0, then to the current release (docs/reference/upgrading.md)"
+UPGRADE = "is older than 0.9.0: upgrade it to 0.9.0, then to the current release (docs/reference/upgrading.md)"
 BRIEF = SessionLimits(old_refusal_seconds=0.1)
 OF_0_7_0 = "batches forgetting guests replicas streams subscriptions"
 
@@ -27,7 +28,11 @@ def check_refused_once(node: Node) -> None:
     assert [report.message for report in node.reports] == [f"b cannot be reached: its agent {UPGRADE}"]
 
 
-@pytest.mark.parametrize("last_fields", [[], [True, True, "0.7.0", OF_0_7_0]], ids=["0.1.0", "0.7.0"])
+@pytest.mark.parametrize(
+    "last_fields",
+    [[], [True, True, "0.7.0", OF_0_7_0], [True, True, "0.8.0", " ".join(FEATURES)]],
+    ids=["0.1.0", "0.7.0", "0.8.0"],
+)
 def test_an_old_agent_that_dials_is_refused(a: Identity, b: Identity, last_fields: list[object]) -> None:
     first_fields = msgpack.unpackb(hello_frame())[:8]
     old_hello = msgpack.packb(first_fields + last_fields)
