@@ -23,7 +23,7 @@ def test_clean_ups_free_space_and_lose_nothing(seed: int) -> None:
 
 
 def test_the_oracle_reports_an_eviction_without_enough_copies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Eviction, "_is_safe", lambda self, asking: bool(asking.confirmed))
+    monkeypatch.setattr(Eviction, "_suffice", lambda self, asking, holders, spared: bool(holders))
     assert any("evicted its copy" in each for each in run_case(CASE).violations)
 
 

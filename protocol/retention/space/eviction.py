@@ -5,7 +5,8 @@ that newer ones have displaced (see replication/windows.py) is evicted at once, 
 A player keeps the models that it plays with even in an emergency: those that `newest: 1` would leave at their paths.
 
 1. The sweep finds a candidate: a replica that is not pinned or pending here, and that no shared-root peer also holds.
-2. This node sends its records and `Confirm` to one node of every other store that holds it.
+2. This node sends its records and `Confirm` to one node of every other store that holds it. It sends nothing
+   while the connected holders are too few for step 4, because that round would fail and delay the next one.
 3. Each checks its file, promises to keep it for a while, and answers `Confirmed`.
 4. If the confirmed copies alone are durable, this node commits and announces a retraction, then deletes its files.
 
@@ -51,7 +52,7 @@ CANDIDATES_MAX = 10_000  # kept from one sweep; the next sweep finds the rest
 ASK_MS = 15_000  # without an answer by then, the copy stays
 PROMISE_MS = 120_000  # how long a confirmed copy is kept: eight times `ASK_MS`
 PROMISES_MAX = 50_000  # above this, nothing more is confirmed
-DIAL_TICKS = 2  # an urgent eviction waits this long for sessions with all holders, then asks the connected ones
+DIAL_TICKS = 2  # a replica waits this long for sessions with enough holders, and then for a later sweep
 RETRY_MS = 600_000  # before a failed eviction is tried again
 SHORTAGE_MS = 120_000  # space counts as short this long after a refusal: longer than senders wait between offers
 TRIM_SWEEPS = 30  # a surplus copy is evicted after this many intervals since its arrival and any membership change
@@ -247,7 +248,7 @@ class Eviction:
     def _add_originals(self, versions: list[Record]) -> None:
         for record in versions:
             if not (record.digest in self._asking or self.deletions.is_needed(record.digest)):
-                self._own[record.digest] = Candidate(record, wanted=False, copies=0, is_original=True, dials_left=0)
+                self._own[record.digest] = Candidate(record, wanted=False, copies=0, is_original=True)
 
     def _is_outgrown(self, digest: Digest) -> bool:
         """Whether every version with this digest is superseded in its series."""
@@ -337,21 +338,32 @@ class Eviction:
                 nodes = dict.fromkeys(self._keepers(digest)) or nodes
             asked = {node: None for node in nodes if self.members.connect(node)}
             spared = outgrown and len(asked) == len(nodes)
-            if len(asked) < len(nodes) and candidate.dials_left and self._makes_room(candidate.record):
-                candidate.dials_left -= 1
-                self._candidates[digest] = candidate
-                continue
-            if outgrown and not (spared or self.excess_bytes):  # the others are being dialled
-                self._retry[digest] = self.ctx.now_ms + ASK_MS
+            until_ms = self.ctx.now_ms + ASK_MS
+            asking = Asking(
+                candidate.record, until_ms, asked, spared, is_own=candidate.is_own, is_original=candidate.is_original
+            )
+            connected = [candidate_of(self.members.alive[node]) for node in asked if node in self.members.alive]
+            if not self._suffice(asking, connected, spared):
+                self._await_holders(candidate, is_dialling=len(asked) < len(nodes))
                 continue
             for node in asked:
                 questions.setdefault(node, []).append(digest)
-            until_ms = self.ctx.now_ms + ASK_MS
-            self._asking[digest] = Asking(
-                candidate.record, until_ms, asked, spared, is_own=candidate.is_own, is_original=candidate.is_original
-            )
+            self._asking[digest] = asking
         for node in sorted(questions):
             ask_with_records(self.ctx, node, tuple(questions[node]))
+
+    def _await_holders(self, candidate: Candidate, is_dialling: bool) -> None:
+        """Try an eviction again later, because its connected holders are too few."""
+        if candidate.is_own or candidate.is_original:
+            return  # `Releases` and `Originals` add these again
+        digest = candidate.record.digest
+        if is_dialling and candidate.dials_left:
+            candidate.dials_left -= 1
+            self._candidates[digest] = candidate
+            return
+        # An emergency takes few candidates per tick. If this one returned with each sweep, it could starve the others.
+        is_soon = self._makes_room(candidate.record) or (is_dialling and not self.excess_bytes)
+        self._retry[digest] = self.ctx.now_ms + (ASK_MS if is_soon else RETRY_MS)
 
     def _other_holders(self, digest: Digest) -> list[NodeId]:
         """Return one live node for each other store that holds a digest."""
@@ -385,12 +397,16 @@ class Eviction:
                 self._postpone(digest)
 
     def _is_safe(self, asking: Asking) -> bool:
-        """Whether the confirmed copies, without ours and the origin's, make every version with this digest durable.
+        """Whether the copies that are confirmed so far allow the eviction.
 
         For a superseded checkpoint, one copy is enough if every node asked has promised not to make new copies.
         """
         spared = asking.spared and not asking.asked and self._is_outgrown(asking.record.digest)
-        confirmed = self._still_confirmed(asking)
+        return self._suffice(asking, asking.confirmed.values(), spared)
+
+    def _suffice(self, asking: Asking, holders: Iterable[PlacementCandidate], spared: bool) -> bool:
+        """Whether these holders' copies, without ours and the origin's, make every version with this digest durable."""
+        confirmed = self._still_holding(asking.record.digest, holders)
         for record in self.ctx.catalog.sharers(asking.record.digest):
             origin = self.backlog.origin_store(record)
             others = [c for c in confirmed if origin != c.store and c.node != record.origin]
@@ -402,10 +418,10 @@ class Eviction:
                 return False
         return not asking.is_original or self.originals.suffice(asking.record, confirmed)
 
-    def _still_confirmed(self, asking: Asking) -> list[PlacementCandidate]:
-        """Return the holders that confirmed, except those that went down or lost their copy while others answered."""
-        stores = {held.store for held in self.backlog.counting_copies(asking.record.digest)}
-        return [c for c in asking.confirmed.values() if c.store in stores and self.members.is_alive(c.node)]
+    def _still_holding(self, digest: Digest, holders: Iterable[PlacementCandidate]) -> list[PlacementCandidate]:
+        """Return these holders, except those that went down or lost their copy, for example while others answered."""
+        stores = {held.store for held in self.backlog.counting_copies(digest)}
+        return [c for c in holders if c.store in stores and self.members.is_alive(c.node)]
 
     def _postpone(self, digest: Digest) -> None:
         asking = self._asking.pop(digest)

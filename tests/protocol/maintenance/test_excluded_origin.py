@@ -9,7 +9,7 @@ from protocol.fleet import Host
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.maintenance.sweep import FIRST_MS
 from tests.support.core.cores import NOW, Bench, fleet, holding, only, place, private, record, sent
-from tests.support.core.eviction import confirms
+from tests.support.core.eviction import confirms, questions
 from tests.support.core.expiry import unlinked
 from tests.support.core.streams import Writing
 
@@ -137,3 +137,18 @@ def test_the_copy_of_a_deleted_file_stays_while_another_nodes_name_lacks_copies(
         alpha.told("gamma", record("checkpoint/checkpoints/best", 5, "gamma"))
     out = alpha.receipt("gamma", made) + alpha.receipt("delta", made) + alpha.tick()
     assert unlinked(out) == ([] if has_other_name else [private(5).path])
+
+
+def test_the_origin_asks_nobody_until_enough_holders_are_connected_and_then_at_once():
+    alpha = among_ephemeral_nodes(is_ephemeral=True)
+    made = alpha.accepted(NAME, 5, watched=False)
+    alpha.receipt("delta", made)
+    alpha.done(e.SessionDown("delta", "the network is split"))
+    out = alpha.receipt("gamma", made) + alpha.tick()
+    assert f.Release((made,)) in out
+    assert questions(out) == []
+
+    alpha.connect("delta", ephemeral=True)
+    alpha.tick()
+    assert questions(alpha.effects) == ["delta", "gamma"]
+    assert unlinked(confirms(alpha, "gamma", "delta")) == [private(5).path]

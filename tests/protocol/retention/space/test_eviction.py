@@ -119,6 +119,24 @@ def test_too_few_holders_are_not_even_asked() -> None:
     assert questions(swept(alpha, FULL)) == []
 
 
+def test_an_eviction_waits_for_a_session_with_a_holder_that_it_needs() -> None:
+    alpha = holder(record(NAME, 5))
+    alpha.done(FULL)
+    alpha.done(e.SessionDown("delta", "it was idle"))
+    assert questions(swept(alpha)) == []
+    alpha.connect("delta")
+    assert questions(alpha.tick()) == ["delta", "gamma"]
+    assert unlinked(confirms(alpha, "delta", "gamma")) == ["x"]
+
+
+def test_an_eviction_does_not_wait_for_a_holder_that_it_does_not_need() -> None:
+    alpha = holder(record(NAME, 5), holders=("gamma", "delta", "epsilon"))
+    alpha.done(FULL)
+    alpha.done(e.SessionDown("epsilon", "it was idle"))
+    assert questions(swept(alpha)) == ["delta", "gamma"]
+    assert unlinked(confirms(alpha, "delta", "gamma")) == ["x"]
+
+
 def test_the_origins_own_copy_is_no_receipt() -> None:
     alpha = holder(record(NAME, 5), holders=("beta", "gamma"))
     swept(alpha, FULL)
