@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 
 from node.base.files.paths import is_within, name_of
@@ -19,6 +20,7 @@ from node.saves.checkpoint_globs import selected_around
 from node.saves.formats import DamagedError, opened
 from node.saves.names import may_be_save
 from node.saves.private_directory import private_directory
+from node.saves.shards import is_finished_shard
 from protocol.steps import step_of
 from storage.checkouts import remove_hidden
 from storage.snapshots.entries import ASIDE, path_problem
@@ -79,6 +81,8 @@ class UnclosedFiles:
                 compared = _compared(mark, status)
                 if signature[compared] != recorded[compared]:
                     continue
+                if mark in (Mark.UNCLOSED, Mark.SUSPECT) and is_finished_shard(path, partial(_mtime_ns, root)):
+                    continue
                 if mark in (Mark.UNCLOSED, Mark.SUSPECT):
                     found.mtimes_ns[selected_around(globs, path)] = signature[-1]
                 if mark is not Mark.UNCLOSED:
@@ -108,6 +112,12 @@ class UnclosedFiles:
             if is_one_save or path == checkpoint or may_be_save(path):
                 return path
         return ""
+
+
+def _mtime_ns(root: str, path: str) -> int | None:
+    with suppress(OSError):
+        return os.lstat(f"{root}/{path}").st_mtime_ns
+    return None
 
 
 def _compared(mark: Mark, status: os.stat_result) -> slice:

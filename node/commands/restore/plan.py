@@ -13,6 +13,7 @@ from node.base.files.exclusions import IGNORE_FILE, Scope, exclusion, scope_in
 from node.base.files.paths import name_of
 from node.capture.watch.content import has_content
 from node.commands.restore.local import LocalData
+from node.commands.restore.misjudged_shards import unmark_finished
 from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.names import is_log
 from protocol.runs.local_files import Choice
@@ -44,6 +45,7 @@ class Plan:
 
 def rename_unfinished(listing: Listing) -> list[str]:
     """Give the checkpoints that were never finished a name that no trainer resumes from. Return the new paths."""
+    unmark_finished(listing)
     renamed = []
     for path in sorted(listing.index.incomplete, reverse=True):
         entry = listing.get(path)

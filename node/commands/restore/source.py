@@ -15,7 +15,7 @@ from protocol.chunks import digest_of
 from protocol.errors import Code
 from storage.portable.destination import Block
 from storage.snapshots.entries import InvalidSnapshotError
-from storage.snapshots.index import Part, parse_index
+from storage.snapshots.index import Index, Part, parse_index
 from storage.snapshots.listing import PAGE_BYTES_MAX, Listing, Subset
 
 PARTS_AT_ONCE = 6  # hides the round trips of small parts; the agent splits a large part among its holders
@@ -103,9 +103,13 @@ class Source:
                 self.hashes[part] = facts.get("blake3", "")
             yield from client.blocks()
 
+    def index(self) -> Index:
+        """Download and validate the index. Also raises InvalidSnapshotError."""
+        return parse_index(self._whole(None))
+
     def listing(self, only: Subset | None = None) -> Listing:
         """Download and validate the listing, or at least the rows of `only`. Also raises InvalidSnapshotError."""
-        index = parse_index(self._whole(None))
+        index = self.index()
         pages = [index.parts[number] for layer in index.layers for number in layer]
         with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
             contents = dict(zip(pages, threads.map(self._page, pages), strict=True))

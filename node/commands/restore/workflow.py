@@ -21,6 +21,7 @@ import tempfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -35,6 +36,7 @@ from node.commands.restore.attempt_label import release
 from node.commands.restore.damage import INCOMPLETE, drop_collisions, spare_local_data, stage_intact
 from node.commands.restore.local import LocalData
 from node.commands.restore.logs import disguised, update_logs
+from node.commands.restore.misjudged_shards import before_failed_attempts, release_last_save
 from node.commands.restore.options import (
     MOVE_ASIDE,
     NEWEST_WHOLE,
@@ -317,6 +319,9 @@ class _Job:
         has_lost_most_files = 4 * rows[0]["files"] < fullest["files"]
         if self.choice.at is None and not self.choice.follows and has_lost_most_files:
             self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
+        if self.policy.keep_newer and rows[0]["available"]:
+            with suppress(*READ_ERRORS):  # the restore reports them
+                rows = rows[before_failed_attempts(rows, partial(Source, self.directory, self.name)) :]
         return rows
 
     @contextmanager
@@ -447,6 +452,8 @@ class _Job:
             before_ns = keep_save_order(self.root, listing.index.checkpoints, later)
             backdate(self.root, plan.backdated, before_ns, aside)
             self._finish(row, listing, plan)
+            if self.policy.keep_newer:
+                release_last_save(self.root, listing)
         return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
 
     def _plan_all(self, source: Source, listing: Listing, aside: Aside, rows: list[Row]) -> tuple[Plan, list[Found]]:
