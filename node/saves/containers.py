@@ -151,7 +151,7 @@ def _zip64_start(file: File, at: int) -> int | None:
         record = _read(file, 12, stated_at)  # the signature, and the length of the rest
         if record.startswith(b"PK\x06\x06") and stated_at + 12 + int.from_bytes(record[4:], "little") == locator_at:
             return 0
-    return locator_at - _ZIP64_END_BYTES - stated_at
+    return locator_at - _ZIP64_END_BYTES - int(stated_at)
 
 
 # HDF5: HDF5 File Format Specification 3.0, II.A, "Format Signature and Superblock"
