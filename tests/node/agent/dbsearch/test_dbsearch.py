@@ -155,6 +155,7 @@ def test_row_counts_are_cached_and_failures_are_not(tmp_path: Path) -> None:
 def test_any_message_from_a_peer_is_parsed_or_refused(tmp_path: Path) -> None:
     copies = copies_of(database(tmp_path / "a.db", "CREATE TABLE games (id)", rows=("x",)))
     good = {"table": "games", "column": "id", "key": "x", "digests": [DIGEST.hex()], "seconds": 60}
+    good["counted_bytes_max"] = COUNTED_BYTES_MAX
     odd = [None, True, -1, 1e99, float("nan"), "", "\0", "\ud800", "x" * 300, [], [1], ["00"], {}, [DIGEST.hex()] * 65]
     assert asyncio.run(answer(copies, json.dumps(good).encode())) == [QueryResult("done", True, 1)]
     random, refused = Random(1), 0
