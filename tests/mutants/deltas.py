@@ -10,8 +10,8 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "pads a compressed plane that is too short",
         "node/peers/content/byte_planes.py",
-        "stored) != length:\n        raise",
-        "stored) < 0:\n        raise",
+        "    if len(plane) != length:\n",
+        "    plane = bytes(plane).ljust(length, bytes(1))\n    if len(plane) != length:\n",
         f"{_PACKED} -k exactly_its",
     ),
     Mutant(
