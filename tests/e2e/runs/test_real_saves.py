@@ -4,7 +4,6 @@ One command writes the saves of many libraries, because importing those takes mo
 """
 
 import os
-import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
