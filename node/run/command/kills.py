@@ -12,7 +12,7 @@ import math
 import os
 import select
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGSEGV
@@ -30,7 +30,7 @@ from node.saves.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles, delete_recor
 from storage.portable.sqlite_files import SIDECARS
 
 ABRUPT = frozenset({SIGKILL, SIGSEGV, SIGBUS, SIGABRT, SIGILL, SIGFPE})  # no handler finishes a save after these
-PROCESSES_MAX = 256  # each needs a descriptor; the topmost ones include the ranks
+PROCESSES_MAX = 256  # each needs a descriptor; the writers come first, and then the topmost ones
 SURVEY_SECONDS_MIN = 0.05  # between two readings of /proc
 PAUSE_SECONDS_MIN = 0.001  # between two readings of the events
 PAUSE_SECONDS_MAX = 0.05  # a killed writer's status may be gone after a pause
@@ -204,27 +204,31 @@ class KillMonitor:
         A killed process cannot be asked any more, so this must be known beforehand.
         """
         cpu_began = time.thread_time()
-        running = ProcessTree().descendants(os.getpid(), self._agents)[:PROCESSES_MAX]
-        for process in running:
+        running = ProcessTree().descendants(os.getpid(), self._agents)
+        written = {process.pid: self._files_of(process.pid) for process in running}
+        writers_first = sorted(running, key=lambda process: not written[process.pid])
+        for process in writers_first[:PROCESSES_MAX]:
             tracked = self._track_process(process.pid, is_child=False)
             tracked.is_child |= process.parent == os.getpid()
             tracked.handled |= process.handled
-            self._survey_files(process.pid)
+            self._note_writer(process.pid, written[process.pid])
         self._has_unsurveyed_close = False
         for write in self._files.open.values():
             write.is_surveyed = True
         cpu_seconds = time.thread_time() - cpu_began
         self._next_survey_at = time.monotonic() + max(SURVEY_SECONDS_MIN, IDLE_FACTOR * cpu_seconds)
-        self._record_killed_writes(self._exited_unnoticed({process.pid for process in running}))
+        self._record_killed_writes(self._exited_unnoticed(written))
 
-    def _survey_files(self, pid: int) -> None:
-        """Note the files that a process has open or mapped for writing."""
-        for path, use in files_written_by(pid, self._root).items():
-            if not _is_ignored(path):
-                write = self._files.begin(path)
-                write.writers.add(pid)
-                write.is_appended |= use is FileUse.APPENDED
-                write.is_mapped |= use is FileUse.MAPPED
+    def _files_of(self, pid: int) -> dict[str, FileUse]:
+        """Return the files that a process has open or mapped for writing, apart from the ignored ones."""
+        return {path: use for path, use in files_written_by(pid, self._root).items() if not _is_ignored(path)}
+
+    def _note_writer(self, pid: int, files: Mapping[str, FileUse]) -> None:
+        for path, use in files.items():
+            write = self._files.begin(path)
+            write.writers.add(pid)
+            write.is_appended |= use is FileUse.APPENDED
+            write.is_mapped |= use is FileUse.MAPPED
 
     def _exited_unnoticed(self, running: Collection[int]) -> list[int]:
         """Return the tracked processes that are gone, and whose exit neither a pidfd nor `reaped` will report."""
@@ -349,12 +353,12 @@ class KillMonitor:
         return suspects
 
     def _read_events(self) -> Iterator[tuple[str, Event]]:
-        """Yield the queued events. Without inotify, a file has been closed once none of its writers has it open."""
+        """Yield the queued events. A file without events has been closed once none of its writers has it open."""
         yield from self._events.read()
-        if self._events.is_watching:
-            return
-        still_open = {path for pid in self._files.writers() for path in files_written_by(pid, self._root)}
-        for path in self._files.open.keys() - still_open:
+        polled = self._events.unreported([path for path, write in self._files.open.items() if write.writers])
+        writers = {pid for path in polled for pid in self._files.open[path].writers}
+        still_open = {path for pid in writers for path in files_written_by(pid, self._root)}
+        for path in set(polled) - still_open:
             yield path, Event.MODIFIED
             yield path, Event.CLOSED
 

@@ -3,12 +3,13 @@
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
 from pathlib import Path
 
+from node.base.files.paths import parent_of, with_parents
 from node.base.host import inotify
 from node.saves.names import is_log, is_log_in_checkpoint
 from protocol.names import HELD_FOLDER
@@ -50,6 +51,7 @@ class WriteEvents:
         self._is_remote = may_be_remote(Path(root))
         self._changed_at = time.monotonic()
         self._folders: dict[int, str] = {}  # by watch descriptor, oldest first
+        self._has_overflowed = False  # the kernel has dropped events, or one read could not take them all
         self._inotify: inotify.Inotify | None = None
         with suppress(OSError):
             self._inotify = inotify.Inotify()
@@ -70,6 +72,12 @@ class WriteEvents:
         """The monotonic time of the last event other than a write to a log. It is infinite without reliable events."""
         return self._changed_at if self.is_watching and not self._is_remote else math.inf
 
+    def unreported(self, paths: Collection[str]) -> list[str]:
+        """Return those of some files whose close may be missed: they have no watch, or there were too many events."""
+        watched = set(self._folders.values()) if paths and not self._has_overflowed else set()
+        unwatched = (path for path in paths if parent_of(path) not in watched)
+        return [path for path in unwatched if all(map(_is_watched, with_parents(parent_of(path))))]
+
     def close(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
@@ -86,7 +94,10 @@ class WriteEvents:
             self._watch_tree("", FOLDERS_MAX // 2)
             self._changed_at = time.monotonic()
             yield from self._arrivals("")
-        for watch, mask, name in self._inotify.read(EVENTS_MAX):
+        events = self._inotify.read(EVENTS_MAX)
+        self._has_overflowed |= len(events) >= EVENTS_MAX  # a writer's exit may then be seen before its close
+        for watch, mask, name in events:
+            self._has_overflowed |= bool(mask & inotify.IN_Q_OVERFLOW)
             if mask & inotify.IN_IGNORED:
                 self._folders.pop(watch, None)
             if watch not in self._folders:

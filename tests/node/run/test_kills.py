@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from node.base.host.process_status import keeps_exit_status
-from node.run.command.written_files import WrittenFiles
+from node.run.command.kills import PROCESSES_MAX
+from node.run.command.writes import FOLDERS_MAX
+from node.run.command.written_files import FILES_MAX, WrittenFiles
 from node.saves.unclosed import Mark, UnclosedFiles
 from tests.support.paths import ROOT
 
@@ -130,6 +132,56 @@ def record_of(folder: Path, command: list[str]) -> UnclosedFiles:
 def test_a_file_is_unclosed_if_a_kill_closed_it(tmp_path: Path, case: str) -> None:
     command, unclosed = CASES[case]
     assert set(record_of(tmp_path, command).mtimes_ns) == unclosed
+
+
+# The supervisor is paused, so that it finds many directories or events at once, as on a machine with busy ranks.
+PAUSED = "os.kill(supervisor, signal.SIGSTOP)\n{}\nos.kill(supervisor, signal.SIGCONT)\n"
+QUEUED_EVENTS_MAX = "int(open('/proc/sys/fs/inotify/max_queued_events').read())"
+LARGE_JOBS = {
+    "a writer below hundreds of loader workers": (
+        f"workers = [os.posix_spawn('/bin/sleep', ['sleep', '60'], {{}}) for _ in range({PROCESSES_MAX})]\n"
+        "writer = os.fork() or (f := begin('model.chk'), time.sleep(2), die())\n"
+        "os.waitid(os.P_PID, writer, os.WEXITED | os.WNOWAIT); time.sleep(0.5)\n"
+        "for worker in workers: os.kill(worker, 9); os.waitpid(worker, 0)\n"
+        "sys.exit(1)",
+        {"model.chk"},
+    ),
+    "a directory for each of 512 ranks": (
+        PAUSED.format("for rank in range(512): os.makedirs(f'step-1/{rank}')")
+        + "time.sleep(0.5); files = [begin(f'step-1/{rank}/model.chk') for rank in range(512)]; stop()",
+        {f"step-1/{rank}/model.chk" for rank in range(512)},
+    ),
+    "thousands of closed shards": (
+        f"for rank in range({2 * FILES_MAX + 50}): begin(f'model-{{rank}}.chk').close()\n"
+        "time.sleep(1); f = begin('model-last.chk'); stop()",
+        {"model-last.chk"},
+    ),
+    "more writes than the kernel queues events for": (
+        "if not os.fork():\n"
+        "    files = begin('model-0.chk'), begin('model-1.chk'); time.sleep(1); os.kill(supervisor, signal.SIGSTOP)\n"
+        f"    for _ in range({QUEUED_EVENTS_MAX}): files[0].write(b'x'), files[1].write(b'x')\n"
+        "    die()\n"
+        "os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT); os.kill(supervisor, signal.SIGCONT)\n"
+        "time.sleep(1); sys.exit(1)",
+        {"model-0.chk", "model-1.chk"},
+    ),
+}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("case", LARGE_JOBS)
+def test_a_kill_is_noticed_beyond_the_limits_on_processes_files_and_events(tmp_path: Path, case: str) -> None:
+    script, unclosed = LARGE_JOBS[case]
+    assert set(record_of(tmp_path, python(f"supervisor = os.getppid()\n{script}")).mtimes_ns) == unclosed
+
+
+@pytest.mark.costly
+def test_a_kill_is_noticed_in_a_directory_that_more_kept_checkpoints_than_watches_precede(tmp_path: Path) -> None:
+    for step in range(FOLDERS_MAX // 2):
+        (tmp_path / f"step-{step}").mkdir()
+    (tmp_path / "last/actor").mkdir(parents=True)
+    script = "begin('last/actor/config').close(); f = begin('last/actor/model.chk'); stop()"
+    assert set(record_of(tmp_path, python(script)).mtimes_ns) == {"last/actor/model.chk"}
 
 
 @pytest.mark.costly
