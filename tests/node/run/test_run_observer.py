@@ -42,6 +42,7 @@ def observing(top: Path, state: str, said: list[str], *changed_at: Callable[[], 
             "checkpoint": checkpoint,
             "started_over_with": started_over_with,
             "continued_series": [],
+            "files": [],
         }
 
     given = (top / "out", top / "more")
