@@ -217,4 +217,4 @@ def _is_numbered(path: str, overwritten: Save) -> bool:
 
 def _were_one_save(one: Entry, other: Entry, next_save: Save) -> bool:
     first, second = sorted((one, other), key=_BY_TIME)
-    return is_near(second, first, next_save)
+    return is_near(second, first, next_save.mtime)

@@ -66,12 +66,12 @@ _REUSED_DIRECTORY = re.compile(r"(?:(?:last|latest|best)[-_.]?)?(?:state|model|c
 class NewDirectory(Enum):
     """Whether a new directory is one save, and why. The files of any other directory are grouped one by one."""
 
-    TOO_MANY_FILES = False, "it has more files than a save"
     DATA = False, "it is named like a directory of data"
     HAS_DATABASE = False, "it has a database that is in use"
     HAS_LOG = False, "it has a log or another continuously written file, as a whole training does"
     HAS_OWN_SAVES = False, "it has numbered saves of its own, as a whole training does"
     CONTINUES_SERIES = True, "it has a predecessor"
+    TOO_MANY_FILES = False, "it has no predecessor, and more files than most saves"
     EMPTY = False, "it has neither files nor a predecessor"
     NUMBERED_SAVE = True, "it has a number, and it or one of its files is named like a save"
     REUSED_NAME = True, "it is named like a directory that each save overwrites"
@@ -223,8 +223,6 @@ class SaveFinder:
         """Decide whether a new directory is one save. The first rule that matches wins."""
         name = name_of(top)
         paths = changed_in(tree)
-        if len(paths) > FILES_MAX:
-            return NewDirectory.TOO_MANY_FILES
         if mentions_data(top):
             return NewDirectory.DATA
         if any(found.databases for found in tree.values()):
@@ -238,6 +236,8 @@ class SaveFinder:
                 return NewDirectory.HAS_OWN_SAVES
         if self.predecessors(top):
             return NewDirectory.CONTINUES_SERIES
+        if len(paths) > FILES_MAX:
+            return NewDirectory.TOO_MANY_FILES
         if not paths:
             return NewDirectory.EMPTY
         if numbers_in(name) and any(map(resembles_save, (top, *paths))):
@@ -253,7 +253,7 @@ class SaveFinder:
             _, singles = file_sets.split(folder, found, self._listing)
             paths = [path for path in singles.changed if path not in found.databases]
             if len(paths) > FILES_MAX:
-                paths = list(filter(resembles_save, paths))[:FILES_MAX]
+                paths = list(filter(resembles_save, paths))
             changed += paths
         return self.saves_among(changed)
 
@@ -344,10 +344,10 @@ class SaveFinder:
         return names
 
     def _group_by_number(self, folder: str) -> dict[tuple[int, ...], list[str]]:
-        """Group the listed names of a directory. Only the last names of each series can belong to a predecessor."""
+        """Group the listed names of a directory by their numbers, without the temporary ones."""
         names = defaultdict(list)
         for series in self._names_by_pattern(folder).values():
-            for name in series[-FILES_MAX:]:
+            for name in series:
                 names[number_of(name)].append(name)
         return names
 
@@ -396,9 +396,10 @@ class SaveFinder:
 
     def _files_in(self, previous: Entry, save: Save) -> list[Entry]:
         """Return the files of an earlier directory, without those that an evaluation added to it later."""
-        files = list(filter(self.may_be_saved, islice(self._listing.below(previous.path), FILES_MAX)))
+        files = list(filter(self.may_be_saved, self._listing.below(previous.path)))
         largest = max(files, key=lambda entry: entry.size, default=previous)
-        return [entry for entry in files if resembles_save(entry.path) or is_near(entry, largest, save)]
+        saved_at = save.mtime
+        return [entry for entry in files if resembles_save(entry.path) or is_near(entry, largest, saved_at)]
 
     def _files_after(self, first: Entry, save: Save) -> list[Entry]:
         """Return a listed file, and the files with its number that were written just after it."""
@@ -411,7 +412,8 @@ class SaveFinder:
             alike = (name for name in names if resembles_save(name) or (ending and name.endswith(ending)))
             entries = list(filter(None, (self._listing.get(joined(folder, name)) for name in alike)))
         later = [entry for entry in entries if entry.mtime_ns >= first.mtime_ns and not is_report(entry.path)]
-        return [entry for entry in later if self.may_be_saved(entry) and is_near(entry, first, save)]
+        saved_at = save.mtime
+        return [entry for entry in later if self.may_be_saved(entry) and is_near(entry, first, saved_at)]
 
     def may_be_saved(self, entry: Entry) -> bool:
         """Whether a listed file may be written with every save. A best model and results are not."""
@@ -441,12 +443,12 @@ def _may_be_state(path: str) -> bool:
     return not (is_log_in_checkpoint(name_of(path)) or path.lower().endswith(MEDIA))
 
 
-def is_near(entry: Entry, other: Entry, next_save: Save) -> bool:
+def is_near(entry: Entry, other: Entry, next_save_at: float) -> bool:
     """Whether a file was written soon after another, compared with the time until the next save."""
     gap_ns = entry.mtime_ns - other.mtime_ns
     if tick_of(entry.mtime_ns) > TICK_NS:  # two writes in a row may fall into different seconds
         gap_ns -= 10**9
-    interval_ns = next_save.mtime * 1e9 - other.mtime_ns
+    interval_ns = next_save_at * 1e9 - other.mtime_ns
     return INTERVAL_FACTOR * gap_ns < interval_ns
 
 

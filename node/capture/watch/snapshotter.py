@@ -6,11 +6,11 @@ An update scans, reads the checkpoints, reads the other files, applies the delet
 import os
 import stat
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import cache, partial
 from typing import NamedTuple
 
-from node.base.files.paths import is_within_any, parent_of, with_parents
+from node.base.files.paths import is_within_any, name_of, parent_of, with_parents
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
@@ -35,7 +35,7 @@ from node.saves.names import may_be_save
 from node.saves.save_names import resembles_save
 from node.saves.unclosed import UnclosedFiles
 from protocol.errors import Code, Reason, SporeError, reason_of
-from protocol.steps import newest_of
+from protocol.steps import newest_of, step_of
 from storage.archive.tree import clamp_time_ns
 from storage.snapshots.index import CHECKPOINTS_MAX, UNREADABLE_MAX
 from storage.snapshots.listing import Listing
@@ -306,9 +306,10 @@ class Snapshotter:
         self.listing.changed |= index.mode != mode
         index.mode = mode
         index.mtime_ns = clamp_time_ns(status.st_mtime_ns)
+        index.knows_shards = True
         self._mark_unclosed(unclosed)
         listed_checkpoints = {path: index.checkpoints[path] for path in self._listed(index.checkpoints)}
-        index.checkpoints = _most_recent(listed_checkpoints)
+        index.checkpoints = _most_recent(listed_checkpoints, self.listing.folders)
         for paths in (index.incomplete, index.open_files, index.continuous):
             paths.intersection_update(self._listed(paths))
         if not self._update.trouble:
@@ -352,14 +353,17 @@ class Snapshotter:
         return [path for path in paths if not path or path in self.listing]
 
 
-def _most_recent(saved_ns: Mapping[str, int]) -> dict[str, int]:
+def _most_recent(saved_ns: dict[str, int], folders: Container[str]) -> dict[str, int]:
     """Return the CHECKPOINTS_MAX checkpoints that were saved last, which bounds the size of the index.
 
-    The checkpoint that a run would continue from is always among them, even if its save time is old.
+    The checkpoint that a run would continue from stays too, even if its save time is old. So do as many directories
+    without a step: a later save may overwrite one, and only the index shows that its listed version is whole.
     """
-    recent = sorted(saved_ns, key=lambda path: saved_ns[path])[-CHECKPOINTS_MAX:]
-    if len(saved_ns) > CHECKPOINTS_MAX:
-        newest = newest_of(saved_ns)
-        if newest is not None and newest not in recent:
-            recent[0] = newest
-    return {path: saved_ns[path] for path in recent}
+    by_time = sorted(saved_ns, key=saved_ns.__getitem__)
+    kept = set(by_time[-CHECKPOINTS_MAX:])
+    if len(by_time) > CHECKPOINTS_MAX:
+        reused = [path for path in by_time if path in folders and step_of(name_of(path)) is None]
+        kept.update(reused[-CHECKPOINTS_MAX:])
+        if (newest := newest_of(saved_ns)) is not None:
+            kept.add(newest)
+    return {path: saved_ns[path] for path in by_time if path in kept}

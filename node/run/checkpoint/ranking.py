@@ -47,7 +47,7 @@ def depths_of(saved_ns: Mapping[str, int], known: Mapping[str, Saved]) -> dict[s
     """Give the checkpoints in a restored directory the depths that the agent knows. It forgets the oldest ones."""
     forgotten = {}
     if len(known) >= CHECKPOINTS_MAX:
-        oldest_ns = min(each.saved_ns for each in known.values())
+        oldest_ns = sorted(each.saved_ns for each in known.values())[-CHECKPOINTS_MAX]  # it also keeps a few older ones
         forgotten = {path: Saved(time_ns, 0) for path, time_ns in saved_ns.items() if time_ns <= oldest_ns}
     return with_depths(saved_ns, {**forgotten, **known}, Descent())
 

@@ -28,6 +28,9 @@ from node.run.writer.directories import (
     watch_names,
 )
 from protocol.errors import Code
+from protocol.runs.resuming import Saved
+from protocol.steps import newest_of
+from storage.snapshots.index import CHECKPOINTS_MAX
 from tests.support.components.command_line import spore
 from tests.support.disks.trees import write
 
@@ -264,3 +267,11 @@ def test_a_checkpoint_that_is_being_deleted_is_not_a_new_save(tmp_path: Path) ->
     (before,) = inventory.scan().checkpoints
     extra.unlink()
     assert inventory.scan().checkpoints == [before]
+
+
+def test_a_checkpoint_that_the_agent_has_forgotten_does_not_outrank_those_after_a_rollback() -> None:
+    """The agent knows the newest checkpoints, and a directory such as `best` whatever its age."""
+    known = {f"step-{step}": Saved(100 + step, 1) for step in range(CHECKPOINTS_MAX)} | {"best": Saved(1, 0)}
+    saved_ns = {path: each.saved_ns for path, each in known.items()} | {"step-9000": 50}
+    depths = {path: each.depth for path, each in ranking.depths_of(saved_ns, known).items()}
+    assert newest_of(saved_ns, depths) == f"step-{CHECKPOINTS_MAX - 1}"
