@@ -142,7 +142,10 @@ class Azure(Bucket):
             # The SDK's default is Apache Arrow, which VERSION does not have.
             pages = client.list_blobs(prefix or None, include, response_format="xml").by_page(marker)
             blobs = list(next(pages))
-            rows = fromstring(CURRENT.get().reply.content).iterfind("Blobs/Blob")  # noqa: S314
+            listing = fromstring(CURRENT.get().reply.content)  # noqa: S314
+            if listing.tag != "EnumerationResults":
+                raise ValueError  # the SDK takes a login page for an empty listing
+            rows = listing.iterfind("Blobs/Blob")
             kinds = (row.findtext("Properties/ResourceType") for row in rows)
             return [
                 blob for blob, kind in zip(blobs, kinds, strict=True) if kind != "directory"
