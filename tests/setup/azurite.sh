@@ -2,6 +2,7 @@
 # Installs Azurite, Microsoft's Azure Storage emulator, from npm into the directory $1. Without npm it does nothing, and
 # the Azure tests are skipped.
 set -eu
-[ ! -x "$1/azurite/node_modules/.bin/azurite-blob" ] || exit 0
+version=3.38.0
+! grep -qsF "\"version\": \"$version\"" "$1/azurite/node_modules/azurite/package.json" || exit 0
 command -v npm >/dev/null 2>&1 || { echo "npm is not installed; the Azure tests will be skipped"; exit 0; }
-npm install --prefix "$1/azurite" --ignore-scripts --no-audit --no-fund --silent azurite@3.35.0
+npm install --prefix "$1/azurite" --ignore-scripts --no-audit --no-fund --silent "azurite@$version"
