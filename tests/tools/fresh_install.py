@@ -3,8 +3,8 @@
     python -m tests.tools.fresh_install
 
 All other tests use the versions in requirements-dev.txt. The servers are SeaweedFS for S3, Azurite for Azure, and moto
-behind a proxy that imitates GCS. They take plain keys, so the tests of the other credentials also run with the new
-libraries. This is the step `fresh-install` of `make release-check`.
+behind a proxy that imitates GCS. They take plain keys and answer correctly, so the tests of other credentials and of
+unusual listings also run with the new libraries. This is the step `fresh-install` of `make release-check`.
 """
 
 import os
@@ -24,7 +24,7 @@ from tests.support.servers.s3_servers import real_store
 
 PREEMPTED = 75
 NOTICE_SECONDS = 120
-CREDENTIAL_TESTS = "tests/node/objectstore/test_bucket_credentials.py"
+SDK_TESTS = ("tests/node/objectstore/test_bucket_credentials.py", "tests/node/objectstore/test_bucket_listings.py")
 # Without a save, it writes one that needs a multipart upload, and waits. Otherwise it checks the save, and finishes.
 TRAINER = f"""
 import pathlib, random, time
@@ -92,7 +92,7 @@ def _seaweedfs(folder: Path) -> Iterator[Store]:
 
 
 def failed_checks(venv: Path, work: Path) -> list[str]:
-    """Check an installation with each store and with the sources of credentials."""
+    """Check an installation with each store, and run SDK_TESTS with its libraries."""
     failed = []
     for name, server in {"S3": _seaweedfs(work / "seaweedfs"), "GCS": gcs_store(), "Azure": azure_store()}.items():
         with server as store:
@@ -104,10 +104,8 @@ def failed_checks(venv: Path, work: Path) -> list[str]:
                 failed.append(name)
     (libraries,) = venv.glob("lib/python*/site-packages")
     env = os.environ | {"PYTHONPATH": str(libraries)}  # they precede the pinned ones
-    if subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", CREDENTIAL_TESTS], cwd=ROOT, env=env, check=False
-    ).returncode:
-        failed.append("credentials")
+    if subprocess.run([sys.executable, "-m", "pytest", "-q", *SDK_TESTS], cwd=ROOT, env=env, check=False).returncode:
+        failed.append("the tests of credentials and listings")
     return failed
 
 
