@@ -426,7 +426,7 @@ class _Connection:
         why = "the upload was interrupted"
         try:
             if waits:
-                self._stream.send(response_head(100, NO_HEADERS))
+                self._stream.send(response_head(100, {}))
             self._stream.flow()
             self._stream.may_be_silent = lambda: any(side.abort for side in expected.sides)
             receiver.receive()
