@@ -16,7 +16,7 @@ from itertools import pairwise
 from node.base.host.process_status import CAUGHT, PARENT, SESSION, STATE, THREADS, stat_fields
 
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
-DEPTH_MAX = 8  # launchers nest less deeply, as in sh, uv, accelerate, torchrun, python
+DEPTH_MAX = 100  # far beyond any nesting of launchers; it ends a cycle, which a reused PID can cause
 BASH_SCRIPT = "fd/255"  # bash keeps its script open under this number (shell.c, `open_shell_script`)
 SCRIPT_BYTES_MAX = 1 << 16  # that are searched for a trap; job scripts are far shorter
 
@@ -83,6 +83,8 @@ class ProcessTree:
         for _ in range(DEPTH_MAX):
             level = [each for each in self._by_pid.values() if each.parent in parents]
             level = [each for each in level if each.session not in without_sessions]
+            if not level:
+                break
             found += level
             parents = {each.pid for each in level}
         return found

@@ -22,6 +22,7 @@ from node.saves.checkpoints import checkpoints_in
 from protocol.errors import Code
 from protocol.runs.lines import Line
 from protocol.scope import SLOW_LISTING
+from protocol.streams.summary import shortened
 from storage import presence
 from storage.snapshots.entries import PUBLISHING
 
@@ -167,12 +168,15 @@ class Resumption:
         return restored
 
     def _is_intact_locally(self, checkpoint: str) -> bool:
-        """Whether the directory needs no restore, because it has this checkpoint whole and has no later one."""
+        """Whether the directory needs no restore, because it has this checkpoint whole and has no later one.
+
+        `checkpoint` is from a snapshot's record, which has only the end of a long path.
+        """
         if presence.exists(self.folder / PUBLISHING):  # an interrupted restore left only a part of the directory
             return False
         if later_checkpoint(self.directory, self.name, self.folder, self.globs) is not None:
             return False
-        return checkpoint in self._whole_checkpoints()
+        return checkpoint in map(shortened, self._whole_checkpoints())
 
     def _whole_checkpoints(self) -> list[str]:
         return [found.path for found in checkpoints_in(self.folder, self.globs) if found.whole]
