@@ -25,14 +25,13 @@ from node.capture.watch.shares.registry import Shared
 from node.streams.eligibility import needs_one_piece
 from protocol.errors import Code, SporeError, reason_of
 from protocol.names import called
+from protocol.retention.watch_retention import KEEP_LAST_MAX
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
 from protocol.shares.saves import Save
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.runs import RunSaveRow, SaveFile, SaveRow, ShareHost
     from node.capture.watch.shares.writing import ShareUpload
-
-KEEP_LAST_MAX = 1_000
 
 
 @dataclass(frozen=True)
