@@ -16,9 +16,10 @@ from tests.support.programs.checkpoints import saved
 
 SUPERVISE = """
 import os, pathlib, sys
-from node.run.command.supervisor import Supervisor
+from node.run.command import supervisor
+supervisor.ORPHANS_SECONDS = 1
 env = {"PATH": "/usr/bin:/bin", "SUPERVISOR": str(os.getpid())}
-Supervisor(None, print, [pathlib.Path.cwd()]).run(sys.argv[1:], env, lambda: None)
+supervisor.Supervisor(None, print, [pathlib.Path.cwd()]).run(sys.argv[1:], env, lambda: None)
 """
 PRELUDE = """
 import os, pickle, signal, time
@@ -53,11 +54,18 @@ def test_a_trainer_below_a_dozen_launchers_gets_its_signal(tmp_path, name):
 
 @pytest.mark.costly
 def test_the_kill_of_a_writer_below_a_dozen_launchers_is_noticed(tmp_path):
-    script = "file = open('model.chk', 'wb', 0); file.write(b'half'); die()"
-    near, far = tmp_path / "near", tmp_path / "far"
-    near.mkdir()
-    far.mkdir()
-    assert unclosed_after(far, script, LAUNCHERS) == unclosed_after(near, script, LAUNCHERS[:4])
+    assert unclosed_after(tmp_path, "file = begin('model.chk'); die()", LAUNCHERS) == {"model.chk"}
+
+
+@pytest.mark.costly
+def test_the_save_of_a_worker_that_outlasts_its_failed_launcher_for_too_long_is_unclosed(tmp_path):
+    script = (
+        "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
+        "if not os.fork(): file = begin('model.chk'); time.sleep(20); os._exit(0)\n"
+        "while not os.path.exists('model.chk'): time.sleep(0.01)\n"
+        "os._exit(99)"
+    )
+    assert unclosed_after(tmp_path, script) == {"model.chk"}
 
 
 @pytest.mark.costly

@@ -88,10 +88,10 @@ def test_a_flush_has_the_last_line_of_the_oldest_of_hundreds_of_logs(run):
 
 
 def test_an_unfinished_line_of_megabytes_is_stored(run):
-    content = b"start\n" + b"x" * (2 * file_store.LINE_BYTES_MAX)
-    with write(run.top / "train.log", content).open("ab"):
+    content = b"a,b\n1,2\n" + b"3," * file_store.LINE_BYTES_MAX
+    with write(run.top / "rows.csv", content).open("ab"):
         run.update(ended=True)
-        assert run.files() == {"train.log": content}
+        assert run.files() == {"rows.csv": content}
 
 
 @pytest.mark.costly
