@@ -18,13 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from node.base.files.paths import name_of, parent_of
-from node.capture.watch.run_reader import POINTER_BYTES_MAX
 from node.capture.watch.saves import SaveFinder
 from node.commands.restore.source import Source
 from node.saves.checkpoints import NEVER_FINISHED, is_usable_without_close
 from node.saves.formats import DamagedError, read_shards
 from node.saves.names import is_log_in_checkpoint
-from node.saves.save_names import pattern_of, resembles_pointer
+from node.saves.save_names import POINTER_BYTES_MAX, pattern_of, resembles_pointer
 from node.saves.shards import METADATA, is_finished_shard, is_shard
 from storage import presence
 from storage.snapshots.entries import Entry
