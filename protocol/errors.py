@@ -240,7 +240,7 @@ class Code(StrEnum):
 
     # --- Object stores and cloud providers ---
 
-    # The object store rejected the request.
+    # The object store rejected the request, or the provider's SDK failed.
     # Remedy: Check the bucket's name, region and endpoint.
     BUCKET_ERROR = auto()
     # A lifecycle rule has moved an object to an archive tier, where it cannot be read.
