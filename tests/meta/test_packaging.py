@@ -114,18 +114,20 @@ def imported() -> dict[str, str]:
     return {name: by for name, by in found.items() if name not in standard and name not in PACKAGES}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_every_library_that_is_imported_is_declared() -> None:
     known = declared(PROJECT["project"]["dependencies"]) | BROUGHT_ALONG
     assert {name: by for name, by in imported().items() if name not in known} == {}
 
 
-def test_every_requirement_has_a_lower_bound_and_no_upper_one() -> None:
+def test_every_requirement_has_a_lower_bound_and_an_upper_one_only_with_its_reason() -> None:
     """spore is an application with its own environment. Newer versions are allowed, and older ones are untested."""
+    text = (ROOT / "pyproject.toml").read_text()
     extras = [requirement for group in PROJECT["project"]["optional-dependencies"].values() for requirement in group]
     for requirement in [*PROJECT["project"]["dependencies"], *extras]:
-        assert re.fullmatch(r"[A-Za-z0-9._-]+(\[\w+\])?>=[0-9.]+(; .+)?", requirement), requirement
+        assert re.fullmatch(r"[A-Za-z0-9._-]+(\[\w+\])?>=[0-9.]+(,<[0-9.]+)?(; .+)?", requirement), requirement
+        assert "<" not in requirement or f'"{requirement}", # ' in text, requirement
 
 
 def test_the_licence_and_the_readme_named_in_the_metadata_exist() -> None:
@@ -139,7 +141,7 @@ def test_the_required_psutil_needs_only_the_process_entries_of_proc() -> None:
     assert tuple(map(int, found.removeprefix("psutil>=").split("."))) >= (7, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
 def test_process_metrics_can_be_read_when_proc_shows_only_processes() -> None:
@@ -157,7 +159,7 @@ f = open(sys.argv[1])
 print(writer_of(f.fileno()).name)"""
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
 def test_the_unit_lets_the_agent_see_that_another_user_is_writing(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """The routing table agrees with the handlers, and the connection adds codes to what they return or raise."""
 
 import inspect
+from annotationlib import Format
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,7 +28,7 @@ def test_each_command_has_a_handler_that_accepts_its_arguments(command: str) -> 
     names = {*route.arguments, *["user"] * route.takes_user, *["sock"] * (command in ("tunnel", "transfer"))}
     method = service.route(command)
     service.close()
-    signature = inspect.signature(PutRequest if command == "put" else method)
+    signature = inspect.signature(PutRequest if command == "put" else method, annotation_format=Format.STRING)
     signature.bind(**dict.fromkeys(names))
     assert route.reads in (None, ANY_NAME, *route.arguments)
 
