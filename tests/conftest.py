@@ -7,7 +7,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -20,6 +20,7 @@ from node.copying.mirror.endpoint.state import IDENTITY, read_entry, roots_of, s
 from tests import costs, tiers
 from tests.support import known_faults
 from tests.support.clusters import agents, forkserver, late_threads, released
+from tests.support.clusters.own_network import own_network
 from tests.support.clusters.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
 from tests.support.disks import temp_disk
 from tests.support.disks.home import imitate_home
@@ -75,7 +76,7 @@ def monkeypatch(tmp_path, monkeypatch):
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=tiers.TIERS, help="run the tests of one tier, except those with a deadline")
-    parser.addoption("--in-ci", action="store_true", help="run only tests that CI runs, in any tier")
+    parser.addoption("--up-to", choices=tiers.TIERS, help="run the tests of this tier and of all cheaper ones")
     parser.addoption("--deadlines", action="store_true", help="run the tier's tests with a deadline instead")
     parser.addoption("--step", choices=[*tiers.RELEASE_STEPS, tiers.NO_STEP], help="run one step of the long tier")
     parser.addoption("--costs", type=Path, metavar="FILE", help="write each test's CPU time and duration as JSON")
@@ -115,7 +116,7 @@ def selects_soak(config) -> bool:
 
 
 def pytest_sessionstart(session):
-    needs_disk = session.config.option.tier in ("system", "extended", "long") or selects_soak(session.config)
+    needs_disk = session.config.option.tier in ("gate", "system", "extended", "long") or selects_soak(session.config)
     if needs_disk and (shortage := temp_disk.shortage()):
         raise pytest.UsageError(shortage)
 
@@ -151,8 +152,8 @@ def is_selected(item, config) -> bool:
     """Without `--tier`, every test is selected except the soak tests, which `-m` must name."""
     markers = [marker for marker in item.iter_markers() if tiers.applies_to(marker, item.name)]
     names = {marker.name for marker in markers}
-    if config.option.in_ci:
-        return tiers.tier_of(item.path, names) in tiers.CI_TIERS
+    if config.option.up_to:
+        return tiers.TIERS.index(tiers.tier_of(item.path, names)) <= tiers.TIERS.index(config.option.up_to)
     if config.option.tier is None:
         return "soak" not in names or selects_soak(config)
     if ("deadline" in names) != config.option.deadlines:
@@ -174,6 +175,12 @@ def pytest_collection_finish():
     # is impossible once that owner is frozen.
     find(strategies.none(), lambda _: True, settings=settings(database=None))
     gc.freeze()  # the modules and the collected tests are permanent, so the collector can skip them
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    with own_network(item) if item.config.option.tier == "gate" else nullcontext():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

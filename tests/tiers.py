@@ -3,8 +3,10 @@
 - `lint` (`make lint`) has the checks of the source and the manual, which are marked `lint`.
 - `quick` (`make test`) needs neither root nor system packages.
 - `costly` (`make test-costly`) has the tests that would be quick but for their CPU time, which are marked `costly`.
-- `system` (`make test-system`) has the tests marked `ci`, and also `system`, `root`, `processes` or `deadline`.
-- `extended` (`make test-all`) has the other tests with those four markers. CI runs only the tiers above.
+- `gate` (`make test-gate`) has the system tests marked `ci`: those with `system`, `root`, `processes` or `deadline`.
+  Each gets a network namespace of its own. CI runs only this tier and those above.
+- `system` (`make test-system`) has the system tests marked `main`. The mutants use only this tier and those above.
+- `extended` (`make test-extended`) has the other system tests.
 - `long` (`make nightly`) has the tests marked `soak` or `slow`. `make release-check` runs those of them that are also
   marked `release`.
 
@@ -22,8 +24,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-CI_TIERS = ("lint", "quick", "costly", "system")
-TIERS = (*CI_TIERS, "extended", "long")
+TIERS = ("lint", "quick", "costly", "gate", "system", "extended", "long")
 SYSTEM_MARKERS = frozenset({"system", "root", "processes", "deadline"})
 LONG_MARKERS = frozenset({"soak", "slow"})
 # The steps of `make release-check`, in the order in which they start.
@@ -68,10 +69,12 @@ def may_have_tests(path: Path, tier: str) -> bool:
             return tier_of(path, markers_of_file(path) - LONG_MARKERS) == "quick"
         case "lint" | "costly":
             return tier in markers_in(path)
-        case "system":
+        case "gate":
             return may_have_system_tests(path) and "ci" in markers_in(path)
+        case "system":
+            return may_have_system_tests(path) and "main" in markers_in(path)
         case "extended":
-            return may_have_system_tests(path) and "ci" not in markers_of_file(path)
+            return may_have_system_tests(path) and "main" not in markers_of_file(path)
         case _:
             return True
 
@@ -95,7 +98,9 @@ def tier_of(path: Path, markers: Collection[str]) -> str:
     if LONG_MARKERS.intersection(markers):
         return "long"
     if SYSTEM_MARKERS.intersection(markers) and may_have_system_tests(path):
-        return "system" if "ci" in markers else "extended"
+        if "ci" in markers:
+            return "gate"
+        return "system" if "main" in markers else "extended"
     if "lint" in markers:
         return "lint"
     if "costly" in markers:

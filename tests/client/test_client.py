@@ -59,7 +59,7 @@ def unsafe(fleet: LocalFleet, name: str) -> spore.Safety:
     return fleet.until(naming, f"{name} would be lost", GENEROUS_SECONDS)[0]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_checkpoint_put_on_one_node_is_restored_on_another(fleet: LocalFleet) -> None:
     files = {"weights.bin": os.urandom(3 << 20), "state/é x.json": b"{}", "empty": b""}
     write_folder(Path("checkpoints/step-999"), {"weights.bin": b"older"})
@@ -139,7 +139,7 @@ def test_a_program_can_put_its_own_open_database(fleet: LocalFleet, watched: boo
         assert copy.execute("SELECT count(*) FROM games").fetchone() == (2,)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_invalid_calls_raise_specific_errors(fleet: LocalFleet) -> None:
     Path("notes.txt").write_text("x")
     os.mkfifo("pipe")
@@ -192,7 +192,7 @@ def test_get_fetches_a_corrupt_local_copy_from_another_holder(fleet: LocalFleet)
     assert spore.get(name, directory=there).path.read_bytes() == content
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_sync_copies_a_configuration_or_named_models_to_given_nodes() -> None:
     hosts = {name: {"provider": name} for name in "abc"}
     with running(hosts, min_copies=1, sections={"kinds": {"model": {"strategy": "hybrid"}}}) as fleet:
@@ -286,7 +286,7 @@ def test_the_age_of_a_configuration_is_that_of_its_newest_file(fleet: LocalFleet
     assert spore.configurations()["square19_3p"].age_hours == pytest.approx(5, abs=0.1)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_games_are_counted_by_configuration_and_found_by_their_id(fleet: LocalFleet) -> None:
     for node, name, ids in (("a", "hex9_2p", [1, 2]), ("b", "hex9_2p", [2, 3, 4]), ("b", "hex9_3p", [5])):
         with closing(sqlite3.connect(f"{node}-{name}.db")) as games, games:
@@ -307,7 +307,7 @@ def test_games_are_counted_by_configuration_and_found_by_their_id(fleet: LocalFl
     assert not spore.find(9, glob="*hex9*", rows="played.id")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_documented_example_runs(fleet: LocalFleet, capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / "docs/reference/python.md").read_text()
     example = page.partition("```python\n")[2].partition("```")[0]
@@ -318,7 +318,7 @@ def test_the_documented_example_runs(fleet: LocalFleet, capsys: pytest.CaptureFi
     assert Path("resumed/weights").read_bytes() == b"of the page"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_safe_is_true_only_if_nothing_would_be_lost() -> None:
     with running(only=("a",), sections={"kinds": {"notes": {"namespace": "node"}}}) as fleet:
         at = fleet.nodes["a"].folder
@@ -360,7 +360,7 @@ def test_a_single_node_waits_for_its_bucket_backup() -> None:
             assert (bool(verdict), "npz/two" in [each.name for each in verdict.lost]) == (False, True)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_async_calls_run_concurrently_and_report_progress_on_the_loop(fleet: LocalFleet) -> None:
     threads = set()
 
@@ -408,7 +408,7 @@ def test_a_cancelled_task_ends_its_call(fleet: LocalFleet) -> None:
     assert durable(fleet, "a", "npz/given-up")["blake3"] == plain(b"x")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_fsspec_reads_files_and_lists_directory_artifacts(fleet: LocalFleet) -> None:
     fsspec.register_implementation("spore", SporeFileSystem, clobber=True)  # replaces the entry point
     write_folder(Path("set"), {"a.csv": b"x,y\n1,2\n", "deep/b.csv": b"x,y\n"}).joinpath("void").mkdir()

@@ -70,7 +70,7 @@ def test_without_an_agent_the_error_says_how_to_get_one(tmp_path: Path, monkeypa
         spore.start(directory=folder)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_socket_without_permission_names_the_group_to_join(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as closed, connection.address_of(tmp_path / "agent.sock") as address:
         closed.bind(address)

@@ -13,7 +13,7 @@ import pytest
 import spore
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
 SOURCES = sorted([*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")])

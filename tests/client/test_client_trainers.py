@@ -141,7 +141,7 @@ def test_the_callback_keeps_the_sigterm_checkpoint_the_best_one_and_the_final_mo
     assert json.loads((best / "trainer_state.json").read_text())["global_step"] == 2
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_lightning_resumes_on_another_node(fleet: LocalFleet, client: Path, tmp_path: Path) -> None:
     a, b = fleet.nodes["a"].folder, fleet.nodes["b"].folder
     with Program(client, tmp_path / "machine", a, "with_lightning", "out", a, b) as trainer:
@@ -242,7 +242,7 @@ def test_resume_falls_back_right_after_the_only_holder_of_a_later_checkpoint_die
             Run("run", wait=2, timeout=1.5, required=True, directory=b).after_save(third)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_waits_once_and_also_for_copies_beyond_min_copies(
     fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -331,7 +331,7 @@ def version(number: int, run: str, delta: bool) -> str:
     return str(write_folder(Path(f"trainer/weight_v{number:06d}"), files))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_engine_gets_the_versions_that_it_needs_and_never_those_of_another_run(
     fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

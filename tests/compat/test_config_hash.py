@@ -44,7 +44,7 @@ HOSTS_FILES = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_unchanged_hosts_file_has_the_same_config_hash_in_both_versions(released_code: Path, tmp_path: Path) -> None:
     """Nodes with different config hashes evict nothing, so a half-upgraded cluster would fill its disks."""
     files = [tmp_path / "released-example.yaml"]

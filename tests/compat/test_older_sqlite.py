@@ -15,7 +15,7 @@ from tests.support.core.cores import holding, rows_of
 from tests.support.core.table_readers import manifest_of
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 
 class CutAtZero:

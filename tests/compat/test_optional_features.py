@@ -19,7 +19,7 @@ def test_every_optional_feature_has_a_fallback() -> None:
     assert in_the_product() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_check_finds_unguarded_uses_and_accepts_guarded_ones() -> None:
     source = """from os import memfd_create
 def guarded():
@@ -35,7 +35,7 @@ def bare(connection):
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_kernel_still_copies_when_python_has_no_copy_file_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -48,7 +48,7 @@ def test_the_kernel_still_copies_when_python_has_no_copy_file_range(
     assert (tmp_path / "target").read_bytes() == b"\x00\x006789"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_staged_bytes_are_copied_when_the_c_library_has_no_copy_file_range_either(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -120,13 +120,13 @@ def assert_whole(fleet: LocalFleet, node: str, expected: dict[str, Any]) -> None
     assert live.isdisjoint(expected["deleted"])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_archives_are_small_and_include_the_last_release() -> None:
     assert sum(path.stat().st_size for path in frozen.ARCHIVES.iterdir()) < 5_000_000
     assert released.COMMIT in COMMITS
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("commit", COMMITS)
 def test_data_directories_of_a_killed_release_are_opened_on_another_machine(left: Left) -> None:
     expected = left.expected
@@ -145,7 +145,7 @@ def test_data_directories_of_a_killed_release_are_opened_on_another_machine(left
             assert_files(fleet, "b", expected["deleted"])
 
 
-@pytest.mark.ci(cases=[FIRST, WITHOUT_CATALOG, released.COMMIT])
+@pytest.mark.main(cases=[FIRST, WITHOUT_CATALOG, released.COMMIT])
 @pytest.mark.parametrize("commit", COMMITS)
 def test_data_directories_of_a_killed_release_are_adopted_by_a_new_cluster(left: Left) -> None:
     with new_cluster(left) as fleet:
@@ -155,7 +155,7 @@ def test_data_directories_of_a_killed_release_are_adopted_by_a_new_cluster(left:
         assert_files(fleet, "new", left.expected["pending"])
 
 
-@pytest.mark.ci(cases=["4df170a", released.COMMIT])
+@pytest.mark.main(cases=["4df170a", released.COMMIT])
 @pytest.mark.parametrize("commit", [commit for commit in COMMITS if commit != FIRST])
 def test_a_backup_is_adopted_by_a_new_cluster(left: Left, store: Store) -> None:
     url = frozen.upload_bucket(store, left.folder / "buckets", "backup")
@@ -165,7 +165,7 @@ def test_a_backup_is_adopted_by_a_new_cluster(left: Left, store: Store) -> None:
         assert_files(fleet, "new", left.expected["pending"])
 
 
-@pytest.mark.ci(cases=["8068889e", released.COMMIT])
+@pytest.mark.main(cases=["8068889e", released.COMMIT])
 @pytest.mark.parametrize("commit", [commit for commit in COMMITS if commit not in WITHOUT_RUNS])
 def test_a_run_is_restored_from_its_bucket(left: Left, store: Store) -> None:
     url = frozen.upload_bucket(store, left.folder / "buckets", "runs")

@@ -15,7 +15,7 @@ def names_of(requirements: list[str]) -> set[str]:
     return {re.split(r"[^\w.-]", requirement)[0].lower() for requirement in requirements}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_dev_extra_installs_every_dependency_of_the_last_release() -> None:
     then = tomllib.loads(sources(COMMIT, "pyproject.toml")["pyproject.toml"].decode())["project"]
     now = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

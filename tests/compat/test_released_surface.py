@@ -39,7 +39,7 @@ def lost(before: Any, after: Any, at: str = "") -> list[str]:
     return [] if None in (before, after) or before == after else [f"{at} was {before} and is {after}"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_removed_and_changed_entries_are_reported_and_new_ones_are_not() -> None:
     before = {"put": {"needs": ["path"], "--wait": {"values": 1}, "--kind": {"values": 1}}, "rm": {"needs": []}}
     after = {"put": {"needs": ["path", "kind"], "--wait": {"values": 2}, "--new": {"values": 1}}, "new": {}}
@@ -152,7 +152,7 @@ def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table
     return json.loads(python(release, "-c", "\n".join(lines)))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_nothing_from_the_released_interface_was_removed(release: Path) -> None:
     tables = [commands, requests, settings, metrics, python_names]
     released = tables_of_release(release, tables)
@@ -164,7 +164,7 @@ def test_nothing_from_the_released_interface_was_removed(release: Path) -> None:
 # --- tables extracted from other files ---
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_variable_of_the_released_role_and_chart_still_exists(release: Path) -> None:
     files = [*release.glob("deploy/ansible/roles/*/defaults/*"), *release.glob("deploy/helm/*/values.yaml")]
     assert files
@@ -181,7 +181,7 @@ def value_types(value: Any) -> Any:
     return type(value).__name__
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_environment_variable_in_the_released_docs_is_still_read(release: Path) -> None:
     pages = [release / "README.md", *release.glob("docs/**/*.md")]
     released = variables("".join(page.read_text() for page in pages))
@@ -216,7 +216,7 @@ def shape(value: Any) -> Any:
     return KINDS.get(type(value))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_every_response_field_of_released_agents_still_exists(release: Path) -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}

@@ -35,7 +35,7 @@ def corrections_of(program: Program) -> users.Values:
     return {name: pair for each in CORRECTIONS if each.program is program for name, pair in each.values.items()}
 
 
-@pytest.mark.ci(cases=["helm_user", "database_checker", "alert_router"])
+@pytest.mark.main(cases=["helm_user", "database_checker", "alert_router"])
 @pytest.mark.release("upgrades")
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_program_gets_the_same_values_except_for_the_corrections(

@@ -77,7 +77,7 @@ def owners(top: Path, *names: str) -> set[int]:
     return {(top / name).lstat().st_uid for name in names}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_new_agent_is_private_to_the_login_and_an_installed_one_keeps_its_account(top: Path) -> None:
     assert chosen(top) == ("trainer", "users", False, False)
     assert chosen(top, group="users") == ("trainer", "users", True, False)

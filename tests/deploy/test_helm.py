@@ -82,7 +82,7 @@ def test_the_chart_matches_the_kubernetes_schemas(manifests: str, tmp_path: Path
     assert "set `image`" in helm("template", "spore", values={}).stderr
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_container_is_unprivileged_and_limited(manifests: str) -> None:
     for pod in (pod_of(manifests, "StatefulSet"), pod_of(manifests, "Job")):
         assert pod["securityContext"]["runAsNonRoot"]
@@ -92,7 +92,7 @@ def test_every_container_is_unprivileged_and_limited(manifests: str) -> None:
     assert "SPORE_TOKEN" not in str(pod_of(manifests, "Job")["containers"])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_upgrade_never_changes_the_pod_of_an_existing_job() -> None:
     def job(**changes: Any) -> tuple[str, Spec]:
         rendered = yaml.safe_load_all(helm("template", "spore", values=VALUES | changes).stdout)
@@ -104,13 +104,13 @@ def test_an_upgrade_never_changes_the_pod_of_an_existing_job() -> None:
     assert job(image="spore:2", sidecar=VALUES["sidecar"] | {"image": "spore"}) == job()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_pod_waits_until_its_files_are_safe(manifests: str) -> None:
     (trainer,) = pod_of(manifests, "Job")["containers"]
     assert {"name": "SPORE_SAFE_WAIT", "value": "24h"} in trainer["env"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_value_reaches_the_trainer_as_it_was_written() -> None:
     def render(*options: str, **run: Any) -> subprocess.CompletedProcess[str]:
         return helm("template", "spore", *options, values=VALUES | {"runs": {"run7": RUN | run}})
@@ -121,7 +121,7 @@ def test_a_value_reaches_the_trainer_as_it_was_written() -> None:
     assert {"name": "SEED", "value": "20261231"} in trainer["env"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_pods_take_a_service_account_secrets_and_volumes() -> None:
     rendered = helm("template", "spore", values=WITH_ACCESS).stdout
     for pod in (pod_of(rendered, "StatefulSet"), pod_of(rendered, "Job")):
@@ -153,7 +153,7 @@ def test_a_setting_must_be_a_string(path: str, values: Spec) -> None:
     assert f"{path} is not a string" in helm("template", "spore", values=VALUES | values).stderr
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_each_run_gets_a_valid_job_name_and_label() -> None:
     names = ["lr_1", "lr-1", "LR_1", "sweep/lr=0._1_", "x" * 70]
     done = helm("template", "spore", values=VALUES | {"runs": dict.fromkeys(names, VALUES["runs"]["run7"])})
@@ -164,7 +164,7 @@ def test_each_run_gets_a_valid_job_name_and_label() -> None:
         assert re.fullmatch(r"[^\W_][\w.-]{0,61}[^\W_]", job["labels"]["app.kubernetes.io/part-of"])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_trainer_has_a_user_name(manifests: str) -> None:
     (trainer,) = pod_of(manifests, "Job")["containers"]
     assert {"name": "USER", "value": "spore"} in trainer["env"]
@@ -272,7 +272,7 @@ def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(mani
     assert "spore-1.spore.default.svc:7946" in kubelet.spore("peers", "--json")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "word", ["2.0", "no", "On", "010", "0x10", "1.10", "1e3", "1_000", "~", "{a: b}", "2x", "'2.0'"]
 )
@@ -286,7 +286,7 @@ def test_a_word_is_passed_as_typed_or_refused(tmp_path: Path, word: str) -> None
         assert "runs.run7.command[1] is not a string" in done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_changed_key_is_a_warning(tmp_path: Path) -> None:
     typed = tmp_path / "values.yaml"
     typed.write_text(f"holders: {{env: {{N: x}}}}\nruns:\n  1.10: {RUN | {'command': 'train'}}\n")

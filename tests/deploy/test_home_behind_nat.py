@@ -152,7 +152,7 @@ def invite(home: Host, *hosts: Host) -> str:
     return done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_guide_trains_loses_the_machine_and_continues(home: Host, tmp_path: Path) -> None:
     with host(home.net, "gpu1", tmp_path) as gpu:
         gpu.train(invite(home, gpu))

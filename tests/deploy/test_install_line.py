@@ -52,7 +52,7 @@ def assert_refused(machine: BareMachine, line: str, why: str) -> None:
     assert machine.files() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_line_installs_joins_and_runs_and_a_second_time_needs_no_token(
     cluster: LocalFleet, bundle: Path, machine: BareMachine
 ) -> None:
@@ -110,7 +110,7 @@ def test_the_line_deletes_what_a_killed_installer_has_left(
     assert {path.name for path in releases.glob(".new-*")} == live
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_changed_byte_installs_nothing(cluster: LocalFleet, bundle: Path, machine: BareMachine) -> None:
     line = invite(cluster, *GUEST)["install_command"]
     content = bytearray(bundle.read_bytes())

@@ -78,7 +78,7 @@ def install_on_stock_image(installer: str, archive: Path) -> subprocess.Complete
     return subprocess.run(commands[installer], env=env, umask=0o077, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("installer", ["role", "script"])
 def test_both_installers_make_the_same_release_that_every_user_can_read(tmp_path: Path, installer: str) -> None:
     files = {"release": RELEASE, "bin/spore": "#!/bin/sh\n", "client/spore_client-1.whl": ""}

@@ -49,7 +49,7 @@ def variables(name: str, text: str = HOSTS) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_ssh_uses_the_configured_address_and_defaults_to_the_nodes_address() -> None:
     assert (variables("gh-a")["ansible_host"], variables("gh-a")["ansible_port"]) == ("10.0.0.2", 2222)
     assert variables("gh-a")["ansible_user"] == "ubuntu"
@@ -57,7 +57,7 @@ def test_ssh_uses_the_configured_address_and_defaults_to_the_nodes_address() -> 
     assert "ansible_port" not in variables("gh-b")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_pinned_host_key_is_the_only_one_accepted() -> None:
     pinned = HOSTS.replace("{user: ubuntu, port: 2222}", "{host_key: ssh-ed25519 AAAAC3Nz}")
     arguments = variables("gh-a", pinned)["ansible_ssh_common_args"]
@@ -67,7 +67,7 @@ def test_a_pinned_host_key_is_the_only_one_accepted() -> None:
     assert "accept-new" in variables("gh-b")["ansible_ssh_common_args"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_role_gets_the_variables_that_depend_on_the_host_entry() -> None:
     facts = variables("gh-a")
     assert (facts["spore_root"], facts["spore_mates"], facts["spore_flush_seconds"]) == (
@@ -78,7 +78,7 @@ def test_the_role_gets_the_variables_that_depend_on_the_host_entry() -> None:
     assert facts["spore_domain"] == "lambda"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_default_flush_time_follows_the_providers_notice_period() -> None:
     stated_nowhere = HOSTS.replace("  flush_seconds: 20\n", "").replace("provider: hetzner", "provider: aws")
     assert variables("boss", stated_nowhere)["spore_flush_seconds"] == 110.0
@@ -110,7 +110,7 @@ def test_the_cli_lists_groups_and_rejects_a_bad_file_with_every_error(tmp_path: 
     assert "Did you mean role?" in said
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_ordinary_inventory_is_matched_by_variable_name_or_address(tmp_path: Path) -> None:
     (tmp_path / "hosts.yaml").write_text(HOSTS)
     request = {
@@ -132,7 +132,7 @@ def test_an_ordinary_inventory_is_matched_by_variable_name_or_address(tmp_path: 
 FLEETS = st.dictionaries(st.from_regex(r"[a-z][a-z0-9]{0,5}", fullmatch=True), st.sampled_from("abcdef"), max_size=80)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @given(FLEETS, st.integers(0, 3))
 def test_batches_never_span_domains_and_contain_every_host_once(domains: dict[str, str], issuers: int) -> None:
     last = sorted(domains)[:issuers]
@@ -148,13 +148,13 @@ def test_batches_never_span_domains_and_contain_every_host_once(domains: dict[st
         )
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_cluster_in_one_domain_stops_one_host_at_a_time() -> None:
     made = inventory.batches({f"n{number:02}": "one" for number in range(40)})
     assert {len(batch) for batch in made} == {1}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_large_cluster_takes_about_ten_batches() -> None:
     made = inventory.batches({f"n{number:03}": f"d{number % 4}" for number in range(400)})
     assert 10 <= len(made) <= 15

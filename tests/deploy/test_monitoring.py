@@ -38,7 +38,7 @@ def files(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_reachable_node_is_scraped_under_its_own_name(tmp_path: Path) -> None:
     jobs = yaml.safe_load(files(tmp_path)["spore-scrape.yml"])["scrape_configs"]
     assert [job["job_name"] for job in jobs] == ["spore/a", "spore/odd_name", "spore/spot-1"]
@@ -52,7 +52,7 @@ def test_every_reachable_node_is_scraped_under_its_own_name(tmp_path: Path) -> N
     assert jobs[0]["file_sd_configs"] == [{"files": ["targets/a.json"]}]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_targets_use_the_advertised_address_and_labels_from_the_hosts_file(tmp_path: Path) -> None:
     (found,) = json.loads(files(tmp_path)["targets/spot-1.json"])
     assert found["targets"] == ["203.0.113.5:40001"]
@@ -63,14 +63,14 @@ def test_targets_use_the_advertised_address_and_labels_from_the_hosts_file(tmp_p
     }  # fmt: skip
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_targets_of_removed_hosts_are_deleted(tmp_path: Path) -> None:
     (tmp_path / "targets").mkdir()
     (tmp_path / "targets/gone.json").write_text("[]")
     assert "targets/gone.json" not in files(tmp_path)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -> None:
     (group,) = yaml.safe_load(files(tmp_path)["spore-alerts.yml"])["groups"]
     known = {*GAUGES, *RUN_GAUGES, PROBLEM[0], UNDELIVERED[0]}
@@ -86,7 +86,7 @@ def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -
         assert rule["annotations"]["action"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_there_is_an_alert_for_each_silent_failure_mode() -> None:
     rules = yaml.safe_load((ROOT / "deploy/monitoring/spore-alerts.yml").read_text())["groups"][0]["rules"]
     asked = " ".join(rule["expr"] for rule in rules)
@@ -106,7 +106,7 @@ def test_prometheus_alerts_on_a_failing_node_and_not_on_a_healthy_one() -> None:
     assert asked.returncode == 0, asked.stdout + asked.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_alert_fires_in_a_rule_test() -> None:
     rules = yaml.safe_load((ROOT / "deploy/monitoring/spore-alerts.yml").read_text())["groups"][0]["rules"]
     told = set(re.findall(r'alertname="(\w+)"', (ROOT / "tests/deploy/alerts_test.yml").read_text()))

@@ -67,7 +67,7 @@ def run(stage: str, facts: dict[str, Any]) -> tuple[int, str]:
     return done.returncode, done.stdout.strip()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_healthy_host_reports_what_is_installed(facts: dict[str, Any], tmp_path: Path) -> None:
     from node.peers.pki.identity import init_identity
 
@@ -129,7 +129,7 @@ def test_a_full_member_can_still_be_configured(facts: dict[str, Any], tmp_path: 
     assert says("host", facts | {"disk_cap_percent": 0.0, "min_free_bytes": 1 << 60}) == ""
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_identity_of_another_node_is_detected(facts: dict[str, Any], tmp_path: Path) -> None:
     from node.peers.pki.identity import init_identity
 
@@ -147,7 +147,7 @@ def test_an_unreachable_peer_is_reported_with_its_address(facts: dict[str, Any])
     assert said.endswith("open that port, or correct its address")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_group_members_that_do_not_share_their_root_are_detected(facts: dict[str, Any], tmp_path: Path) -> None:
     one, other = tmp_path / "one", tmp_path / "other"
     one.mkdir()

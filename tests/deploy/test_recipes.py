@@ -20,7 +20,7 @@ from tests.support.clusters.recipes import TRAINER, validator
 from tests.support.paths import ROOT
 from tests.tools.built_bundle import built_bundle
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 SPOT = ROOT / "deploy/spot"
 GUIDE = (ROOT / "docs/guides/spot-instances.md").read_text()

@@ -106,7 +106,7 @@ def machine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Machine]
     made.end()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_script_joins_once_and_passes_no_secret_to_the_agent(machine: Machine) -> None:
     machine.run(SPORE_NODE="spot-1")
     assert machine.read("calls") == [f"join - {machine.directory} --node spot-1", f"agent {machine.directory}"]
@@ -167,7 +167,7 @@ def test_the_metadata_service_is_asked_for_the_public_address_only_on_request(tm
         machine.end()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_signals_are_forwarded_to_the_agent_and_its_exit_code_is_returned(machine: Machine) -> None:
     process = machine.run()
     process.send_signal(signal.SIGUSR1)
@@ -180,7 +180,7 @@ def test_signals_are_forwarded_to_the_agent_and_its_exit_code_is_returned(machin
     assert machine.read("signals")[-1] == "TERM"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_script_asks_whether_the_machine_is_safe_and_returns_the_result(machine: Machine) -> None:
     assert machine.call("safe", "--deadline", "4").returncode == 1
     assert machine.read("calls")[-1] == f"safe --dir {machine.directory} --deadline 4"
@@ -349,7 +349,7 @@ def test_an_unknown_account_is_refused(machine: Machine) -> None:
     assert "no such account" in done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("name", ["spot/spore-spot.sh", "spot/slurm.sbatch", "helm/spore/files/holder.sh"])
 def test_the_scripts_pass_shellcheck(name: str) -> None:
     done = subprocess.run([tool("shellcheck"), ROOT / "deploy" / name], capture_output=True, text=True, check=False)

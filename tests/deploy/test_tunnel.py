@@ -15,7 +15,7 @@ from tests.support.servers.sshd import sshd_in
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(("restriction", "expected"), [("no-port-forwarding ", "refuses"), ("", "in use")])
 def test_the_tunnel_stops_only_if_forwarding_is_refused(tmp_path: Path, restriction: str, expected: str) -> None:
     with sshd_in(tmp_path) as sshd, socket.create_server(("127.0.0.1", 0)) as taken:

@@ -99,7 +99,7 @@ def wait_for_model(shells: Shells, model: bytes) -> None:
     shells.fleet.until(lambda: all(read_model(path) == model for path in paths), "the model arrives", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
     example = ROOT / "distributed_hosts.yaml"
     kinds = yaml.safe_load(example.read_text())["kinds"]

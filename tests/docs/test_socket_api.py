@@ -54,7 +54,7 @@ def test_the_limits_of_the_local_socket_are_documented() -> None:
     assert documented["unread responses"] == f"{UNREAD_BYTES_MAX >> 20} MiB"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_the_example_runs_and_json_has_the_documented_types(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -34,7 +34,7 @@ def kill_agents(directory: Path) -> None:
                 agent.send_signal(signal.SIGKILL)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_the_tutorial_restores_a_checkpoint_on_another_node_and_cleans_up() -> None:
     script = with_free_ports("".join(re.findall(r"^```sh\n(.*?)^```$", read("tutorial.md"), re.MULTILINE | re.DOTALL)))

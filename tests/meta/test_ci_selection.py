@@ -14,7 +14,7 @@ sys.path.insert(0, str(ROOT / "tests/mutants"))
 
 from run import all_mutants
 
-pytestmark = [pytest.mark.system, pytest.mark.ci]  # collecting imports the system tests' libraries
+pytestmark = [pytest.mark.system, pytest.mark.main]  # collecting imports the system tests' libraries
 
 COMMANDS = sorted({mutant.pytest_arguments for mutant in all_mutants()} - {""})
 # These files mark each test as long, instead of the whole file.

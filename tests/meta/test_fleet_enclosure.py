@@ -81,7 +81,7 @@ def left(folder: Path, number: int) -> list[str]:
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(("last", "code"), [("exit 0", 0), ("exit 3", 3)])
 def test_nothing_is_left_however_the_enclosed_command_exits(tmp_path: Path, last: str, code: int) -> None:
     run = enclosed(tmp_path, last)

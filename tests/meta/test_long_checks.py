@@ -152,7 +152,7 @@ def marker_sets(path):
     """Yield sets of markers that a test in this file may have. A system marker may also be imported."""
     of_file = tiers.markers_of_file(path)
     yield from (of_file, of_file | {"root"}, of_file | {"soak"})
-    for name in tiers.markers_in(path) & {"lint", "costly", "ci", "deadline"}:
+    for name in tiers.markers_in(path) & {"lint", "costly", "ci", "main", "deadline"}:
         yield from (of_file | {name}, of_file | {name, "root"})
 
 

@@ -5,7 +5,7 @@
 WORDS select the mutants whose heading, name and command together contain all of them. MODULE is a file in this
 directory, without its suffix.
 
-A command runs only the tests that CI runs, and must also pass on the unmodified code. Exits with 1 if a mutant
+A command runs only the tiers up to `system`, and must also pass on the unmodified code. Exits with 1 if a mutant
 survives. The simulator must report a violation in two seeds, because a single one may be chance.
 """
 
@@ -91,7 +91,7 @@ def commands(line: str, tree: Path, noticed: int) -> list[list[str]]:
     tests, _, seeds = line.partition("seeds ")
     found = []
     if tests.strip():
-        plain = ["-q", "-p", "no:cacheprovider", "-p", "no:benchmark", "--in-ci"]
+        plain = ["-q", "-p", "no:cacheprovider", "-p", "no:benchmark", "--up-to=system"]
         found.append([sys.executable, "-m", "pytest", *plain, *shlex.split(tests)])
     if seeds:
         found.append([sys.executable, "-c", SEEDS, seeds, str(tree), str(noticed)])

@@ -122,7 +122,7 @@ def test_traffic_in_an_idle_cluster_is_reported(world: World) -> None:
     assert world.inspection.traffic(5 * 6 * 2_060, 6_000) == "an idle node sends 2060 bytes a second"
 
 
-@pytest.mark.ci(cases=["False"])
+@pytest.mark.main(cases=["False"])
 @pytest.mark.system
 @pytest.mark.parametrize("writes_rows", [False, True])
 def test_endless_traffic_is_reported_even_if_nodes_keep_writing_rows(world: World, monkeypatch, writes_rows) -> None:

@@ -62,7 +62,7 @@ def execute(site: Path, statements: str) -> None:
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_scenario_is_built_from_a_wheel(site: Path) -> None:
     execute(site, BUILD_ALL)
     execute(site, SIMULATE.format(words=["--nodes", "3", "--faults", "none", "--operations", "1"]))

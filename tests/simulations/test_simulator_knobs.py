@@ -68,7 +68,7 @@ def test_an_enabled_fault_occurs(fault: str, point: str) -> None:
     assert point not in finished(SHORT).env.bites
 
 
-@pytest.mark.ci(cases=["cloned_disks-1.0-cloned_disk"])
+@pytest.mark.main(cases=["cloned_disks-1.0-cloned_disk"])
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("field", "value", "point"),

@@ -45,7 +45,7 @@ def lag_seconds(world):
     return lag.max_seconds
 
 
-@pytest.mark.ci(cases=["1-2-p1-1"])
+@pytest.mark.main(cases=["1-2-p1-1"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 6))])
 @pytest.mark.parametrize(("hubs", "players", "writer"), [(3, 30, "t0"), (3, 10, "p1"), (1, 2, "p1"), (1, 14, "t0")])

@@ -25,7 +25,7 @@ BUGS = {  # the replaced function, and the oracle's words
 }
 
 
-@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.ci), 4, 44, 114])
+@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.main), 4, 44, 114])
 def test_members_and_guests_delete_their_files_and_lose_nothing(seed: int) -> None:
     world = build_case(Case("originals", seed))
     world.run()

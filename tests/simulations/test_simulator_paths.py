@@ -151,7 +151,7 @@ def test_a_new_machine_gets_the_model_of_a_predecessor_whose_clock_was_ahead() -
     assert "models/a.pth" in node.store.files
 
 
-@pytest.mark.ci(cases=["a predecessor's holding was lost"])
+@pytest.mark.main(cases=["a predecessor's holding was lost"])
 @pytest.mark.system
 @pytest.mark.parametrize(
     "case",

@@ -26,7 +26,7 @@ def self_play_fleet(random: Random) -> Fleet:
     return replace(fleet, hosts=hosts, kinds=kinds)
 
 
-@pytest.mark.ci(cases=["partition-1"])
+@pytest.mark.main(cases=["partition-1"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("scenario", ["crash", "partition"])

@@ -169,7 +169,7 @@ def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image(
     assert run("safety", seed=745).passed
 
 
-@pytest.mark.ci(cases=["the lost version had superseded one that safe covered"])
+@pytest.mark.main(cases=["the lost version had superseded one that safe covered"])
 @pytest.mark.system
 @pytest.mark.slow(cases=["the origin cannot write its file"])
 @pytest.mark.parametrize(

@@ -103,7 +103,7 @@ def test_room_for_one_more_save_is_enough_under_a_hidden_quota() -> None:
     assert (outcome.violations, outcome.out_of_space, list(outcome.durable_ms)) == ([], [], [1, 5])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_oracle_reports_a_save_that_is_given_up_although_the_next_one_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(headroom, "needed_bytes", lambda save_bytes, written_bytes=0: 10 * save_bytes)
     outcome = OneHost(replace(SMALL_MODEL, saves=2, interval_ms=30_000, disk_saves=6)).run()

@@ -19,7 +19,7 @@ SWEEP_MS = 60_000
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))]
 
 
-@pytest.mark.ci(cases=["partition-1"])
+@pytest.mark.main(cases=["partition-1"])
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("scenario", ["crash", "partition"])

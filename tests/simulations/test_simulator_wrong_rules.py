@@ -20,7 +20,7 @@ from simulations.workloads.run_attempts import End, Plan, Start
 from simulations.world import World
 from tests.support.core.scripted_runs import play, scripted
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 SHARES = [pytest.param(0, id="everything"), pytest.param(0.5, id="random", marks=pytest.mark.soak)]
 Spares = Callable[[], bool]
 

@@ -354,7 +354,7 @@ def test_a_passing_what_if_run_exits_with_0() -> None:
 
 @pytest.mark.costly
 def test_a_broken_rule_is_reported_with_the_smallest_run_that_breaks_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simulations.run_case", failing)
+    monkeypatch.setattr("node.cli.cmd.simulate.run_case", failing)
     result = simulate("crash", "--nodes", "12", "--seed", "3")
     assert result.exit_code == 1
     assert "violation: at 3 ms: node-12 broke a rule" in result.stdout

@@ -91,7 +91,7 @@ def test_a_database_is_compacted_and_pruned(tmp_path: Path) -> None:
     assert (70 << 20) + 84 * 20_000 < trainer["disk_bytes"] < trainer["received_bytes"]
 
 
-@pytest.mark.ci(cases=["--fill t3-settings2-disk_full-t3 wants game"])
+@pytest.mark.main(cases=["--fill t3-settings2-disk_full-t3 wants game"])
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("line", "settings", "code", "says"),

@@ -115,7 +115,7 @@ def test_fallocate_allocates_blocks_and_kernel_copies_are_exact(fd: int, tmp_pat
         files.close(target)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_an_unsupported_fallocate_does_not_fall_back_to_writing(tmp_path: Path) -> None:
     """As on ext3, and on NFS before 4.2."""

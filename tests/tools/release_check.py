@@ -68,7 +68,7 @@ def all_steps(workers: int) -> list[Check]:
         steps.append(_continuable(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {_files_of(name)}"))
     # At its full length, because memory levels off only after a quarter of an hour.
     steps.append(Check("memory", f"{PYTEST} tests/stress/chaos/test_busy_fleet_soak.py"))
-    late = f".venv/bin/pytest -q --in-ci --late-threads=new -n {workers} {' '.join(LATE_THREADS_FILES)}"
+    late = f".venv/bin/pytest -q --up-to=system --late-threads=new -n {workers} {' '.join(LATE_THREADS_FILES)}"
     steps.append(Check("late-threads", late))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"

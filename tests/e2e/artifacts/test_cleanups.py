@@ -50,7 +50,7 @@ def count_games(path: Path) -> int:
         return -1
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_deleted_replica_makes_room_and_returns_only_on_request() -> None:
     with running(HOSTS, SECTIONS, min_copies=1) as fleet:
         sizes = {"merged": 3_000_000, "synced": 100, "pinned": 100, "here": 100, "new": 3_000_000}

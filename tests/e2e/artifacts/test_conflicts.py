@@ -25,7 +25,7 @@ def put(fleet: LocalFleet, node: str, name: str, content: bytes, kind: str = "ch
     fleet.spore(node, "put", str(given), "--kind", kind, "--name", name, "--wait", "1", "--timeout", "60")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_two_runs_with_one_name_keep_their_own_files_and_both_can_be_fetched(fleet: LocalFleet) -> None:
     path, name = "models/policy.pth", "model/models/policy.pth"
     last = {}
@@ -50,7 +50,7 @@ def test_two_runs_with_one_name_keep_their_own_files_and_both_can_be_fetched(fle
     assert f"spore get {name} --here" in fleet.spore("a", "status").stdout
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_put_on_another_node_does_not_touch_unmanaged_files(fleet: LocalFleet) -> None:
     root = fleet.nodes["a"].root
     mine = {path: os.urandom(40) for path in ("results.npz", "src/util.py", ".env")}

@@ -45,7 +45,7 @@ def assert_repaired(fleet, name, replica, size):
     assert origin_of(fleet, name) == "a"
 
 
-@pytest.mark.ci(cases=["files/cut"])
+@pytest.mark.main(cases=["files/cut"])
 @pytest.mark.parametrize("name", ["files/cut", "nets/cut"])
 def test_a_truncated_replica_is_withheld(fleet, name):
     os.truncate(replica_of(fleet, name), SIZE // 2)

@@ -25,7 +25,7 @@ def half_way(fleet: LocalFleet, node: str, size: int) -> int:
     return found
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_killed_receiver_resumes_its_download() -> None:
     content = os.urandom(48 * MIB)
     with running(TWO, min_copies=1) as fleet:

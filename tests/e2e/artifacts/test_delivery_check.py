@@ -166,7 +166,7 @@ def test_a_file_that_stays_missing_raises_an_alert_on_another_node() -> None:
         fleet.until(lambda: webhook.about("not_delivered", "b", "resolved"), "it is resolved", 150)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_deleted_names_leave_their_paths_whatever_shares_their_bytes_and_a_changed_replica_is_named() -> None:
     kinds = {
         "net": {"paths": ["nets/*.bin"], "folders": ["nets/*/"], "strategy": "broadcast"},

@@ -95,7 +95,7 @@ def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_intact(
     assert ends == {(True, True), (True, False), (False, False)}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_disk_that_fills_up_halfway_keeps_the_older_version_and_the_received_data(
     origin: Bench, tmp_path: Path

@@ -101,7 +101,7 @@ def test_replicas_stay_intact_when_the_trainer_dies_while_deleting_the_checkpoin
         assert read_folder(fleet.nodes["b"].root / STEP) == FILES
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_checkpoint_that_is_first_seen_during_its_deletion_is_not_published() -> None:
     with running() as fleet:
         fleet.kill("a")

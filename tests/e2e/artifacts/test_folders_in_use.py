@@ -66,7 +66,7 @@ def test_changes_inside_a_directory_that_another_node_put_are_reported(
     shutil.rmtree(fleet.nodes["b"].root / name)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_checkpoint_is_not_safe_without_the_target_of_its_link(fleet: LocalFleet, tmp_path: Path) -> None:
     link = saved(fleet, "link", 1) / "base.dat"
     link.symlink_to(tmp_path / "base.dat")
@@ -112,7 +112,7 @@ def test_new_weights_wait_for_open_data_files_but_not_for_an_open_log() -> None:
             assert not_safe(fleet) == [path]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_newest_checkpoint_survives_a_pause_a_rename_and_a_copy(fleet: LocalFleet, tmp_path: Path) -> None:
     top, process = fleet.nodes["a"].root / "checkpoints", fleet.nodes["a"].process
     assert process is not None

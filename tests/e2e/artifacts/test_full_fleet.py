@@ -15,7 +15,7 @@ STEPS = 7
 HOSTS: dict[str, dict[str, object]] = {"a": {}, "b": {}, "spot": {"ephemeral": True}}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["through a hook"])
 @pytest.mark.parametrize("hook", [False, True], ids=["in the root", "through a hook"])
 def test_a_full_fleet_deletes_the_oldest_rotated_checkpoints_for_the_newest(hook: bool, tmp_path: Path) -> None:

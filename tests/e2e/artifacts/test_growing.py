@@ -18,7 +18,7 @@ from tests.support.disks.blobstores import Bench
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_open_log_is_ingested_and_ingested_again_after_it_grows(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.live()
@@ -55,7 +55,7 @@ def test_a_partial_last_line_is_ingested_once_the_file_is_closed(tmp_path: Path)
     assert node.puts["run/runs/train.log"].source == Inline(b"step 1\nkilled he")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_only_complete_lines_of_a_large_text_file_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_logs, "BLOCK_BYTES", 1_000)
     monkeypatch.setattr("node.ingest.files.logs.BLOCK_BYTES", 1_000)
@@ -71,14 +71,14 @@ def test_only_complete_lines_of_a_large_text_file_are_copied(tmp_path: Path, mon
         copied_so_far(bench.blobstore, "b.jsonl")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_only_formats_that_are_usable_while_growing_are_copied_while_open() -> None:
     usual = ("runs/events.out.tfevents.17.host", "a/train.log", "metrics.jsonl")
     assert all(map(stays_open, usual))
     assert not any(map(stays_open, ("a/last.pt", "tfevents/model.pt", "a/log")))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_an_open_log_is_replicated_and_its_last_lines_are_sent_before_shutdown() -> None:
     kinds = {"kinds": {"run": {"paths": ["runs/**"]}}}

@@ -64,7 +64,7 @@ def test_an_open_file_is_safe_while_it_stays_empty(fleet: LocalFleet) -> None:
         assert not is_safe(fleet, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_edit_in_the_middle_of_a_streamed_log_is_found(fleet: LocalFleet, tmp_path: Path) -> None:
     path = fleet.nodes["a"].root / "runs/stdout"
     with path.open("wb", 0) as log:
@@ -96,7 +96,7 @@ def test_a_small_log_is_compared_while_it_is_mapped(fleet: LocalFleet) -> None:
             assert_replicated(fleet, path)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_changed_file_in_a_partly_deleted_checkpoint_is_found(fleet: LocalFleet) -> None:
     folder = save_checkpoint(fleet.nodes["a"].root / "runs", 1, 17 << 20)
     assert is_safe(fleet)

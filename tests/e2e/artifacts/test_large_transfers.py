@@ -27,7 +27,7 @@ CONTENT = some_bytes(EARLY_BYTES_MIN + 12_345)
 HOSTS = {"a": {}, "b": {"excluded": True}}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_large_puts_and_gets(tmp_path: Path) -> None:
     with running(HOSTS) as fleet:
         staging = fleet.nodes["a"].root / ".spore/staging/a"

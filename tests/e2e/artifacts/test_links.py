@@ -120,7 +120,7 @@ def is_stored_once(fleet: LocalFleet, content: bytes) -> bool:
     return len(copies_below(fleet, "a", content)) == 2  # the file and the symlink to it
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_a_symlink_is_replicated_under_its_name_and_its_content_is_sent_once() -> None:
     one, two = os.urandom(3_000_000), os.urandom(3_000_000)

@@ -56,7 +56,7 @@ def no_faults(fleet: LocalFleet) -> None:
     assert not [line for node in fleet.nodes for line in lines(fleet, node) if any(word in line for word in words)]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_deletion(tmp_path: Path) -> None:
     source = write_folder(tmp_path / "set", FILES | {"large.bin": os.urandom(5 << 20)})
     with running({**HOSTS, "d": {"excluded": True}}, {"kinds": {"checkpoint": {"versions": 2}}}) as fleet:
@@ -135,7 +135,7 @@ def test_undelete_restores_a_superseded_version(tmp_path: Path) -> None:
         no_faults(fleet)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_path: Path) -> None:
     ours, theirs = write_folder(tmp_path / "ours", FILES), write_folder(tmp_path / "theirs", FILES | {"b": b"of b"})
     with running() as fleet:

@@ -61,7 +61,7 @@ def _goes_on(fleet: LocalFleet) -> Iterator[None]:
         assert not [text[at : at + 40] for at, line in enumerate(text) if "Traceback" in line or " fault: " in line][:1]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("name", BAD_NAMES.values(), ids=BAD_NAMES.keys())
 def test_the_socket_api_rejects_a_bad_name_with_a_one_line_error(fleet: LocalFleet, name: str) -> None:
     with Client(fleet.nodes["a"].folder) as client:
@@ -137,7 +137,7 @@ def test_invalid_names_in_a_watched_directory_are_reported_and_skipped(fleet: Lo
         assert os.path.exists(path)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_links_out_of_the_root_are_not_followed(fleet: LocalFleet, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"nobody's business " * 100)
@@ -160,7 +160,7 @@ def test_links_out_of_the_root_are_not_followed(fleet: LocalFleet, tmp_path: Pat
     models.unlink()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_publishing_does_not_write_through_a_symlink_at_the_destination(fleet: LocalFleet, tmp_path: Path) -> None:
     """A user on b has a symlink at the incoming path. The link and its target are kept, and the replica is stored next
     to them.

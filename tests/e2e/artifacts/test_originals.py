@@ -61,7 +61,7 @@ def deleted_but_open(fleet, node):
     return [target for target in targets if target.endswith("(deleted)") and "/files/" in target]
 
 
-@pytest.mark.ci(cases=["guest"])
+@pytest.mark.main(cases=["guest"])
 @pytest.mark.parametrize("player", ["b", "guest"])
 def test_a_player_deletes_its_files_and_the_trainer_keeps_every_one(player):
     hosts = {"a": {"role": "training", "issuer": True}} | ({"b": {}} if player == "b" else {})

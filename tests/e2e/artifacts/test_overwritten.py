@@ -36,7 +36,7 @@ def test_an_overwritten_version_survives_a_kill_and_is_delivered(path: str, size
         assert [line for line in lines(fleet, "a") if " lost: " in line] == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_file_that_was_overwritten_is_copied_before_it_is_announced() -> None:
     with running({"a": {}, "b": {}}, only=("a",)) as fleet:
         file = fleet.nodes["a"].root / "models/best.pth"

@@ -69,7 +69,7 @@ def test_the_holders_match_the_plan_and_every_skipped_node_has_a_reason(fleet: L
         assert facts["others"] == [{"node": "d", "why": "it does not receive the kind model", "why_code": "excluded"}]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_pin_fetches_an_artifact_that_is_replicated_only_on_request(fleet: LocalFleet) -> None:
     put(fleet, "a", "npz", "set.npz", 1)
     (free, *_) = sorted({"b", "c", "d"} - holders(fleet, "a", "npz/set.npz"))
@@ -115,7 +115,7 @@ def test_the_router_view_shows_the_age_of_the_newest_version_and_where_it_is_mis
     assert [advice["action"] for advice in fleet.ask("a", "recommend") if not advice["by_itself"]] == ["issuer"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_expiry_deletes_only_old_artifacts_that_match(fleet: LocalFleet) -> None:
     put(fleet, "a", "checkpoint", "old-1", 2)
     put(fleet, "a", "checkpoint", "old-2", 2)

@@ -38,7 +38,7 @@ def sent_by(user: int, folder: str, line: str) -> str:
     return done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users")
 def test_a_private_file_is_served_to_its_owner_and_to_no_other_group_member() -> None:

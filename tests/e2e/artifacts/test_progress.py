@@ -24,7 +24,7 @@ def progress_when(fleet: LocalFleet, code: str, **arguments: Any) -> dict[str, A
     return dict(fleet.until(matching, f"progress with the code {code}", GENEROUS_SECONDS))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["pulled"])
 @pytest.mark.parametrize(("files", "size"), [(1, 16 * MIB), (16, MIB)], ids=["pulled", "pushed"])
 def test_progress_rises_under_an_egress_limit_and_names_the_limit(files: int, size: int) -> None:

@@ -63,7 +63,7 @@ def database(path):
     return closing(connection)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_deletions_and_moves_of_a_rental_and_of_a_consumer_spread():
     with running(HOSTS, KINDS, min_copies=1) as fleet:
         consumer, rental = (fleet.nodes[node].root for node in "ab")
@@ -152,7 +152,7 @@ def test_a_replica_returns_if_a_root_peer_removed_it_for_a_deletion_that_was_und
         fleet.until(replica.exists, "the replica arrives", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_new_member_replaces_the_deleted_replica_that_a_killed_member_has_left(tmp_path):
     shared = {"role": "training", "root": str(tmp_path)}
     hosts = {"a": {"role": "training"}, "b": shared, "c": shared}
@@ -269,7 +269,7 @@ def test_two_quick_moves_by_a_consumer_spread():
         expect(fleet, "b", "nets/third/x.dat")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_deletion_spreads_from_a_shared_directory_that_no_scan_has_seen(tmp_path):
     """On NFS, a directory that another host creates causes no event."""
     (tmp_path / "sitecustomize.py").write_text(NO_EVENTS_OF_NEW_DIRECTORIES)

@@ -119,7 +119,7 @@ def test_trainers_promote_in_turn_and_roll_back(fleet: LocalFleet) -> None:
         promoted(fleet, node, "models/best.pth.sha256", hashlib.sha256(content).hexdigest().encode())
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_cut_off_file_replaces_no_whole_one_in_any_kind(fleet: LocalFleet, tmp_path: Path) -> None:
     path, name = "open/cut.pth", "open/open/cut.pth"
     best, following = promoted(fleet, "a", path), model()

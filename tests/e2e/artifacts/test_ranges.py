@@ -64,7 +64,7 @@ def fleet_fixture() -> Iterator[LocalFleet]:
         yield fleet
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_ranges_of_a_directory_and_of_a_snapshot(fleet: LocalFleet, tmp_path: Path) -> None:
     a, guest, folder = fleet.nodes["a"].folder, fleet.nodes["g"].folder, write_folder(tmp_path / "run", FILES)
     spore.put(folder, kind="npz", name="set", wait=1, directory=a)

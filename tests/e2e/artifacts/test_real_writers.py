@@ -52,7 +52,7 @@ print(float(state["w"].sum()), state["b"]["c"].shape)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_safetensors_file_is_complete_until_a_byte_is_removed(tmp_path: Path) -> None:
     tensors = {"w": np.arange(1000, dtype=np.float32), "empty": np.zeros((0, 3)), "b": np.ones((2, 2), np.uint8)}
     folder = tmp_path / "models" / "final"

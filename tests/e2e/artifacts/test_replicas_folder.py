@@ -56,7 +56,7 @@ def set_aside(root: Path):
     return {path.read_bytes() for path in (root / ".spore/trash").rglob("*.jsonl~")}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_changed_replicas_are_set_aside_and_rebuilt_and_other_files_are_named(tmp_path):
     with two_nodes(f"{SYNCED}/", auto_sync_interval_seconds=None) as fleet:
         root = fleet.nodes["b"].root

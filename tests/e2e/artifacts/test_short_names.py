@@ -30,7 +30,7 @@ def put(name, kind="checkpoint"):
     return printed("put", "source", "--kind", kind, "--name", name)["name"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_anything_can_be_put_and_found_again_by_its_path(fleet):
     Path("notes.xyz").write_text("notes")
     assert printed("put", "notes.xyz", "--wait", "1")["name"] == "file/notes.xyz"
@@ -61,7 +61,7 @@ def test_a_suffix_must_be_unambiguous_and_a_typo_gets_a_suggestion():
     assert (Path("got/step-10.pt").exists(), "`spore restore`" in below.stderr) == (True, True)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_nothing_is_deleted_on_a_guess(fleet):
     name = put("doomed/once.pt")
     for options in ((), ("--yes",), ("--version", printed("where", name)["digest"])):

@@ -91,7 +91,7 @@ def nothing_is_left(fleet: LocalFleet) -> None:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_after_the_close_only_the_header_and_the_tail_are_sent_to_the_speculative_receivers(fleet: LocalFleet) -> None:
     at_first = fleet.ask("a", "status")["sent_bytes"]
     file = begun(fleet, "training/set.npz")

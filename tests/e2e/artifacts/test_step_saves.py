@@ -16,7 +16,7 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, durable, running
 from tests.support.disks.folders import write_folder
 from tests.support.programs.checkpoints import STATE, saved
 
-pytestmark = [pytest.mark.processes, pytest.mark.ci]
+pytestmark = [pytest.mark.processes, pytest.mark.main]
 
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 KINDS = {

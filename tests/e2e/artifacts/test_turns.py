@@ -8,7 +8,7 @@ import pytest
 from tests.support.clusters.agents import GENEROUS_SECONDS, running, started
 from tests.support.disks.folders import write_folder
 
-pytestmark = [pytest.mark.processes, pytest.mark.ci]
+pytestmark = [pytest.mark.processes, pytest.mark.main]
 
 KINDS = {"kinds": {"net": {"folders": ["nets/*/"], "strategy": "broadcast", "delete": "propagate"}}}
 FILES = {"weights.dat": b"weights", "config.dat": b"config"}

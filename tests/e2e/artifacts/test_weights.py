@@ -67,7 +67,7 @@ def sent_bytes(fleet: LocalFleet) -> int:
     return sum(fleet.ask(node, "status")["sent_bytes"] for node in fleet.nodes)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["3-*", "4-*"])
 @pytest.mark.parametrize(
     ("seed", "save"), list(enumerate([by_put, by_rename, in_place, as_series, in_numbered_folders, as_trainer]))

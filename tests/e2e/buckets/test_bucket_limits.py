@@ -16,7 +16,7 @@ from tests.support.servers.gates import Asked, Reply, error
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_weaker_guarantees_are_reported_and_the_newest_version_is_restored(store: Store) -> None:
     url = store.new_bucket()
     store.gate.rule = lambda asked, passed_on: imitations.archived(

@@ -29,7 +29,7 @@ file_mounts:
 DATA = {".gitignore": b"*.bin", "a b/.skyignore": b"*.bin", "a b/1.bin": b"one", "2.bin": b"two"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_task_reads_its_buckets_once_and_writes_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with s3_store() as store, running({"desk": {}, "gpu-1": {}, "gpu-2": {}}, env=store.env) as fleet:
         data, outputs = store.new_bucket(), store.new_bucket()

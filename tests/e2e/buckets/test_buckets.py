@@ -228,7 +228,7 @@ def test_missing_objects_are_reported_and_objects_reported_as_uploaded_exist(sto
         assert missing()[0] == "~/out"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("refusing", [False, True])
 def test_the_final_flush_of_a_single_node_uploads_to_the_bucket_or_reports_the_rest(
     store: Store, refusing: bool

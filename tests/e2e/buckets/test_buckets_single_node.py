@@ -54,7 +54,7 @@ def test_files_that_a_job_deletes_or_replaces_are_evicted_once_the_bucket_has_th
         assert not [line for line in lines(fleet, "a") if "before it was sent" in line]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_earlier_uploads_do_not_count_after_the_bucket_is_emptied_or_deleted(store: Store) -> None:
     url, files = store.new_bucket(), {"one": b"1", "two": b"2"}
     with fleet_with(store, {"url": url, "folder": "outputs"}, ALONE, flush_seconds=GENEROUS_SECONDS) as fleet:

@@ -25,7 +25,7 @@ def results_in(table: str) -> list[str]:
     return re.findall(r"\| (\w+) +\| +[\d.]+ \|", table)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_working_bucket_passes_and_keeps_only_what_it_had(store: Store) -> None:
     url = store.new_bucket()
     store.sdk.put_bucket_versioning(Bucket=url.removeprefix("s3://"), VersioningConfiguration={"Status": "Enabled"})

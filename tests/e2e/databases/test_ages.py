@@ -48,7 +48,7 @@ def unprotected(fleet):
     return paths
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_deleted_databases_and_open_logs_stay_deleted_and_are_not_safe_until_the_user_acts():
     with running(sections=KINDS, copy_max="256 KiB") as fleet, ExitStack() as files:
         root = fleet.nodes["c"].root

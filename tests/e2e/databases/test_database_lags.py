@@ -15,7 +15,7 @@ from tests.support.servers.webhooks import Webhook, write_settings
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_databases_without_any_snapshot_count_as_lost_and_get_advice_until_they_are_durable(tmp_path: Path) -> None:
     with running() as fleet:
         paths = {"game/a/games/play.db": fleet.nodes["a"].root / "games/play.db"}

@@ -62,7 +62,7 @@ def down(fleet: LocalFleet, node: str) -> None:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_node_without_replicas_finds_a_game_and_reports_unreachable_databases(tmp_path: Path) -> None:
     with running(HOSTS, {"kinds": {"game": {"rows": "games.id"}}}, min_copies=1) as fleet:
         merged = put(fleet, "b", tmp_path / "merged.db", "game-1", "game-123")

@@ -93,7 +93,7 @@ def programs_on(shared_root=None, **kind):
         yield Programs(fleet, shared_root or fleet.nodes["b"].root, stack)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_readers_of_a_shared_root_get_everything_while_files_become_streams_and_a_host_returns(tmp_path):
     with programs_on(tmp_path) as programs:
         programs.step()

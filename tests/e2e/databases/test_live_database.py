@@ -113,7 +113,7 @@ def test_fifty_versions_of_a_live_database_arrive_intact(tmp_path: Path) -> None
     check(collect(scaled(50), tmp_path))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_study_database_in_another_kinds_directory_is_replicated_intact_and_not_modified(tmp_path: Path) -> None:
     """This includes the database of a killed program, whose commits are still in SQLite's WAL file."""
     with running(sections={"kinds": {"run": {"paths": ["runs/**"]}}}) as fleet:

@@ -27,7 +27,7 @@ def once(worker: Program, sql: str) -> list:
     return rows
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_closed_database_can_be_copied_moved_deleted_and_converted(fleet: LocalFleet) -> None:
     with program(fleet.nodes["a"].root / "games/live.db") as worker:
         path = worker.path

@@ -149,7 +149,7 @@ def test_the_rows_of_a_database_are_kept_after_a_reset_in_place(reset: str, game
         no_faults(fleet)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_rows_in_the_wal_of_a_small_database_are_kept_when_it_is_recreated() -> None:
     with running() as fleet, program(fleet.nodes["a"].root / PATH) as writer:
         writer.path.parent.mkdir()

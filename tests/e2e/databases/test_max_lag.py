@@ -47,7 +47,7 @@ def write_until_one_waits(fleet: LocalFleet) -> str:
     return fleet.until(lambda: write_file(fleet), "a file waits", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_changes_wait_without_an_alarm_until_a_caller_ends_the_wait(fleet: LocalFleet) -> None:
     source = fleet.nodes["player"].root / PATH
     source.parent.mkdir(exist_ok=True)

@@ -26,7 +26,7 @@ def reads(fleet, reader, games, *, closes=False):
     fleet.until(has_them, f"the reader finds {games} games", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_replica_at_a_watched_path_is_ingested_only_after_a_real_edit():
     with (
         running({"a": {}, "b": {"role": "training"}}, KINDS, min_copies=1) as fleet,

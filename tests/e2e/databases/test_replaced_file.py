@@ -16,7 +16,7 @@ GAME = {"paths": ["games/*.db"], "namespace": "node", "roles": ["training"]}
 PLAY = "INSERT INTO games(moves) VALUES (randomblob(2000));"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("form", ["closed file", "whole version", "stream"])
 def test_only_a_new_file_that_lacks_most_sampled_rows_leaves_a_copy(tmp_path, form):
     is_closed = form == "closed file"
@@ -51,7 +51,7 @@ def test_only_a_new_file_that_lacks_most_sampled_rows_leaves_a_copy(tmp_path, fo
         assert len(list(delivered.glob("*.db"))) == 2
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("form", ["whole versions", "whole version and stream", "stream"])
 def test_the_rows_before_an_unnoticed_replacement_can_be_fetched(tmp_path, form):
     """Overwriting the file stands for a reused inode without a birth time. The new file repeats the last rows."""

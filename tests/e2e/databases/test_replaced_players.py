@@ -86,7 +86,7 @@ def replace_player(fleet: LocalFleet) -> None:
     shutil.copytree(fleet.folder / "image", fleet.nodes["player"].folder)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("lives", [2, pytest.param(6, marks=pytest.mark.soak)])
 def test_trainers_find_the_games_of_every_machine_that_had_a_name_once(lives: int) -> None:
     played: list[str] = []

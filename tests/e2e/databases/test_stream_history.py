@@ -15,7 +15,7 @@ from tests.support.clusters.many_files import archive_of, hash_of
 from tests.support.components.live_files import dump_of, program
 from tests.support.disks.folders import write_folder
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = [pytest.mark.main, pytest.mark.processes]
 # Shifts an agent's clock, lets it check its streams twice a second, and can delay its snapshots of one database.
 CLOCK = """
 import os, sys, time

@@ -15,7 +15,7 @@ KINDS = {"kinds": {"study": {"paths": ["*.db"], "namespace": "node"}}}
 NAME = "study/a/x.db"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_wait_continues_with_the_stream() -> None:
     with ThreadPoolExecutor() as threads, running(sections=KINDS, copy_max="512 KiB") as fleet:
         path = fleet.nodes["a"].root / "x.db"

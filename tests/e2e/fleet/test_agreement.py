@@ -133,7 +133,7 @@ def copied(fleet: LocalFleet, name: str) -> str:
     return twin
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_clone_of_a_running_node_is_rejected_and_reports_it() -> None:
     with running() as fleet:
         twin = copied(fleet, "c")

@@ -67,7 +67,7 @@ def expire(home: LocalFleet, gpu: Machine) -> None:
     own.certificate_path.write_bytes(old)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_another_scope_applies_beside_a_live_run(home: LocalFleet, gpu: Machine, tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
@@ -206,7 +206,7 @@ def test_a_guests_run_counts_as_homes_loss_until_the_bucket_has_it(gpu: Machine,
         home.until(lambda: not home.ask("home", "status")["survival"]["lost_artifacts"], "the bucket has the run")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_guest_gets_neither_ignored_files_nor_another_attempts_keys(
     home: LocalFleet, gpu: Machine, tmp_path: Path
 ) -> None:

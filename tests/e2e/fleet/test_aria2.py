@@ -65,7 +65,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             yield World(fleet, folder, disk.at)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_large_artifact_with_several_holders_is_fetched_by_aria2(world: World, tmp_path: Path) -> None:
     content = world.put("first")
     assert world.get("first", content, tmp_path / "got") == [("aria2", "arrived")]

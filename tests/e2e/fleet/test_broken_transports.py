@@ -109,7 +109,7 @@ def _fleet(folder: Path, sshd: Sshd, programs: Path, disk: Path) -> Iterator[Loc
         yield fleet
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_file_on_a_node_without_an_open_port_is_fetched_over_ssh(world: World) -> None:
     content = os.urandom(3 * MIB)
     written(world.fleet, "a", "models/first.pth", content)

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.processes
 NAME = f"game/player0/{GAMES}/{DATABASE}"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_get_wait_and_rm_see_every_game_that_the_player_has_confirmed(tmp_path):
     with busy_fleet(Shape.of(4, 1, 2, 1)) as fleet:
         with closing(DatabasePlayer(fleet.nodes["player0"].root / GAMES, mib=0)) as player:

@@ -105,7 +105,7 @@ def test_a_diff_counts_the_affected_files(fleet: LocalFleet, key: str, value: st
     assert counts(done.stdout) == expected
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_terminal_is_asked_and_a_script_is_warned(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
     before = hosts_file(fleet)
     code, shown = answered(fleet, "", "set", "kinds.out.expire_after", "90m")

@@ -104,7 +104,7 @@ def test_curl_fetches_a_blob_by_its_digest_whole_and_by_ranges(fleet: LocalFleet
     assert (unknown.returncode != 0, unknown.stdout) == (True, b"")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_curl_reads_the_metrics_as_documented(fleet: LocalFleet) -> None:
     """curl connects to the node's address, which is not in its certificate."""
     manual = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
@@ -138,7 +138,7 @@ def test_aria2c_fetches_a_blob_over_several_connections(fleet: LocalFleet, diges
     assert (tmp_path / "fetched").read_bytes() == CONTENT
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_client_without_a_cluster_certificate_gets_nothing(fleet: LocalFleet, digest: str, tmp_path: Path) -> None:
     authority = ["--cacert", fleet.nodes["c"].folder / "identity/ca.pem"]
     pem, key = foreign(tmp_path)
@@ -152,7 +152,7 @@ def test_a_client_without_a_cluster_certificate_gets_nothing(fleet: LocalFleet, 
     assert curl(fleet, digest, *as_node(fleet), "--range", "0-9").stdout == CONTENT[:10]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_connection_without_tls_gets_no_response(fleet: LocalFleet) -> None:
     for begin in (b"GET / HTTP/1.1\r\nHost: b\r\n\r\n", b"SSH-2.0-OpenSSH_9.0\r\n", Random(1).randbytes(4_096)):
         with socket.create_connection(("127.0.0.1", fleet.nodes["b"].port), timeout=GENEROUS_SECONDS) as raw:
@@ -164,7 +164,7 @@ def test_a_connection_without_tls_gets_no_response(fleet: LocalFleet) -> None:
             assert answer == b""
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_certificate_that_is_due_is_renewed_without_a_restart(fleet: LocalFleet) -> None:
     """The agent starts after 60 of the certificate's 90 days. New connections must get the renewed certificate."""
     assert fleet.terminate("c") == 0

@@ -34,7 +34,7 @@ def check(line: dict[str, Any], code: str) -> None:
     assert line["code"] == code, line
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_each_error_response_has_its_code() -> None:
     with running(HOSTS, only=("a",)) as fleet, address_of(fleet.nodes["a"].folder / SOCKET_NAME) as address:
         sockets = [socket.socket(socket.AF_UNIX) for _ in range(CONNECTIONS_MAX + 1)]

@@ -55,7 +55,7 @@ def put(fleet: LocalFleet, node: str, folder: Path, name: str, content: bytes) -
 # --- signals ---
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_sigterm_with_a_backlog_exits_in_time_logs_it_and_replicates_it_after_the_restart(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
@@ -76,7 +76,7 @@ def test_sigterm_with_a_backlog_exits_in_time_logs_it_and_replicates_it_after_th
             holds(fleet, node, name, content)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.deadline
 def test_the_flush_deadline_is_met_when_peers_accept_nothing(fleet: LocalFleet, tmp_path: Path) -> None:
     """A two-second flush plus the shutdown must take well under the ten seconds that container runtimes allow."""
@@ -90,7 +90,7 @@ def test_the_flush_deadline_is_met_when_peers_accept_nothing(fleet: LocalFleet, 
     assert spent < 10.0, f"it took {spent:.1f} s"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_second_sigterm_exits_immediately(fleet: LocalFleet, tmp_path: Path) -> None:
     with stopped(fleet, "c"):  # b keeps its session with a, so it does not give up
         put(fleet, "b", tmp_path, "hurried", os.urandom(1_000))
@@ -142,7 +142,7 @@ def test_a_frozen_node_is_declared_down_and_catches_up(fleet: LocalFleet, tmp_pa
 # --- files ---
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_watched_file_larger_than_the_whole_wal_is_accepted(fleet: LocalFleet) -> None:
     content = os.urandom(9 * MIB)
     written(fleet, "a", "checkpoints/larger-than-the-log", content)

@@ -18,7 +18,7 @@ PLAY = {"paths": ["play/**"], "folders": ["episodes/*/"], "namespace": "node"}
 KINDS = {"kinds": {"play": {**PLAY, "roles": ["training"], "replicas": "synced"}}}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_games_arrive_again_after_the_command_that_a_full_trainer_prints():
     with running(HOSTS, KINDS, only=("a", "b")) as fleet:
         old = {f"play/old/{name}.bin": os.urandom(300_000) for name in "xyz"}

@@ -50,7 +50,7 @@ def test_a_version_that_one_member_receives_replaces_the_one_that_another_publis
     durable(fleet, "a", "checkpoint/checkpoints/step", plain(second))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_rollback_arrives_although_only_the_member_that_is_down_received_the_version_before(
     fleet: LocalFleet, shared: Path
 ) -> None:
@@ -111,7 +111,7 @@ def test_a_rollback_arrives_although_a_member_died_before_it_announced_the_versi
     shows(fleet, shared / file, first)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_users_file_in_a_shared_root_is_kept_whichever_member_receives_the_next_version(
     fleet: LocalFleet, shared: Path
 ) -> None:

@@ -62,7 +62,7 @@ def await_file(fleet: LocalFleet, node: str, path: str, content: bytes) -> None:
     fleet.until(has_content, f"{node} has {content!r} in {path}", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("path", ["models/best.pth", "nets/best/weights"])
 def test_a_players_own_file_never_takes_the_place_of_the_model(fleet: LocalFleet, path: str) -> None:
     written(fleet, "player", path, b"from the image")

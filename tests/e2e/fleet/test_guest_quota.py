@@ -19,7 +19,7 @@ def listed_quotas(fleet: LocalFleet) -> list[int]:
     return [row["guest"]["quota_bytes"] for row in rows if row["guest"]]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_refused_file_is_uploaded_once_after_the_quota_is_raised() -> None:
     with running(PAIR) as fleet:
         token = guest_token(fleet, "--write", "out/*", "--quota", "1MiB")

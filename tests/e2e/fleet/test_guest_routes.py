@@ -41,7 +41,7 @@ from tests.support.clusters.guests import Caller, calling, enrol, scope_of, sele
 from tests.support.components.bulk_world import Node as BulkNode
 from tests.support.components.bulk_world import Pusher, leaves_of, record_of
 
-pytestmark = [pytest.mark.ci, pytest.mark.processes]
+pytestmark = [pytest.mark.main, pytest.mark.processes]
 MODEL, SECRET = os.urandom(2 * CHUNK_BYTES + 5), os.urandom(2 * CHUNK_BYTES + 7)
 QUOTA = 20 * CHUNK_BYTES
 FORGED = 1 << 62  # the sequence number or incarnation of every forged statement

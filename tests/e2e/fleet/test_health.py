@@ -340,7 +340,7 @@ SLOW = {
 TABLE = IN_CI | SLOW
 
 
-@pytest.mark.ci(cases=["killed player"])
+@pytest.mark.main(cases=["killed player"])
 @pytest.mark.slow(cases=list(SLOW))
 @pytest.mark.release("self-play", cases=["large packets never passed"])
 @pytest.mark.parametrize("row", TABLE.values(), ids=list(TABLE))

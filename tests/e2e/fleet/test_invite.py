@@ -45,7 +45,7 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_tunnel_lasts_until_it_is_closed(home: LocalFleet, sshd: Sshd) -> None:
     def becomes(state: str) -> None:
         home.until(lambda: f"gpu has been {state}" in spore("status").stdout, f"the tunnel is {state}")

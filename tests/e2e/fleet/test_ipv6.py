@@ -16,7 +16,7 @@ from tests.support.clusters.agents import ROUTING, durable, started, written
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_a_node_joins_and_receives_replicas_on_an_ipv6_only_network(tmp_path: Path) -> None:
     content = os.urandom((9 << 20) + 1)

@@ -17,7 +17,7 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, ROUTING, durable, on
 from tests.support.clusters.recipes import installed
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 HOSTS = {
     "a": {"provider": "one"},  # its last flush is meant to run out of time

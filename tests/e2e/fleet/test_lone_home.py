@@ -29,7 +29,7 @@ def assert_is_well(fleet: LocalFleet, *names: str) -> None:
     assert not json.loads(fleet.spore("home", "safe", "--deadline", "1", "--json", check=False).stdout)["safe"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_one_home_with_guests_is_a_complete_cluster(tmp_path: Path) -> None:
     (code := tmp_path / "code").mkdir()
     (code / "train.sh").write_text(SAVES)

@@ -63,7 +63,7 @@ def test_hosts_that_create_a_store_at_the_same_time_agree_on_its_uuid(sshd: Sshd
             assert uuids == {open_store(folder / root, "b", FileLayer()).uuid}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_serves(
     sshd: Sshd, tmp_path: Path
 ) -> None:

@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_relative_root_is_resolved_against_the_data_directory() -> None:
     with running({"a": {"root": "relative-root"}}) as fleet:
         assert (fleet.nodes["a"].folder / "relative-root/.spore").is_dir()

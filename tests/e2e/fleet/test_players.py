@@ -74,7 +74,7 @@ def playing(fleet: OperatedFleet, folders: dict[str, str]) -> Iterator[None]:
         thread.join()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_members_know_each_players_model_and_what_a_rental_has_left_behind() -> None:
     with operated_fleet() as fleet:
         fleet.write_hosts_file(*fleet.hosts)

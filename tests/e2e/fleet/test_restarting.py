@@ -81,7 +81,7 @@ def test_sigterm_during_a_restart_still_runs_the_final_flush() -> None:
         durable(fleet, "b", "model/models/last.pth", plain(content))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_agent_whose_store_was_removed_returns_with_a_new_store() -> None:
     with running({"a": {}}) as fleet:
         before = fleet.ask("a", "status")["store"]["uuid"]

@@ -171,7 +171,7 @@ def test_a_message_of_an_unknown_version_is_reported_and_one_of_an_unknown_type_
     meet(fleet, newer)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_names_that_escape_the_root_end_the_session(fleet: LocalFleet) -> None:
     async def escape(rogue: Rogue) -> None:
         record = replace(offered(b"escape"), name="checkpoint/../../rogue")
@@ -184,7 +184,7 @@ def test_names_that_escape_the_root_end_the_session(fleet: LocalFleet) -> None:
 # --- bytes ---
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_wrong_bytes_are_rejected_and_reported(fleet: LocalFleet) -> None:
     promised, sent = os.urandom(50_000), os.urandom(50_000)
     record = offered(promised, "rogue-wrong")

@@ -96,7 +96,7 @@ def test_a_rejected_node_reports_the_reason_and_the_command_to_rejoin() -> None:
         assert f"`spore join TOKEN {fleet.nodes['b'].folder} --anew`" in said
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_ca_is_rotated_without_a_restart_and_nodes_that_restart_later_are_admitted() -> None:
     """One node is a former issuer and still has the old CA key."""
     with running() as fleet:

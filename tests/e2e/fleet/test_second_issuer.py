@@ -35,7 +35,7 @@ def test_a_second_issuer_is_suggested_for_a_new_cluster() -> None:
     assert [name for name, host in fleet.hosts.items() if host.issuer] == ["a", "b"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_one_command_makes_a_second_issuer() -> None:
     with running({"a": {}, "b": {"issuer": True}, "c": {}}) as fleet:

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.processes
 EXPORTS = 4  # by each side, so that both nodes are likely to win some races
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_trainer_finds_each_renamed_export_once(tmp_path):
     shared = {"role": "training", "root": str(tmp_path)}
     hosts = {"a": shared, "b": shared, "c": {"role": "training"}}

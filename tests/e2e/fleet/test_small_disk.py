@@ -30,7 +30,7 @@ def used_percent(root: Path) -> float:
     return 100 * used / (used + status.f_bavail)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_disk_limit_holds_an_emergency_evicts_replicated_data_and_freed_space_is_reused(tmp_path: Path) -> None:
     limits = {
         "max_disk_usage_percent": CAP_PERCENT,

@@ -84,7 +84,7 @@ def test_a_file_in_a_watched_directory_is_durable_on_two_other_nodes(fleet: Loca
         holds(fleet, node, "models/first.pth", content)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_files_that_two_nodes_wrote_under_one_name_are_stored_side_by_side(fleet: LocalFleet) -> None:
     for node in ("a", "b"):
         path = fleet.nodes[node].root / "games/self.db"
@@ -100,7 +100,7 @@ def test_files_that_two_nodes_wrote_under_one_name_are_stored_side_by_side(fleet
                 assert database.execute("SELECT name FROM writer").fetchall() == [(origin,)]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_put_waits_for_two_and_get_ls_and_where_agree(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "step-1"
     source.write_bytes(os.urandom(200_000))
@@ -120,7 +120,7 @@ def test_put_waits_for_two_and_get_ls_and_where_agree(fleet: LocalFleet, tmp_pat
     assert {holder["state"] for holder in where["holders"]} == {"alive"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_wait_ends_when_it_is_durable_and_fails_when_it_cannot_be(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "waited"
     source.write_bytes(os.urandom(10_000))
@@ -131,7 +131,7 @@ def test_wait_ends_when_it_is_durable_and_fails_when_it_cannot_be(fleet: LocalFl
     assert "will get only 2 remote copies, so 3 copies will never come" in too_many.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_flush_says_that_all_is_durable(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "flushed"
     source.write_bytes(os.urandom(10_000))
@@ -141,7 +141,7 @@ def test_flush_says_that_all_is_durable(fleet: LocalFleet, tmp_path: Path) -> No
     assert fleet.ask("c", "risk") == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_single_node_reports_everything_as_at_risk_and_says_why(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "lonely"
     source.write_bytes(os.urandom(10_000))
@@ -162,7 +162,7 @@ def test_a_single_node_reports_everything_as_at_risk_and_says_why(fleet: LocalFl
     durable(fleet, "a", "checkpoint/lonely", plain(source.read_bytes()))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_deleted_artifact_is_removed_everywhere_and_not_resurrected_by_a_node_that_was_down(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:

@@ -73,7 +73,7 @@ def test_a_new_node_gets_all_rows_although_its_peer_and_then_the_node_are_killed
         assert "in full" in readings(fleet, "b")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_node_that_was_down_for_a_week_reads_only_newer_rows(tmp_path: Path) -> None:
     with pair(tmp_path, 12_000) as fleet:
         fill(manifest(fleet, "b"), "b", 9_000)

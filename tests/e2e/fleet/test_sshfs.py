@@ -35,7 +35,7 @@ def mounts(sshd: Sshd, tmp_path: Path) -> Iterator[tuple[Path, Path]]:
         yield here / "games.db", there / "games.db"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_finished_file_has_no_writer_and_syncfs_is_not_trusted(mounts: tuple[Path, Path]) -> None:
     with mounts[0].open("rb") as file:
         assert writer_of(file.fileno()) is not OpenState.PRESENT

@@ -51,7 +51,7 @@ def copied(fleet: LocalFleet, node: str, folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_second_agent_on_the_same_data_directory_does_not_start(fleet: LocalFleet) -> None:
     assert "another agent runs on" in one_sentence(refused_start(fleet.nodes["a"].folder))
     assert fleet.ask("a", "status")["node"] == "a"
@@ -69,7 +69,7 @@ def test_an_uninitialized_data_directory_produces_setup_instructions(tmp_path: P
     assert "Traceback" not in refused_start(tmp_path / "empty")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_node_missing_from_the_hosts_file_reports_where_to_add_it(fleet: LocalFleet, tmp_path: Path) -> None:
     folder = copied(fleet, "b", tmp_path / "unlisted")
     hosts = folder / "distributed_hosts.yaml"
@@ -107,7 +107,7 @@ def test_a_bad_hosts_file_is_rejected_at_startup_with_every_error_and_its_line(
     assert said.count(f"{hosts.name}:") >= 2  # each error has a line number
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_reload_keeps_the_old_hosts_file_if_the_new_one_is_bad_and_applies_a_good_one(fleet: LocalFleet) -> None:
     hosts = fleet.nodes["b"].folder / "distributed_hosts.yaml"
     good = hosts.read_text()

@@ -49,7 +49,7 @@ def await_role(fleet: LocalFleet, node: str, role: str) -> None:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_unlisted_node_has_the_role_of_its_latest_token(fleet: LocalFleet) -> None:
     assert "--role ROLE" in join(fleet, "spot", token(fleet, "--ephemeral"))
     start_unlisted(fleet, "spot")

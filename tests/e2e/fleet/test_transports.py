@@ -31,7 +31,7 @@ def choices(fleet: LocalFleet, node: str, name: str) -> list[tuple[str, str]]:
     return [(choice["transport"], choice["outcome"]) for choice in facts["transfers"]]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_sync_copies_an_artifact_to_a_node_or_explains_why_not(fleet: LocalFleet) -> None:
     content = os.urandom(3 * MIB)
     written(fleet, "a", "checkpoints/step-1", content)
@@ -48,7 +48,7 @@ def test_sync_copies_an_artifact_to_a_node_or_explains_why_not(fleet: LocalFleet
     assert (nothing.returncode, printed_code(nothing.stderr)) == (1, "not_found")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_limit_applies_at_once_and_a_reload_restores_the_configured_one(fleet: LocalFleet) -> None:
     rows = json.loads(fleet.spore("a", "limit", "2", "--json").stdout)
     assert rows[0] == {"egress": "all of a", "bytes_per_second": 2_000_000, "by": "spore limit"}

@@ -93,7 +93,7 @@ def test_a_copy_equals_that_of_rsync(ours: Path, seed: int, command: str) -> Non
         assert everything(ours) == everything(theirs)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_transfer_equals_that_of_rclone(ours: Path, seed: int, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """rclone copies between directories, so its result is the reference for the bucket and for the download."""
     random, source, theirs = Random(seed), ours.with_name("tree"), ours.with_name("theirs")

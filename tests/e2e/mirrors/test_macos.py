@@ -36,7 +36,7 @@ def store():
         yield started
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_send_and_fetch_copy_files_and_an_open_database(mac):
     source = write(mac.home / "run", FILES | {"link": "large"})
     for content in (b"new", b"changed"):

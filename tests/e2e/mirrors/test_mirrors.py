@@ -101,7 +101,7 @@ def test_an_impossible_mirror_fails_with_a_one_line_error(
     assert mirrors(fleet, "desk") == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_saves_moves_modes_rules_and_a_checkout_are_mirrored_as_they_happen(fleet: LocalFleet, source: Path) -> None:
     places = [workspace(fleet, node) / "live" for node in ("gpu-1", "gpu-2")]
     for command in ("init -b main", "add .", "commit -m one", "checkout -b other", "mv lib net", "commit -m two"):
@@ -219,7 +219,7 @@ def test_a_background_mirror_survives_restarts_reboots_and_pauses_and_follows_th
             until(fleet, lambda: states(fleet, "desk")["gpu-1"] == "away")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_laptop_joins_with_one_command_and_stores_no_replicas(fleet: LocalFleet, source: Path) -> None:
     token, folder = fleet.ask("gpu-1", "token", ttl_seconds=600, ephemeral=True)["token"], source.parent / "l"
     try:

@@ -33,7 +33,7 @@ HOSTS = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_another_node_replicates_the_pending_artifacts_of_a_lost_node_under_its_own_name(tmp_path_factory) -> None:  # type: ignore[no-untyped-def]
     """A node accepts artifacts while no peer is reachable. Its machine is then lost, and its disk is attached to b."""
     artifacts = {"small.npz": b"x" * 100, "large.npz": b"0123456789abcdef" * 10_000}
@@ -107,7 +107,7 @@ def test_a_copied_data_directory_that_joins_under_a_new_name_replicates_its_pend
         assert durable(fleet, "a", "npz/late.npz", plain(b"late" * 50_000))["origin"] == "c"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_adopting_a_backup_restores_missing_artifacts_and_supersedes_none(tmp_path_factory) -> None:  # type: ignore[no-untyped-def]
     """A cluster loses all its disks. A new cluster with the same node names has continued training since."""
     copy = tmp_path_factory.mktemp("copy")

@@ -61,7 +61,7 @@ def run_remedy(fleet: LocalFleet) -> None:
     fleet.spore("a", *shlex.split(remedy[1]))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("starts_over", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_games_that_outlive_all_stores_reach_a_trainer_that_has_older_ones(starts_over: bool) -> None:
     with running(HOSTS, {"kinds": KINDS}, flush_seconds=2) as fleet:

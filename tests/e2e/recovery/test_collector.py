@@ -12,7 +12,7 @@ from tests.support.disks.blobstores import some_bytes
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("percent", [10, 0])
 def test_a_holder_keeps_retired_saves(tmp_path: Path, percent: int) -> None:
     saves = [some_bytes(1 << 20, step) for step in range(4)]

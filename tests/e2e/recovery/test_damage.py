@@ -32,7 +32,7 @@ def fleet() -> Iterator[LocalFleet]:
         yield made
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_corrupt_replica_is_quarantined_reported_and_fetched_again(fleet: LocalFleet) -> None:
     content = os.urandom(3 << 20)
     written(fleet, "a", "models/rots.pth", content)
@@ -52,7 +52,7 @@ def test_a_corrupt_replica_is_quarantined_reported_and_fetched_again(fleet: Loca
         holds(fleet, node, "models/rots.pth", content)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("size", [5_000, 3 << 20])
 def test_get_uses_other_holders_when_the_local_copy_is_damaged(fleet: LocalFleet, tmp_path: Path, size: int) -> None:
     content, path = os.urandom(size), f"models/get-{size}.pth"
@@ -68,7 +68,7 @@ def test_get_uses_other_holders_when_the_local_copy_is_damaged(fleet: LocalFleet
         holds(fleet, node, path, content)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_get_of_a_damaged_directory_or_of_one_file_in_it_uses_other_holders(fleet: LocalFleet, tmp_path: Path) -> None:
     files = {"config": b"small", "weights": os.urandom(3 << 20)}
     given = write_folder(tmp_path / "given", files)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.processes
 MIB = 1 << 20
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_failing_store_is_reported_and_skipped_and_catches_up_after_its_repair(tmp_path: Path) -> None:
     with loop_disk(tmp_path, 128 * MIB) as disk:
         hosts = {**HOSTS, "d": {"provider": "four", "root": str(disk.at)}}

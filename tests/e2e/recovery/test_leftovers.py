@@ -14,7 +14,7 @@ from tests.support.disks.trees import write
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     ("crash", "loses_manifest", "is_kept"),
     [

@@ -93,7 +93,7 @@ def restore(fleet: LocalFleet, node: str, target: Path, *options: str) -> set[st
     return missing_in(fleet.spore(node, "restore", "run7", str(target), "--json", *options, check=False))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_whose_holder_has_lost_the_save_and_one_bit(fleet: LocalFleet, tmp_path: Path) -> None:
     files, source = outputs(100_000), tmp_path / "source"
     write_folder(source, files)

@@ -35,7 +35,7 @@ async def start_and_stop_without_a_scan(folder: Path) -> None:
     await manifest.close()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("stop", ["crash", "crash-and-failed-start", "clean"])
 def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_a_clean_stop(stop):
     has_crashed = stop != "clean"
@@ -64,7 +64,7 @@ def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_
             holds(fleet, "trainer", "models/best.sha256", bytes(4096))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tmp_path):
     checksum = tmp_path / "outputs/best.sha256"
     checksum.parent.mkdir()
@@ -84,7 +84,7 @@ def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tm
     assert (tmp_path / "restored/best.sha256~incomplete").read_bytes() == b""
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("state", ["older", "refilled", "intact"])
 def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_trainer(tmp_path, state):
     has_lost_rows = state != "intact"
@@ -128,7 +128,7 @@ def test_a_database_that_comes_back_older_leaves_its_confirmed_rows_with_the_tra
         assert len(replicas()) == 1 + has_lost_rows
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("form", ["live", "whole"])
 def test_a_row_that_a_crash_has_undone_in_a_smaller_table_stays_with_the_trainer(tmp_path, form):
     def execute(file: Path, sql: str) -> None:

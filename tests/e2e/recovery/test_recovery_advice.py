@@ -150,7 +150,7 @@ def test_a_revoked_node_returns_with_a_new_token_and_with_no_other(fleet: LocalF
     fleet.terminate("revoked")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_configuration_that_would_move_a_local_root_waits_for_the_advice(fleet: LocalFleet) -> None:
     hosts = fleet.folder / "rooted" / HOSTS_FILE_NAME
     hosts.write_text(with_value(hosts.read_text(), ("hosts", "rooted", "root"), "my data"))

@@ -12,7 +12,7 @@ from tests.support.clusters.agents import durable, running, started, written
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_catalog_follows_deletions_and_returns_after_it_was_lost():
     with running({"a": {}, "b": {}}) as fleet:
         root = fleet.nodes["b"].root

@@ -20,7 +20,7 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, durable, holds, logg
 from tests.support.disks.blobstores import Bench, record_of, some_bytes
 from tests.support.disks.trees import corrupt
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 
 def test_a_round_is_spread_over_nine_tenths_of_its_period() -> None:

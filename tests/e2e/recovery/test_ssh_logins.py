@@ -9,7 +9,7 @@ from node.config import HOSTS_FILE_NAME
 from tests.support.clusters.agents import GENEROUS_SECONDS, running
 from tests.support.servers.sshd import below, sshd_in
 
-pytestmark = [pytest.mark.system, pytest.mark.ci]
+pytestmark = [pytest.mark.system, pytest.mark.main]
 
 KINDS = {"kinds": {"game": {"paths": ["games/*.db"], "snapshot": "sqlite"}}}
 DATABASES = 3

@@ -297,7 +297,7 @@ class History:
                     self.cells[form, f"{label} {when}"] = (done.returncode, content_at(target)), (0, expected)
 
 
-@pytest.mark.ci(cases=["consumer-without-backups"])
+@pytest.mark.main(cases=["consumer-without-backups"])
 @pytest.mark.slow(cases=["rm", "writer", "consumer", "expiry"])
 @pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
 def test_all_forms_are_treated_alike(way: Way, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

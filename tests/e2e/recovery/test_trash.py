@@ -59,7 +59,7 @@ def in_trash(fleet: LocalFleet, node: str, content: bytes) -> Path:
     return path
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_expired_own_file_is_restored_from_the_only_intact_copy(fleet: LocalFleet) -> None:
     content, name = os.urandom(2 << 20), "model/models/best.pth"
     own = written(fleet, "a", "models/best.pth", content)
@@ -81,7 +81,7 @@ def test_an_expired_own_file_is_restored_from_the_only_intact_copy(fleet: LocalF
     assert printed(fleet, "c", "undelete", "--list", name) == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_directory_and_another_nodes_database_are_restored(fleet: LocalFleet, tmp_path: Path) -> None:
     (tmp_path / "step-1").mkdir()
     (tmp_path / "step-1/weights").write_bytes(weights := os.urandom(3 << 20))
@@ -102,7 +102,7 @@ def test_a_directory_and_another_nodes_database_are_restored(fleet: LocalFleet, 
         durable(fleet, "c", name)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_rm_takes_globs_and_prefixes_and_undelete_works_at_once(fleet: LocalFleet) -> None:
     everything = [put(fleet, name, b"identical") for name in ("run/a1", "run/a[1]", "run/b", "run2/a")]
     dry = printed(fleet, "a", "rm", "--dry-run", "npz/run/")
@@ -119,7 +119,7 @@ def test_rm_takes_globs_and_prefixes_and_undelete_works_at_once(fleet: LocalFlee
     assert (stale["removed"], names(fleet, "npz/run*")) == (0, everything)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_undelete_restores_the_rest_and_names_what_no_trash_has(fleet: LocalFleet) -> None:
     contents = {name: os.urandom((200 + count) * 4096) for count, name in enumerate(("lost", "kept"))}
     lost, kept = (put(fleet, f"steps/{name}", content) for name, content in contents.items())
@@ -202,7 +202,7 @@ def test_rm_asks_on_a_terminal(fleet: LocalFleet, options: tuple[str, ...]) -> N
     assert (answered(b"\n", "--yes"), names(fleet, "npz/asked/*")) == ((0, False), [])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_put_from_another_path_needs_a_name(fleet: LocalFleet, tmp_path: Path) -> None:
     def put_from(run: str, content: bytes, *options: str, node: str = "a") -> subprocess.CompletedProcess[str]:
         (tmp_path / run).mkdir(exist_ok=True)

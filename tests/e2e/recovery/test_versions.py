@@ -58,7 +58,7 @@ def saves(fleet: LocalFleet) -> tuple[bytes, bytes]:
     return good, torn
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_version_before_a_torn_save_is_listed_and_fetched_on_every_node(
     fleet: LocalFleet, saves: tuple[bytes, bytes]
 ) -> None:

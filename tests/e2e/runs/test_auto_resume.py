@@ -37,7 +37,7 @@ sys.exit(3)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) -> None:
     env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "SPORE_AUTO_RESUME": "1"}
@@ -50,7 +50,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     assert "checkpoint-8 (step 8) to the trainer of transformers" in done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "scenarios",
     [
@@ -85,7 +85,7 @@ def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path,
     compare(tmp_path, scenarios, PYTHONPATH=str(added), RELEASE=str(release))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("length", ["short", pytest.param("long", marks=pytest.mark.soak)])
 def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> None:
     release = [released.unpacked(tmp_path / "code")] if length == "long" else []
@@ -101,7 +101,7 @@ def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> N
         assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-5000:]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
 def test_a_script_resumes_from_the_checkpoint_of_an_older_release(tmp_path: Path, release: str) -> None:
     env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"}

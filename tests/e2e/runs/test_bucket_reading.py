@@ -18,7 +18,7 @@ pytestmark = pytest.mark.system
 DENIED = Reply(403, {}, b"<Error><Code>AccessDenied</Code></Error>")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_mac_reads_a_run_with_read_only_keys_and_undeletes_it(store: Store, tmp_path: Path) -> None:
     env = store.env | {"SPORE_TO": store.new_bucket()}
     weights = os.urandom(2 * WINDOW_BYTES + 5)

@@ -71,7 +71,7 @@ def clean_up(spore, target):
     Machine.until(lambda: stored() == [0, 0, 0], "the run takes no space")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_home_frees_the_space_of_a_guest_that_is_gone(tmp_path):
     with running({"home": {}}) as home:
 
@@ -140,7 +140,7 @@ def test_a_run_that_changes_during_the_prompt_is_not_deleted(monkeypatch, tmp_pa
         return [{"name": name, "snapshots": {**saved}, "kept": {}, "remaining": []}]
 
     runs = SimpleNamespace(names=["solo"], remove=remove)
-    monkeypatch.setattr("node.run.agent.stored_runs.stored_runs", lambda *_: nullcontext(runs))
+    monkeypatch.setattr("node.cli.cmd.rm.stored_runs", lambda *_: nullcontext(runs))
     monkeypatch.setattr(rm, "typed", lambda to: to)
     monkeypatch.setattr(rm, "require_yes", lambda *_: saved.update(final="ckpt.pt"))
     with pytest.raises(CommandError, match="has changed"):

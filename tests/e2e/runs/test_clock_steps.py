@@ -60,7 +60,7 @@ def save(fleet: LocalFleet, path: Path, name: str, form: str, step_seconds: int)
     assert fleet.ask("a", "where", name=f"checkpoint/{name}").get("stream", False) == (form != "archive")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("step_seconds", [0, -120, 120])
 def test_the_last_save_is_the_newest(fleet: LocalFleet, site: Path, tmp_path: Path, step_seconds: int) -> None:
     step_clock(site, step_seconds)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_ranks_load_only_their_bytes_at_any_world_size_and_never_an_incomplete_save(tmp_path: Path) -> None:
     def put(folder: Path, *without: str) -> str:
         copy = tmp_path / "-".join((folder.name, *without, "copy"))

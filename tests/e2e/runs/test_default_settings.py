@@ -230,7 +230,7 @@ SLIPS = {
 }
 
 
-@pytest.mark.ci(cases=["model_beside-finished-fleet", "name_taken-finished-to"])
+@pytest.mark.main(cases=["model_beside-finished-fleet", "name_taken-finished-to"])
 @ROUTES
 @pytest.mark.parametrize("ending", CODES)
 @pytest.mark.parametrize("slip", SLIPS)

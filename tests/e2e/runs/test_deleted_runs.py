@@ -28,7 +28,7 @@ def remove(fleet: LocalFleet, node: str) -> None:
     fleet.until(lambda: json.loads(fleet.spore("a", "undelete", "--json").stdout), "a has committed the deletion")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_deleted_directory_is_restored_under_its_name_or_beside_its_successor(tmp_path: Path) -> None:
     with running({name: HOSTS[name] for name in "ab"}) as fleet:
         watch(fleet, "b", tmp_path / "notes", "first")

@@ -53,7 +53,7 @@ def train(machine, name, saves):
     return machine.start(name, [sys.executable, "-c", TRAINER, name, machine.outputs, saves])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("setup", "later"),

@@ -103,7 +103,7 @@ def has(folder: Path, files: dict[str, bytes]) -> None:
     Machine.until(is_equal, f"{folder} has only {sorted(files)}")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     ("seconds", "points", "loads_fast"), [(1, 2, "false"), pytest.param(5, 6, "true", marks=pytest.mark.soak)]
 )

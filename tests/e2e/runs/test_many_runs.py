@@ -9,7 +9,7 @@ from tests.support.clusters.many_runs import HOUR_MS, multiply
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_old_runs_are_listed_and_restored_and_a_new_run_need_not_list_them(tmp_path):
     with running(HOSTS) as fleet:
 

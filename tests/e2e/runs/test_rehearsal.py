@@ -67,7 +67,7 @@ def project(tmp_path: Path) -> Iterator[Project]:
         made.process.wait()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_trainer_that_resumes_and_saves_on_the_signal_passes(project: Project) -> None:
     command = ["sh", "-c", f"echo id >run-id; exec {TRAIN}"]
     found = project.rehearse(0, "--to", "s3://never-used/runs", "--", *command)

@@ -65,7 +65,7 @@ def assert_rented_host(pod):
         }
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_that_is_killed_in_a_save_continues_on_another_pod(fleet, tmp_path):
     invited = fleet.spore("home", "invite", "--json", "--guest", "--write", "run7/*", "--uses", "2")
     line = json.loads(invited.stdout)["install_command"]

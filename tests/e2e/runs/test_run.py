@@ -56,8 +56,8 @@ def listed(set_up: SetUp, name: str, state: str) -> dict[str, object]:
     return Machine.until(row, f"{name} is listed as {state}")
 
 
-@pytest.mark.ci
-@set_ups(ci="fleet")
+@pytest.mark.main
+@set_ups(main="fleet")
 def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "1", "first") as first, set_up.rent(tmp_path / "2", "second") as second:
         first.start("moving", training(first)).heard("saved 10")
@@ -106,8 +106,8 @@ def test_an_attempt_that_hears_late_of_the_last_ones_end_is_not_refused(set_up: 
         assert "started" in machine.said()
 
 
-@pytest.mark.ci
-@set_ups(ci="fleet", without="to")
+@pytest.mark.main
+@set_ups(main="fleet", without="to")
 def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "disk", "cut-off") as machine:
         assert machine.run("other", ["true"]) == 0, machine.said()
@@ -121,7 +121,7 @@ def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(set_u
 
 
 @pytest.mark.slow
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_writer_that_was_replaced_while_it_was_frozen_stops(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "1", "frozen") as first, set_up.rent(tmp_path / "2", "next") as second:
         first.start("replaced", training(first)).heard("saved 10")
@@ -136,7 +136,7 @@ def test_a_writer_that_was_replaced_while_it_was_frozen_stops(set_up: SetUp, tmp
         assert second.process.poll() is None
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_agent_that_is_signalled_too_stays_for_the_last_save(tmp_path: Path) -> None:
     slow = 'trap "sleep 3; echo last >$0/late.txt; exit 0" TERM; echo started; while :; do sleep 0.1; done'
     with (
@@ -159,7 +159,7 @@ def is_zombie(process: psutil.Process) -> bool:
         return False
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(set_up: SetUp, tmp_path: Path) -> None:
     namespace = ["unshare", "--user", "--map-current-user", "--pid", "--fork", "--mount-proc"]
     env = {"SPORE_TOKEN": "" if set_up.to else set_up.token, "SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}
@@ -177,7 +177,7 @@ def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(set_up: SetUp, tmp
 
 
 @pytest.mark.slow
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_the_workers_of_torchrun_save_on_a_notice(set_up: SetUp, tmp_path: Path) -> None:
     torchrun = [TRAINER_PYTHON, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
     with set_up.rent(tmp_path / "disk", "torchrun") as machine:
@@ -231,7 +231,7 @@ def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_pa
                 step = last_step(machine)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Machine(tmp_path / "1", store.env) as first, Machine(tmp_path / "2", store.env) as second:
@@ -250,7 +250,7 @@ def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -
 
 
 @pytest.mark.soak
-@set_ups(ci="home", without="to")
+@set_ups(main="home", without="to")
 def test_a_signal_or_a_notice_before_the_start_keeps_the_command_from_running(set_up: SetUp, tmp_path: Path) -> None:
     command = ["touch", tmp_path / "ran"]
     with set_up.rent(tmp_path / "disk", "early") as machine:
@@ -266,7 +266,7 @@ def test_a_signal_or_a_notice_before_the_start_keeps_the_command_from_running(se
 
 
 @pytest.mark.soak
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_run_restarts_the_agent_that_it_has_started(set_up: SetUp, tmp_path: Path) -> None:
     script = "echo started; until [ -e $0/../go ]; do sleep 0.1; done; echo 7 >$0/step-7.pt"
     with Machine(tmp_path / "disk", {"SPORE_TOKEN": "" if set_up.to else set_up.token}) as machine:

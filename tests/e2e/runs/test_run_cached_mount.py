@@ -39,7 +39,7 @@ def rclone(base, mode, *options):
     return mounted(base, "rclone", "mount", "--config", "", *cache, *options)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "options",
     [

@@ -21,8 +21,8 @@ def training(steps: int, rate: str) -> list[object]:
     return ["sh", "-c", TRAINER, "sh", steps, rate]
 
 
-@pytest.mark.ci
-@set_ups(ci="to")
+@pytest.mark.main
+@set_ups(main="to")
 def test_a_run_stays_finished_until_an_attempt_with_again_has_saved(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "gpu", "again") as machine:
         machine.cwd = machine.outputs.parent
@@ -39,7 +39,7 @@ def test_a_run_stays_finished_until_an_attempt_with_again_has_saved(set_up: SetU
         assert "trained" in machine.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 @pytest.mark.parametrize("code", [0, 3])
 def test_a_run_that_lacks_only_its_upload_has_finished(set_up: SetUp, tmp_path: Path, code: int) -> None:
     name = f"unsafe-{code}"

@@ -65,10 +65,10 @@ def run(set_up: SetUp, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return Run(set_up, tmp_path_factory.mktemp("run"))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["fleet-abcd"])
 @pytest.mark.parametrize("homes", ["aaaa", "abcd"])
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, homes: str) -> None:
     run.attempt("ckpt_2.pt@9000 ckpt_4.pt@9000", home=homes[0])
     said = run.attempt("<ckpt_4.pt ckpt_2.pt@-9000 ckpt_3.pt@-9000", home=homes[1])
@@ -91,7 +91,7 @@ def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, 
         ("ckpt_2.pt ckpt_4.pt", "<ckpt_4.pt -ckpt_4.pt", "ckpt_4.pt"),
     ],
 )
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_command_that_prefers_another_checkpoint_is_protected_silently(
     run: Run, first: str, second: str, loaded: str
 ) -> None:
@@ -106,7 +106,7 @@ def test_a_command_that_prefers_another_checkpoint_is_protected_silently(
 @pytest.mark.parametrize(
     "plan", ["<s/ckpt_2.pt s/ckpt_1.pt", "<first/ckpt_9.pt s/ckpt_1.pt", "s/ckpt_1.pt <s/ckpt_4.pt s/ckpt_3.pt"]
 )
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_restart_that_reads_old_checkpoints_does_not_displace_the_newest(run: Run, plan: str) -> None:
     run.attempt("first/ckpt_9.pt@-9 s/ckpt_2.pt s/ckpt_4.pt")
     assert "--rollback" in run.attempt(plan, "--no-require-resume")
@@ -114,7 +114,7 @@ def test_a_restart_that_reads_old_checkpoints_does_not_displace_the_newest(run: 
     assert "s/ckpt_4.pt" in run.kept("protected")
 
 
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_the_agent_follows_the_checkpoints_that_the_user_selects(run: Run) -> None:
     run.attempt("net_2.pt games_90.pt", "--checkpoints", "net_*")
     said = run.attempt("<net_2.pt net_3.pt games_1.pt", "--checkpoints", "net_*")
@@ -123,7 +123,7 @@ def test_the_agent_follows_the_checkpoints_that_the_user_selects(run: Run) -> No
     assert run.kept("current") == ["net_3.pt"]
 
 
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) -> None:
     run.attempt("ckpt_4.pt")
     said = run.attempt(f"!{DECLINED} ckpt_1.pt", "--no-require-resume")
@@ -134,14 +134,14 @@ def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) ->
 
 @pytest.mark.slow(cases=["fleet-"])
 @pytest.mark.parametrize("earlier_call", ["", "<last.ckpt"])
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_declined_checkpoint_is_kept_when_it_is_overwritten(run: Run, earlier_call: str) -> None:
     run.attempt("last.ckpt")
     run.attempt(f"{earlier_call} !{DECLINED} train last.ckpt", "--no-require-resume")
     assert "last.ckpt" in run.kept("protected")
 
 
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_checkpoint_that_the_command_reads_and_overwrites_is_kept_without_a_warning(run: Run) -> None:
     run.attempt("last.ckpt", "--keep-last", "1")
     assert "warning" not in run.attempt("<last.ckpt last.ckpt", "--keep-last", "1")

@@ -18,7 +18,7 @@ def appending(machine, more=""):
     return ["sh", "-c", f"echo step | tee -a $0/state; {more} exit 3", machine.outputs]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_that_is_stored_in_memory_is_not_called_safe(tmp_path):
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, Machine(tmp_path / "1") as machine:
         assert machine.run("run7", appending(machine), "--to", memory, "--require-mount") == 1
@@ -27,7 +27,7 @@ def test_a_run_that_is_stored_in_memory_is_not_called_safe(tmp_path):
         assert "safe" not in machine.said().replace(str(tmp_path), "")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_continues_at_another_mount_point_and_is_not_safe_once_that_is_gone(sshd, tmp_path):  # noqa: F811
     with Machine(tmp_path / "1") as first:
         for overlapping in (first.outputs / "runs", first.disk):

@@ -65,7 +65,7 @@ def test_every_file_is_restored_although_the_grouping_of_saves_is_random(fleet, 
         assert not files_in(guessing.outputs) - files_in(back)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_whole_save_goes_first_and_a_flush_without_time_names_the_rest(fleet, tmp_path):
     write(tmp_path / "source/step-1.pt", saved(1))
     write(tmp_path / "source/step-2.pt", saved(2)[:50] + os.urandom(30 << 20))

@@ -34,7 +34,7 @@ sys.exit(3)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_command_shows_that_the_saves_of_a_guest_are_refused_and_then_its_recovery(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     with running({**KEEPERS, "keeper-2": {"provider": "two", "metrics_port": port}}) as fleet:

@@ -13,7 +13,7 @@ from tests.support.disks.memory_disks import MIB, tmpfs
 pytestmark = [pytest.mark.processes, pytest.mark.root]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_mount_point_gets_no_held_files(tmp_path: Path) -> None:
     with running({"keeper": {}}, copy_max="1 MiB") as fleet, Machine(tmp_path / "disk") as machine:
         machine.join(token_of(fleet), "gpu")

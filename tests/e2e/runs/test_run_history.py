@@ -66,7 +66,7 @@ def known_everywhere(set_up, machine, name):
     machine.until(is_known, "the members list the same snapshots")
 
 
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_settings_that_are_saved_before_the_checkpoint_is_read_are_no_regression(set_up, machine):
     in_directory(machine, "settings")
     command = [sys.executable, "-c", SAVES_SETTINGS + TRAINER, machine.outputs, "settings"]
@@ -99,7 +99,7 @@ sys.exit(3)
 """
 
 
-@set_ups(ci="fleet", without="to")
+@set_ups(main="fleet", without="to")
 @pytest.mark.parametrize(("plan", "is_stopped"), [("wait save", True), ("save wait", True), ("load save", False)])
 def test_only_a_command_that_starts_over_is_stopped_although_the_agent_restarts(set_up, tmp_path, plan, is_stopped):
     name = plan.replace(" ", "-")
@@ -127,7 +127,7 @@ def test_only_a_command_that_starts_over_is_stopped_although_the_agent_restarts(
         assert is_stopped or rules[first] == "protected"  # the read was not observed
 
 
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_up, machine):
     in_directory(machine, "zero")
     assert "warning" not in train(machine, "zero", 6)
@@ -154,7 +154,7 @@ def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_
     assert "snapshot_retired" in log
 
 
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, machine, tmp_path):
     in_directory(machine, "held")
     train(machine, "held", 2, "--keep-last", 1)
@@ -173,7 +173,7 @@ def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, 
     ]  # two starts
 
 
-@set_ups(ci="fleet", without="to")
+@set_ups(main="fleet", without="to")
 def test_a_name_is_not_taken_silently(set_up, machine, tmp_path):
     in_directory(machine, "alice")
     alice = machine.outputs
@@ -204,7 +204,7 @@ def test_a_name_is_not_taken_silently(set_up, machine, tmp_path):
     assert [row["path"] for row in set_up.snapshots(machine, "shared") if row["rule"] == "protected"] == [str(alice)]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_old_history_makes_room_for_the_newest_save(tmp_path):
     with (
         running(KEEPERS, max_bytes=7_500_000) as small,

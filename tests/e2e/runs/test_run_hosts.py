@@ -29,7 +29,7 @@ from tests.support.disks.folders import read_folder, write_folder
 from tests.support.programs.checkpoints import saved
 from tests.support.programs.layouts import LAYOUTS, Files
 
-pytestmark = [pytest.mark.processes, set_ups(ci="fleet", without="to")]
+pytestmark = [pytest.mark.processes, set_ups(main="fleet", without="to")]
 WAITING = "echo started; exec sleep 600"
 
 
@@ -53,7 +53,7 @@ def files_of(machine: Machine) -> Files:
     return {name: path.read_bytes() for name, path in named.items() if path.name != ".spore-partial"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(set_up: SetUp, hosts: list[Machine]) -> None:
     """One run saves every layout at step 100. At step 200 only the first host finishes, and writes its trackers."""
     layouts = {name.lower(): LAYOUTS[name] for name in ("DCP", "DeepSpeed", "Megatron", "verl")}
@@ -151,7 +151,7 @@ def test_a_save_is_restored_alike_from_an_agent_that_states_no_shares(
         os.umask(umask)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_writes(hosts: list[Machine]) -> None:
     own = [{"step-1/state.pt": saved(host)} for host in range(2)]
     own[1] = {"step-0/state.pt": saved(3)} | own[1]  # no restore overwrites this one on the machine that changes ranks

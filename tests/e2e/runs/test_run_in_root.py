@@ -11,7 +11,7 @@ from tests.support.clusters.agents import running
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_refused_run_leaves_no_file_in_the_root():
     with running({"a": {}}) as fleet:
         node = fleet.nodes["a"]

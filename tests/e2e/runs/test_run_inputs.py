@@ -164,7 +164,7 @@ def test_an_input_is_not_put_into_the_root(tmp_path: Path) -> None:
         assert "name a directory outside it" in machine.said()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_all_hosts_of_a_job_get_the_same_version(fleet: LocalFleet, tmp_path: Path) -> None:
     publish(fleet, tmp_path / "job", "code/job", {"version": "1"})
     token = fleet.ask("a", "token", ttl_seconds=3600, uses=2, ephemeral=True)["token"]

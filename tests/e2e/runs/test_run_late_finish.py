@@ -54,7 +54,7 @@ def test_removing_a_lost_node_finishes_only_the_runs_that_succeeded_and_are_unch
         assert states() == {"patient": "finished", "late": "finished", "changed": "unsafe", "failed": "unsafe"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_in_a_bucket_has_finished_once_its_upload_is_complete(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     store.gate.fail(10**6, error(503, "SlowDown"), lambda asked: asked.method == "PUT" and "/parts/" in asked.key)

@@ -23,10 +23,10 @@ def is_watched(machine: Machine) -> bool:
         return any(row["watched"] for row in client.ask("watches"))
 
 
-@pytest.mark.ci(cases=["*-before-0900"])
+@pytest.mark.main(cases=["*-before-0900"])
 @pytest.mark.slow(cases=["*-after-1000"])
 @pytest.mark.parametrize(("copied", "loaded"), [("never", "1000"), ("before", "0900"), ("after", "1000")])
-@set_ups(ci="home", without="to")
+@set_ups(main="home", without="to")
 def test_an_attempt_is_killed_with_its_agent(set_up: SetUp, tmp_path: Path, copied: str, loaded: str) -> None:
     """`copied` says whether the base model is copied in before or after the agent's restart."""
     with set_up.rent(tmp_path / "disk", copied) as machine:
@@ -55,7 +55,7 @@ def test_an_attempt_is_killed_with_its_agent(set_up: SetUp, tmp_path: Path, copi
     ("meanwhile", "loaded"),
     [("nothing", "9000"), ("rollback", "0100"), pytest.param("successor", "0200", marks=pytest.mark.soak)],
 )
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_volume_outlives_its_data_directory(set_up: SetUp, tmp_path: Path, meanwhile: str, loaded: str) -> None:
     name = f"volume-{meanwhile}"
     weights = write(tmp_path / "volume/outputs/model.safetensors", safetensors(b"0100"))

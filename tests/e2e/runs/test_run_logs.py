@@ -32,8 +32,8 @@ def shown(fleet: LocalFleet, run: str, ending: str, *options: str) -> str:
     return str(fleet.until(text, f"the output ends with {ending!r}", GENEROUS_SECONDS))
 
 
-@pytest.mark.ci
-@set_ups(ci="fleet", without="to")
+@pytest.mark.main
+@set_ups(main="fleet", without="to")
 def test_output_outlives_its_machine_and_is_followed_across_a_move(set_up: SetUp, tmp_path: Path) -> None:
     printing = r"echo x >$0/a; printf '\033[31mone\033[0m\n\r1%%\r2%%\n'; echo two >&2; printf bar; exec sleep 600"
     with set_up.rent(tmp_path / "1", "first") as first, set_up.rent(tmp_path / "2", "next") as second:
@@ -65,7 +65,7 @@ def test_output_outlives_its_machine_and_is_followed_across_a_move(set_up: SetUp
 
 
 @pytest.mark.slow
-@set_ups(ci="fleet", without="to")
+@set_ups(main="fleet", without="to")
 def test_a_guests_traceback_is_kept_and_its_merges_are_no_regression(set_up: SetUp, tmp_path: Path) -> None:
     arguments = ("token", "--guest", "--write", "rented/*")
     token = set_up.fleet.until(

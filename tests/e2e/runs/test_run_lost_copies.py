@@ -14,7 +14,7 @@ from tests.support.disks.trees import safetensors, write
 from tests.support.programs.layouts import LAYOUTS
 from tests.support.servers.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 SAVE_BYTES = 6 << 20  # too large for a pack
 

@@ -36,8 +36,8 @@ def assert_refused(machine: Machine, name: str, owner: str, *options: object) ->
     assert f"has files of the {owner}," in machine.said()
 
 
-@pytest.mark.ci
-@set_ups(ci="home")
+@pytest.mark.main
+@set_ups(main="home")
 def test_runs_alternate_in_a_directory_only_through_a_restore(machine: Machine) -> None:
     save = write(machine.outputs / "walkers.xyz", b"bare\n")
     assert train(machine, "high") == UNFINISHED, machine.said()
@@ -48,7 +48,7 @@ def test_runs_alternate_in_a_directory_only_through_a_restore(machine: Machine) 
     assert save.read_text().split() == ["bare", "high", "low"]
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_base_model_and_logs_belong_to_no_run_but_saves_in_any_directory_do(machine: Machine) -> None:
     write(machine.outputs / "base.safetensors", safetensors(b"base"))
     further = machine.outputs.with_name("further")
@@ -59,7 +59,7 @@ def test_a_base_model_and_logs_belong_to_no_run_but_saves_in_any_directory_do(ma
 
 
 @pytest.mark.soak
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_the_saves_of_a_killed_attempt_stay_its_own_with_a_new_data_directory(set_up: SetUp, machine: Machine) -> None:
     script = 'echo unsent >"$0/walkers.xyz"; echo saved; exec sleep 600'
     machine.start("killed", ["sh", "-c", script, machine.outputs]).heard("saved")
@@ -71,7 +71,7 @@ def test_the_saves_of_a_killed_attempt_stay_its_own_with_a_new_data_directory(se
 
 
 @pytest.mark.slow
-@set_ups(ci="fleet")
+@set_ups(main="fleet")
 def test_the_saves_of_a_deleted_run_are_not_inherited(set_up: SetUp, machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()
     set_up.spore("rm", "watch/gone", "--yes")
@@ -81,7 +81,7 @@ def test_the_saves_of_a_deleted_run_are_not_inherited(set_up: SetUp, machine: Ma
     assert [train(machine, "gone"), train(machine, "gone")] == [UNFINISHED] * 2, machine.said()
 
 
-@set_ups(ci="home", without="to")
+@set_ups(main="home", without="to")
 def test_the_command_lists_only_its_own_files(set_up: SetUp, machine: Machine, tmp_path: Path) -> None:
     project = machine.outputs.parent
     for path in ("train.py", "data.h5~incomplete"):

@@ -23,7 +23,7 @@ def in_project(machine: Machine) -> Machine:
 
 
 @pytest.mark.slow
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_restore_adds_the_saves_of_all_attempts_and_replaces_no_file(set_up: SetUp, tmp_path: Path) -> None:
     for node, code in {"first": 1, "second": 0}.items():
         with in_project(set_up.rent(tmp_path / node, node)) as machine:
@@ -39,8 +39,8 @@ def test_a_restore_adds_the_saves_of_all_attempts_and_replaces_no_file(set_up: S
     assert (models / "best.pt").read_text() == "of a neighbour"
 
 
-@pytest.mark.ci
-@set_ups(ci="home")
+@pytest.mark.main
+@set_ups(main="home")
 def test_the_same_line_finishes_the_upload_without_the_command(set_up: SetUp, tmp_path: Path) -> None:
     command = ["sh", "-c", r"echo once >>outputs/runs.log; echo weights >final.pt; printf '\377\n' >.sporeignore"]
     with in_project(set_up.rent(tmp_path / "gpu", "repeating")) as machine:
@@ -57,7 +57,7 @@ def test_the_same_line_finishes_the_upload_without_the_command(set_up: SetUp, tm
 
 
 @pytest.mark.slow
-@set_ups(ci="home", without="to")
+@set_ups(main="home", without="to")
 def test_a_host_finishes_its_upload_after_the_first_has_finished_the_run(set_up: SetUp, tmp_path: Path) -> None:
     command = ["sh", "-c", "echo once >>outputs/$SLURM_NODEID.log; echo weights >rank-$SLURM_NODEID.pt"]
 
@@ -78,7 +78,7 @@ def test_a_host_finishes_its_upload_after_the_first_has_finished_the_run(set_up:
 
 
 @pytest.mark.slow
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_neighbour_that_reopens_its_save_does_not_fail_the_run(set_up: SetUp, tmp_path: Path) -> None:
     with in_project(set_up.rent(tmp_path / "gpu", "shared")) as machine:
         save = machine.cwd / "neighbour.pt"

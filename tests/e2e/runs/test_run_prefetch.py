@@ -31,7 +31,7 @@ def fleet() -> Iterator[LocalFleet]:
         yield started
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_prefetch_publishes_nothing_and_the_restore_uses_only_what_is_current(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:

@@ -44,7 +44,7 @@ def events_in(file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
-@set_ups(ci="to")
+@set_ups(main="to")
 def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(machine: Machine, tmp_path: Path) -> None:
     command, file = [sys.executable, "-c", TRAIN, machine.outputs], tmp_path / "events"
     options = ("--resume-args", "--from {path} 'step {step}'", "--checkpoints", "*.dump")
@@ -59,7 +59,7 @@ def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(mac
     assert (events[-1]["bytes"], ended["state"], ended["exit_code"]) == (1, "failed", 3)
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_checkpoint(machine: Machine) -> None:
     """On tmpfs, as on overlayfs, each full scan of the agent opens the files."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
@@ -78,8 +78,8 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
         assert "as in --resume-args" in machine.said()
 
 
-@pytest.mark.ci
-@set_ups(ci="home", without="to")
+@pytest.mark.main
+@set_ups(main="home", without="to")
 def test_the_agents_sync_of_a_restored_checkpoint_is_not_the_commands_read(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "disk", "slow-disk") as machine:
         assert machine.run("synced", shell(machine, f"{SAVE.format(5)}; exit 3")) == 3, machine.said()
@@ -93,7 +93,7 @@ def test_the_agents_sync_of_a_restored_checkpoint_is_not_the_commands_read(set_u
 
 
 @pytest.mark.slow
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: Machine) -> None:
     first = "mkdir $0/step-5; echo 5 | tee $0/step-5/model.pt >$0/step-5/optimizer.pt; exit 3"
     assert machine.run("rewritten", shell(machine, first)) == 3, machine.said()
@@ -102,7 +102,7 @@ def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: 
     assert "resumed from" not in machine.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_workers_that_torchrun_restarts_get_the_current_checkpoint(machine: Machine, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(f"import os; print('from', os.environ.get('SPORE_RESUME_FROM')){TRAIN}")
     torchrun = [TRAINER_PYTHON, "-m", "torch.distributed.run", "--max-restarts=2", "--master-addr=127.0.0.1"]
@@ -112,7 +112,7 @@ def test_workers_that_torchrun_restarts_get_the_current_checkpoint(machine: Mach
     assert f"from {last}\narguments ['--from', '{last}']" in machine.said(), machine.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_an_empty_directory_is_named_and_a_save_behind_a_symlink_is_stored(machine: Machine, tmp_path: Path) -> None:
     assert machine.run("nothing", ["false"]) == 1
     assert "check that --dir is where the command saves" in machine.said()
@@ -127,7 +127,7 @@ def test_an_empty_directory_is_named_and_a_save_behind_a_symlink_is_stored(machi
     assert "outside --dir" not in machine.said()
 
 
-@set_ups(ci="home", without="to")
+@set_ups(main="home", without="to")
 def test_every_directory_is_restored_and_deleted_with_the_run(set_up: SetUp, machine: Machine) -> None:
     first, second = machine.outputs, machine.outputs.with_name("more")
     script = shell(machine, 'echo "from $SPORE_RESUME_FROM"; echo a >>$0/a.log; echo b >>$1/last.pt; exit 3', second)
@@ -149,7 +149,7 @@ def test_every_directory_is_restored_and_deleted_with_the_run(set_up: SetUp, mac
     assert first.with_name("back").joinpath("last.pt").read_text() == "b\nb\n"
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_run_of_which_only_the_last_directory_was_stored_continues(set_up: SetUp, machine: Machine) -> None:
     """An older release ignored every `--dir` but the last."""
     top, last = machine.outputs, machine.outputs / "saves"
@@ -181,8 +181,8 @@ def test_a_bucket_keeps_every_directory(store: Store, tmp_path: Path) -> None:
         assert (tmp_path / folder / "b.log").read_text() == expected
 
 
-@pytest.mark.ci
-@set_ups(ci="home")
+@pytest.mark.main
+@set_ups(main="home")
 def test_a_job_that_slurm_preempted_is_not_finished(machine: Machine, tmp_path: Path) -> None:
     """The trainer got SIGTERM from Slurm and exited 0. squeue lists the other jobs of an array too."""
     (tmp_path / "squeue").write_text("#!/bin/sh\necho '77   2026-03-01T12:00:00'; echo '7   N/A'\n")
@@ -193,8 +193,8 @@ def test_a_job_that_slurm_preempted_is_not_finished(machine: Machine, tmp_path: 
         assert machine.start("graceful", command, prefix=prefix).wait() == code, machine.said()
 
 
-@pytest.mark.ci
-@set_ups(ci="home")
+@pytest.mark.main
+@set_ups(main="home")
 def test_a_command_may_delete_its_directory_after_a_success_but_not_move_it(machine: Machine) -> None:
     assert machine.run("tidy", shell(machine, f"{SAVE.format(1)}; rm -r $0"), "--wait", 0) == 0, machine.said()
     assert "tidy finished" in machine.said()
@@ -202,7 +202,7 @@ def test_a_command_may_delete_its_directory_after_a_success_but_not_move_it(mach
     assert machine.run("moved", shell(machine, f"{SAVE.format(1)}; mv $0 $0.final"), "--wait", 0) == 74
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_trainer_may_refuse_an_existing_directory(machine: Machine) -> None:
     script = '[ "$2" = resume ] || mkdir $0 || exit 9; echo $1 >$0/$1; exit 3'
     options = ("--no-mkdir", "--resume-args", "resume")
@@ -214,7 +214,7 @@ def test_a_trainer_may_refuse_an_existing_directory(machine: Machine) -> None:
     assert len(machine.set_aside("train.log")) == 1
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_directory_that_the_command_creates_is_no_replacement(machine: Machine) -> None:
     script = f"sleep 1; mkdir $0; {SAVE.format(1)}; sleep 1; {SAVE.format(1)}"
     assert machine.run("created", shell(machine, script), "--no-mkdir") == 0, machine.said()
@@ -223,7 +223,7 @@ def test_a_directory_that_the_command_creates_is_no_replacement(machine: Machine
     assert machine.run("gone", shell(machine, f"{script}; mv $0 $0.final"), "--no-mkdir", "--wait", 0) == 74
 
 
-@set_ups(ci="to")
+@set_ups(main="to")
 def test_a_command_does_not_start_without_its_ignore_rules(machine: Machine) -> None:
     rules = machine.outputs / "logs/.sporeignore"
     rules.parent.mkdir(parents=True)
@@ -236,7 +236,7 @@ def test_a_command_does_not_start_without_its_ignore_rules(machine: Machine) -> 
     assert machine.run("rules", command) == 0, machine.said()
 
 
-@set_ups(ci="to")
+@set_ups(main="to")
 def test_a_restore_keeps_ignore_rules_that_were_edited_after_the_snapshot(machine: Machine) -> None:
     rules = machine.outputs / ".sporeignore"
     command = shell(machine, "test -e $0/.sporeignore || echo old >$0/.sporeignore; exit 3")

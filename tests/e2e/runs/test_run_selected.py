@@ -8,7 +8,7 @@ from tests.support.clusters.set_ups import SetUp, set_ups
 from tests.support.disks.folders import write_folder
 from tests.support.programs.checkpoints import saved
 
-pytestmark = [pytest.mark.system, set_ups(ci="fleet")]
+pytestmark = [pytest.mark.system, set_ups(main="fleet")]
 
 WHOLE = {"state-4/actor.pt": saved(1), "state-4/critic.pt": saved(2)}
 TORN = {
@@ -19,7 +19,7 @@ TORN = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("origin", ["no snapshot", "after the snapshot", "the last attempt"])
 def test_a_torn_save_is_neither_offered_nor_found(set_up: SetUp, tmp_path: Path, origin: str) -> None:
     machine = set_up.shared()

@@ -48,7 +48,7 @@ def snapshot(machine: Machine, name: str = "") -> dict:
         return client.ask("snapshot", name=name or run_of(machine))
 
 
-@set_ups(ci="to")
+@set_ups(main="to")
 @pytest.mark.parametrize("has_same_disk", [False, True])
 def test_the_next_attempt_gets_the_state_before_the_stopped_one(
     set_up: SetUp, tmp_path: Path, has_same_disk: bool
@@ -65,8 +65,8 @@ def test_the_next_attempt_gets_the_state_before_the_stopped_one(
         assert "seen 900 900" in last.said()
 
 
-@pytest.mark.ci
-@set_ups(ci="home")
+@pytest.mark.main
+@set_ups(main="home")
 def test_the_best_model_survives_an_attempt_that_ends_before_its_first_checkpoint(set_up: SetUp, tmp_path: Path):
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
         assert start(first, "echo good >best.pt; echo 900 >step_900.pt; exit 3").wait() == 3, first.said()
@@ -75,7 +75,7 @@ def test_the_best_model_survives_an_attempt_that_ends_before_its_first_checkpoin
         assert "seen 900 good" in second.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 @pytest.mark.parametrize("checkpoint", ["step_900.pt", "last.pt"])
 @pytest.mark.parametrize("ending", ["failure", "notice", "kill"])
 def test_an_overwritten_model_stays_until_the_command_resumes(
@@ -101,7 +101,7 @@ def test_an_overwritten_model_stays_until_the_command_resumes(
         assert "seen 900 good" in last.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 @pytest.mark.parametrize(("rest", "code"), [("cat step_7.pt", 3), ("echo 8 >step_8.pt", 3), ("true", 0)])
 def test_a_rewritten_side_file_counts_once_the_command_goes_on(
     set_up: SetUp, tmp_path: Path, rest: str, code: int
@@ -114,7 +114,7 @@ def test_a_rewritten_side_file_counts_once_the_command_goes_on(
         assert [file.read_text() for file in tmp_path.glob("back/norm_stats*")] == ["new\n"]
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 @pytest.mark.parametrize(("save", "code"), [("last.pt", 1), ("vit.pt", 3)])
 def test_a_save_is_judged_although_it_waits_for_an_overwritten_model(
     set_up: SetUp, tmp_path: Path, save: str, code: int
@@ -167,7 +167,7 @@ def test_each_directory_returns_to_its_state_before_the_stopped_attempt(
             assert "seen 900 900" in machine.said()
 
 
-@set_ups(ci="home", without="to")
+@set_ups(main="home", without="to")
 @pytest.mark.parametrize("frozen", ["spore run", "the agent"])
 def test_a_machine_that_dies_before_the_stop_replaces_nothing(set_up: SetUp, tmp_path: Path, frozen: str) -> None:
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
@@ -184,8 +184,8 @@ def test_a_machine_that_dies_before_the_stop_replaces_nothing(set_up: SetUp, tmp
         assert "seen 900 900" in last.said()
 
 
-@pytest.mark.ci
-@set_ups(ci="home", without="to")
+@pytest.mark.main
+@set_ups(main="home", without="to")
 @pytest.mark.parametrize("reader", ["an outer watch", "the root"])
 def test_other_reads_of_the_agent_are_not_the_commands(set_up: SetUp, tmp_path: Path, reader: str) -> None:
     with rent(set_up, tmp_path / "a") as machine:
@@ -206,7 +206,7 @@ def test_other_reads_of_the_agent_are_not_the_commands(set_up: SetUp, tmp_path: 
         assert "resumed from" not in machine.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 def test_a_job_that_skips_its_finished_work_exits_with_0(set_up: SetUp, tmp_path: Path) -> None:
     with rent(set_up, tmp_path / "a") as machine:
         assert start(machine, "mkdir fold_1; echo 1 | tee part_7.pt >fold_1/last.pt; exit 3").wait() == 3
@@ -215,7 +215,7 @@ def test_a_job_that_skips_its_finished_work_exits_with_0(set_up: SetUp, tmp_path
         assert "warning" not in machine.said()
 
 
-@set_ups(ci="home")
+@set_ups(main="home")
 @pytest.mark.parametrize("option", ["--fresh", "--no-require-resume"])
 def test_the_printed_options_let_a_stopped_command_start_over(set_up: SetUp, tmp_path: Path, option: str) -> None:
     with rent(set_up, tmp_path / "a") as machine:
@@ -228,7 +228,7 @@ def test_the_printed_options_let_a_stopped_command_start_over(set_up: SetUp, tmp
         assert "seen 100 100" in machine.said()
 
 
-@set_ups(ci="fleet", without="to")
+@set_ups(main="fleet", without="to")
 def test_a_job_on_two_hosts_is_stopped_only_if_it_has_not_read_its_save(set_up: SetUp, tmp_path: Path) -> None:
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
 

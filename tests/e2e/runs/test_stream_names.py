@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 NAME = "watch/project"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_watched_directory_is_one_artifact_in_every_command(tmp_path, monkeypatch):
     project = tmp_path / "project"
     project.mkdir()

@@ -55,7 +55,7 @@ def train(fleet: LocalFleet, top: Path, steps: range) -> None:
         wait_for_snapshot(fleet, step)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["3.5-False-64 MiB", "3.5-True-1 MiB"])
 @pytest.mark.parametrize(
     ("saves", "is_same_disk", "copy_max"), [(3.5, True, "1 MiB"), (3.5, False, "64 MiB"), (2.5, True, "64 MiB")]
@@ -156,7 +156,7 @@ def test_a_hook_holds_a_file_where_it_is(tmp_path: Path, monkeypatch: pytest.Mon
             assert spore.read(saved, directory=fleet.nodes["b"].folder) == content
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_held_files_survive_their_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shares, "COPIED_BYTES_MAX", MIB)
     with tmpfs(tmp_path / "volume", int(4.5 * SAVE)) as volume:

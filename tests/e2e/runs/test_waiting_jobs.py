@@ -35,7 +35,7 @@ def train_with_late_threads(jobs: int, saves_per_job: int) -> None:
         assert [save for save in saves if save["errors"]] == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_few_saves_with_late_threads_get_their_copies() -> None:
     train_with_late_threads(jobs=2, saves_per_job=3)
 
@@ -46,7 +46,7 @@ def test_2000_saves_with_late_threads_get_their_copies(part: int) -> None:
     train_with_late_threads(jobs=8, saves_per_job=25)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_wait_continues_while_a_host_receives_the_second_copy() -> None:
     """The node outside the job has both shares long before the slow host has the other host's."""
     with running({**HOSTS, "b": {"bandwidth_limit_mbps": 2}}) as fleet:
@@ -54,7 +54,7 @@ def test_a_wait_continues_while_a_host_receives_the_second_copy() -> None:
         assert save["errors"] == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_wait_ends_early_if_too_few_nodes_are_up() -> None:
     with running() as fleet:
         fleet.kill("c")
@@ -68,7 +68,7 @@ def test_a_wait_ends_early_if_too_few_nodes_are_up() -> None:
             fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS, give_up=True)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_wait_finds_a_directory_whose_events_have_not_arrived(tmp_path: Path) -> None:
     write(tmp_path / "sitecustomize.py", NO_EVENTS)
     with running(env={"PYTHONPATH": str(tmp_path)}, auto_sync_interval_seconds=3600) as fleet:

@@ -28,7 +28,7 @@ time.sleep(0 if resumed else 300)
 OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_all_attempts_log_to_one_run_and_their_directories_are_kept(tmp_path: Path) -> None:
     (line,) = re.findall(r"^WANDB_.*", RECIPE, re.MULTILINE)
     variables, _, words = line.partition(" spore run --name run7 --dir outputs ")

@@ -14,7 +14,7 @@ from tests.support.error_codes import raises_code
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_name_continues_only_in_the_directory_that_has_its_newest_snapshot(tmp_path: Path) -> None:
     first = write(tmp_path / "first/notes/a.txt", "first").parent
     second = write(tmp_path / "second/notes/a.txt", "second").parent

@@ -11,7 +11,7 @@ from tests.support.programs.checkouts import check_out, run_in
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_safe_names_only_unsaved_work_and_hidden_files():
     with running({"a": {}, "b": {}}, min_copies=1, ignore_files=["*.csv"]) as fleet:
 
@@ -45,7 +45,7 @@ def test_safe_names_only_unsaved_work_and_hidden_files():
         assert not unprotected()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_safe_names_unpushed_work_in_every_place(tmp_path):
     project = tmp_path / "project"
     nested = tmp_path / "former/deep/code"

@@ -38,7 +38,7 @@ def test_a_directory_at_the_limit_returns_from_put_and_from_a_watch(fleet: Local
     fleet.spore("a", "safe")
 
 
-@pytest.mark.ci(cases=["513"])
+@pytest.mark.main(cases=["513"])
 @pytest.mark.parametrize("depth", [DEPTH_MAX + 1, 1_200, 3_000])  # an archive, a snapshot, and beyond PATH_MAX
 def test_put_refuses_a_deeper_directory(fleet: LocalFleet, depth: int) -> None:
     nest(fleet.folder / "deep", depth)

@@ -24,7 +24,7 @@ for _ in range(6000):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_member_is_safe_only_while_the_busy_files_get_their_copies(tmp_path):
     member = {"role": "selfplay", "root": str(tmp_path)}
     hosts = {"a": {"role": "training"}, "b": member, "c": member}

@@ -10,7 +10,7 @@ from tests.support.clusters.default_pairs import RENTAL, TORN, TRAINER, DefaultP
 from tests.support.clusters.rented import TRAINER_PYTHON
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.system, pytest.mark.ci]
+pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.system, pytest.mark.main]
 
 PROGRAM = (TRAINER_PYTHON, "-P", ROOT / "tests/support/programs/open_tables.py")
 LIBRARIES = ("hdf5", "lmdb", "duckdb")

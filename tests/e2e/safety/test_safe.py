@@ -114,7 +114,7 @@ def test_ignore_patterns_excuse_exactly_the_files_that_they_match() -> None:
         assert "'*'" not in advice
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(("path", "seconds"), [("checkpoints/just-before", 0.0), ("checkpoints/on-sigterm", 1.0)])
 def test_a_checkpoint_that_is_being_written_when_shutdown_starts_is_saved(
     fleet: LocalFleet, path: str, seconds: float

@@ -11,7 +11,7 @@ from tests.support.clusters.agents import GENEROUS_SECONDS, running, written
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_agent_reports_the_unprotected_files_in_its_root() -> None:
     (port,) = free_ports(1)
     with running({"a": {"metrics_port": port}}) as fleet:

@@ -86,7 +86,7 @@ def test_a_run_with_unreadable_weights_is_at_risk_and_its_restore_fails(fleet, t
     assert (tmp_path / "back/checkpoint-2/model.safetensors").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_kind_of_unreadable_artifact_in_the_root_is_at_risk(fleet, tmp_path):
     root = fleet.nodes["a"].root
     draft = root.parent / "draft"

@@ -57,7 +57,7 @@ def refuses(fleet, node, deadline, has_reason):
     fleet.until(is_explained, f"{node} gives the reason", GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_only_copies_that_their_holders_confirm_count_and_a_last_copy_is_moved():
     with running(**QUIET) as fleet:
         own = written(fleet, "a", PATH, content := os.urandom(200_000))

@@ -57,7 +57,7 @@ def ask_safe(machine):
         return client.ask("safe", deadline_seconds=GENEROUS_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_safe_drain_and_the_last_report_repair_missed_writes_or_say_no(fleet, broken, tmp_path):
     write(broken.outputs / "a/result.json", b"1")
     with (
@@ -111,7 +111,7 @@ def test_new_files_and_commits_in_the_root_are_stored_without_events(fleet, brok
         assert copy.execute("select count(*) from t").fetchone() == (3,)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_run_repairs_a_missed_write_or_fails(fleet, broken, tmp_path):
     write(broken.outputs / "result.json", b"1\n")
     script = "echo started; until [ -e $0/../end ]; do sleep 0.05; done; echo 2 > $0/result.json"
@@ -127,7 +127,7 @@ def test_a_run_repairs_a_missed_write_or_fails(fleet, broken, tmp_path):
     assert "invisible" in broken.said()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_content_that_the_manifest_does_not_know_is_not_safe(fleet, tmp_path):
     digest = "ab" * 32
     with Machine(tmp_path / "disk").join(token_of(fleet), "keeper") as machine:

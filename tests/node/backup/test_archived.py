@@ -17,7 +17,7 @@ from protocol.retention.backup_retention import surplus_documents
 from tests.support.components.stream_backups import FOLDER, NEW, OLD, STREAM, Memory, epochs, records_of, stored
 from tests.support.core.cores import NOW, Bench
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 
 @pytest.mark.parametrize("folder", ["parts", "snapshots"])

@@ -50,7 +50,7 @@ def first(*attempts: Attempt, now: int = DUE, nodes: list[str] = NODES) -> str |
     return runner("key", DUE, now, nodes, attempts)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @settings(deadline=None)
 @given(st.integers(0, 10**9), st.lists(st.sampled_from(NODES), unique=True), st.randoms())
 def test_all_nodes_choose_the_same_runner(occurrence: int, nodes: list[str], chance: object) -> None:
@@ -61,18 +61,18 @@ def test_all_nodes_choose_the_same_runner(occurrence: int, nodes: list[str], cha
     assert (chosen in nodes) == bool(nodes)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_runner_varies_between_occurrences() -> None:
     assert len({runner("key", DUE + 60 * number, DUE, NODES, []) for number in range(50)}) == len(NODES)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_finished_occurrence_is_not_repeated() -> None:
     assert first(Attempt("n3", DUE, DONE, DUE + 5)) is None
     assert first(Attempt("n3", DUE - 60, DONE, DUE - 55)) is not None
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_next_node_takes_over_after_a_failure_until_all_have_failed() -> None:
     failed: list[Attempt] = []
     for _ in NODES:
@@ -83,32 +83,32 @@ def test_the_next_node_takes_over_after_a_failure_until_all_have_failed() -> Non
     assert first(*failed) is None
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_next_node_takes_over_from_a_dead_runner() -> None:
     chosen = first()
     left = [node for node in NODES if node != chosen]
     assert first(Attempt(str(chosen), DUE, RUNNING, DUE), nodes=left) in left
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_running_attempt_keeps_its_runner() -> None:
     assert first(Attempt("n2", DUE, RUNNING, DUE), now=DUE + SILENT_SECONDS - 1) == "n2"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_next_node_takes_over_from_a_silent_runner() -> None:
     chosen = first(Attempt("n2", DUE, RUNNING, DUE), now=DUE + SILENT_SECONDS)
     assert chosen not in (None, "n2")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_runner_that_does_not_start_is_skipped_for_a_while() -> None:
     order = [first(now=DUE + START_SECONDS * turn) for turn in range(len(NODES) + 3)]
     assert {*order} == {*NODES}
     assert order[-1] == order[-2]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_each_node_publishes_its_attempt_in_its_own_record() -> None:
     attempt = Attempt("n1", DUE, DONE, DUE + 9, 7, 1_000, 2, "why")
     made = Record(record_name("key", "n1"), 1, "n1", NO_DIGEST, NO_DIGEST, 0, meta=attempt.meta)
@@ -120,7 +120,7 @@ def test_each_node_publishes_its_attempt_in_its_own_record() -> None:
 # --- schedules ---
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_schedule_is_read_in_utc() -> None:
     noon = 1_760_011_200  # 9 October 2025, 12:00:00 UTC
     assert (last_due("0 */6 * * *", noon), next_due("0 */6 * * *", noon)) == (noon, noon + 6 * 3600)
@@ -128,7 +128,7 @@ def test_a_schedule_is_read_in_utc() -> None:
     assert last_due("30 4 * * 1", noon) % 86_400 == 4 * 3600 + 30 * 60
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("text", ["0 */6 * *", "61 * * * *", "hourly", "* * * * 9"])
 def test_a_bad_schedule_is_an_error_of_the_hosts_file(text: str) -> None:
     storage = f'{{host: backup.example.com, path: /b, schedule: "{text}"}}'
@@ -172,7 +172,7 @@ def sent(copy: SshBackup, *items: Item) -> Outcome:
     return outcome
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_copy_is_verified_and_indexed_and_keeps_the_older_version(sshd: Sshd, tmp_path: Path) -> None:
     there = tmp_path / "there it's"
     copy = copier(sshd, there)
@@ -309,7 +309,7 @@ def test_a_truncated_index_line_does_not_corrupt_the_next(sshd: Sshd, tmp_path: 
     assert copy.notes().noted == {made.record.key}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_remote_directory_keeps_its_mode(sshd: Sshd, tmp_path: Path) -> None:
     there = tmp_path / "there"
     there.mkdir()
@@ -360,20 +360,20 @@ def test_remote_files_are_never_deleted(sshd: Sshd, tmp_path: Path) -> None:
     assert (there / "somebody's").read_bytes() == b"own"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_unwritable_destination_gives_a_readable_error(sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(ProgramFailedError, match=r"ssh exited with"):
         copier(sshd, tmp_path / "file" / "below").notes()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_long_name_is_truncated_and_keeps_its_digest_suffix(tmp_path: Path) -> None:
     made = item(tmp_path, f"npz/{'ä' * 127}", b"x")
     assert len(remote_name(made.record).rpartition("/")[2].encode()) <= 255
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_index_line_holds_the_whole_record() -> None:
     record = Record("game/n1/ä '\".db", 7, "n1", *digest_of(b"x"), 1, 0o600, meta=(("snapshot", "sqlite"), ("n", 3)))
     assert noted(note(record)) == record

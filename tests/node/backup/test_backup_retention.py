@@ -146,7 +146,7 @@ def random_backup(rng: random.Random) -> tuple[Epochs, Inventory]:
     return epochs, Inventory(objects, dict(sorted(stored.items(), reverse=True)), unreadable, doomed)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_rules_choose_the_same_objects_as_the_released_ones() -> None:
     deleting = 0
     for seed in range(600):

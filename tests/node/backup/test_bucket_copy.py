@@ -87,7 +87,7 @@ def test_a_newer_version_that_wins_a_race_is_not_replaced(place: Place, size: in
     assert place.holds(b"3", b"1", b"2" * size)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("has_copies", [True, False])
 def test_a_confirmed_version_survives_a_slower_writer_without_conditions(place: Place, has_copies: bool) -> None:
     if has_copies:
@@ -103,7 +103,7 @@ def test_a_confirmed_version_survives_a_slower_writer_without_conditions(place: 
     assert place.store.contents(place.url)[PATH] == b"3"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_foreign_object_is_kept(place: Place) -> None:
     place.store.write(f"{place.url}/{PATH}", b"theirs")
     assert place.copy.find(version(b"theirs", 1), PATH, True) is None
@@ -111,7 +111,7 @@ def test_a_foreign_object_is_kept(place: Place) -> None:
     assert place.holds(b"ours", b"theirs")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_object_is_not_replaced_unless_it_was_copied_first(place: Place) -> None:
     place.put(b"1", 1)
     said_so = Reply(200, {"x-ms-copy-status": "success"})
@@ -120,7 +120,7 @@ def test_an_object_is_not_replaced_unless_it_was_copied_first(place: Place) -> N
     assert place.holds(b"2", b"1")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_records_of_any_length_are_restored_and_a_delete_removes_no_object(place: Place) -> None:
     long = replace(version(b"x", 1, "model/" + "/".join(["é" * 100] * 5)), meta=(("said", "y" * 900),))
     gone = Record(PATH, 9 << 60, "b", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
@@ -133,7 +133,7 @@ def test_records_of_any_length_are_restored_and_a_delete_removes_no_object(place
     assert place.store.contents(place.url)[PATH] == b"x"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_store_that_ignores_conditions_is_detected(place: Place) -> None:
     def heedless(asked: Asked, store: Callable[[], Reply]) -> Reply:
         stored = Reply(201 if place.url.startswith("az:") else 200)  # Azure answers Put Blob with "Created"
@@ -145,7 +145,7 @@ def test_a_store_that_ignores_conditions_is_detected(place: Place) -> None:
     assert not BucketCopy(place.copy.bucket).probe().conditions
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_keys_and_metadata_fit_every_name() -> None:
     random = Random(1)
     for _ in range(500):
@@ -163,7 +163,7 @@ def test_keys_and_metadata_fit_every_name() -> None:
         assert record_in(foreign.metadata) is version_in(foreign) is None
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_corrupt_bytes_are_not_uploaded() -> None:
     content, hasher = Random(2).randbytes(2 * CHUNK_BYTES + 5), Hasher()
     hasher.update(content)
@@ -174,7 +174,7 @@ def test_corrupt_bytes_are_not_uploaded() -> None:
         CheckedBytes(InlineBlob(content[:-1] + bytes([content[-1] ^ 1])), leaves).read_into(view, CHUNK_BYTES)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_verified_cache_prunes_dropped_versions_and_survives_a_bad_file(tmp_path: Path) -> None:
     one, two, three = (RecordKey(name, 1, "a") for name in "xyz")
     cache = VerifiedCache(tmp_path)

@@ -43,7 +43,7 @@ def is_part(asked: Asked) -> bool:
     return "partNumber" in asked.query and asked.size > 1 << 20
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_purge_frees_old_versions_and_unfinished_uploads_below_its_prefix(bucket: Bucket) -> None:
     for key in ("run/kept", "run/kept", "run/deleted", "other", "other"):
         bucket.put(key, b"12345", ANYTHING)

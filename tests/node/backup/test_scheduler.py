@@ -16,7 +16,7 @@ from protocol.values import Holding
 from tests.support.components.stream_backups import Memory, records_of
 from tests.support.core.cores import NOW, Bench, holding, member, record, store_of
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 FILE = record("npz/set.npz", 1)
 

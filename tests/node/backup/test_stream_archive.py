@@ -34,7 +34,7 @@ from tests.support.components.stream_backups import (
     stored,
 )
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 
 def test_only_a_retirement_deletes_and_never_the_newest_snapshot() -> None:

@@ -16,7 +16,7 @@ from tests.support.core.cores import NOW, Bench
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_snapshot_that_is_retired_during_its_upload_is_stored_without_that_retirement(monkeypatch):
     """A new cluster records a document's retirements first, and would then restore nothing."""
     alpha = Bench("alpha").boot().has(*records_of(3, 2))
@@ -43,7 +43,7 @@ def test_a_snapshot_that_is_retired_during_its_upload_is_stored_without_that_ret
     assert stored.ancestry == (earlier,)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_snapshot_that_differs_only_in_logs_is_deferred_but_a_save_is_not(monkeypatch):
     alpha = Bench("alpha").boot()
     for number, save in ((1, 1), (3, 2), (5, 2)):

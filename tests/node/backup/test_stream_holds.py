@@ -26,7 +26,7 @@ from tests.support.components.stream_backups import (
     stored,
 )
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 HOLD = holding.user_hold(OLD.index, "paper")
 OLD_IS_RETIRED = epochs(NEW, retirement=BY_WRITER)

@@ -15,7 +15,7 @@ from protocol.streams.summary import Summary
 from protocol.values import Record
 from tests.support.components.stream_backups import STREAM, record
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 
 def index(number: int, save: int, change: int) -> Record:

@@ -15,7 +15,7 @@ from protocol.composites import Retirement, retirement_name
 from protocol.placement.backup import Step
 from tests.support.components.stream_backups import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 REMOVAL = replace(NEW.index, name=retirement_name(STREAM, EPOCH), hlc=200, meta=())
 

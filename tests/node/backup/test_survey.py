@@ -102,7 +102,7 @@ def test_a_game_file_is_reported_until_a_running_node_has_it(copy: BucketCopy, i
     assert alpha.survey.stranded() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("known", [[], SNAPSHOT[1:], SNAPSHOT])
 def test_a_database_is_reported_until_running_nodes_have_it(copy: BucketCopy, known: list[Record]) -> None:
     alpha = Surveyor(copy)
@@ -114,14 +114,14 @@ def test_a_database_is_reported_until_running_nodes_have_it(copy: BucketCopy, kn
     assert alpha.survey.stranded() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_kind_that_no_node_wants_causes_only_a_warning(copy: BucketCopy) -> None:
     alpha = Surveyor(copy, Kind("game", namespace="node"))
     alpha.upload(GAME)
     assert [problem.severity for problem in alpha.problems()] == ["warning"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_data_that_adopt_would_skip_is_not_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     copy.bucket.put(f"{copy.keys.prefix}game/gamma/foreign.txt", b"text")
@@ -133,7 +133,7 @@ def test_data_that_adopt_would_skip_is_not_reported(copy: BucketCopy) -> None:
     assert alpha.problems() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketCopy, monkeypatch) -> None:
     alpha = Surveyor(copy, replace(GAMES, expire_after_seconds=60))
     delivered, expired = (replace(GAME, name=f"game/gamma/games/{name}.npz") for name in "ab")
@@ -148,7 +148,7 @@ def test_delivered_deleted_and_expired_data_costs_only_the_listing(copy: BucketC
     assert alpha.problems() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     earlier = Record(GAME.name, GAME.hlc - 1, "gamma", *digest_of(b"0"), 1)
@@ -158,7 +158,7 @@ def test_a_later_version_of_the_same_size_is_reported(copy: BucketCopy) -> None:
     assert alpha.problems()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_version_that_a_replacement_machine_has_outranked_is_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     alpha.upload(FORMER)
@@ -171,7 +171,7 @@ def test_a_version_that_a_replacement_machine_has_outranked_is_reported(copy: Bu
     assert alpha.problems(6 * DAY) == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_version_whose_successor_was_lost_is_reported(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     alpha.upload(FORMER)
@@ -179,7 +179,7 @@ def test_a_version_whose_successor_was_lost_is_reported(copy: BucketCopy) -> Non
     assert alpha.problems()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("deleted", [GAME.name, f"{GAME.name}~gamma"])
 def test_a_machines_versions_are_not_reported_after_a_deletion(copy: BucketCopy, deleted: str) -> None:
     alpha = Surveyor(copy)
@@ -193,7 +193,7 @@ def test_a_machines_versions_are_not_reported_after_a_deletion(copy: BucketCopy,
     assert alpha.problems() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("writer", [FORMER, REPLACEMENT], ids=["same machine", "replacement"])
 def test_a_snapshot_replaces_only_its_own_machines_version(copy: BucketCopy, writer: Record) -> None:
     alpha = Surveyor(copy)
@@ -205,7 +205,7 @@ def test_a_snapshot_replaces_only_its_own_machines_version(copy: BucketCopy, wri
     assert bool(alpha.problems()) is (writer is REPLACEMENT)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_old_versions_are_neither_reported_nor_read_again(copy: BucketCopy, monkeypatch) -> None:
     alpha = Surveyor(copy)
     successor = replace(REPLACEMENT, meta=FORMER.meta)
@@ -220,7 +220,7 @@ def test_old_versions_are_neither_reported_nor_read_again(copy: BucketCopy, monk
     assert copy.bucket.stat.call_count == 1  # the newest version
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("folder", ["", "games"])
 @pytest.mark.parametrize(
     ("expire_after", "age"),
@@ -238,7 +238,7 @@ def test_unknown_data_is_not_read_if_its_age_explains_it(
     assert alpha.problems(age) == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_node_withdraws_its_findings_when_another_takes_over(copy: BucketCopy, monkeypatch) -> None:
     monkeypatch.setattr(survey, "PAUSE_SECONDS", 0)
     alpha = Surveyor(copy)
@@ -250,7 +250,7 @@ def test_a_node_withdraws_its_findings_when_another_takes_over(copy: BucketCopy,
     assert alpha.survey.stranded() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("is_guest", [False, True])
 def test_a_guest_knows_too_few_records_to_survey(is_guest: bool) -> None:
     bench = Bench().boot()
@@ -260,7 +260,7 @@ def test_a_guest_knows_too_few_records_to_survey(is_guest: bool) -> None:
     assert Uploads._is_surveyor(uploads) is not is_guest
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_foreign_objects_delay_the_next_survey_by_a_day_at_most(copy: BucketCopy, monkeypatch) -> None:
     monkeypatch.setattr(survey, "READ_SECONDS", 58 * DAY)
     alpha = Surveyor(copy)
@@ -274,7 +274,7 @@ def test_foreign_objects_delay_the_next_survey_by_a_day_at_most(copy: BucketCopy
     assert copy.bucket.stat.call_count == 1
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_object_is_read_again_once_it_has_changed(copy: BucketCopy) -> None:
     alpha = Surveyor(copy)
     copy.bucket.put(copy.keys.newest(GAME.name, GAME), b"foreign")
@@ -283,7 +283,7 @@ def test_an_object_is_read_again_once_it_has_changed(copy: BucketCopy) -> None:
     assert alpha.problems()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_listing_confirms_no_object_that_was_overwritten(copy: BucketCopy, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(Uploads, "path_of", lambda *_: GAME.name)
     monkeypatch.setattr("node.backup.sending.BucketIo._open", lambda _: copy)

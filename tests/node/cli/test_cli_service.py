@@ -55,7 +55,7 @@ def settings(text: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_unit_matches_the_ansible_role_except_for_the_sandbox(node: Path) -> None:
     from node.config import load_fleet
 
@@ -84,7 +84,7 @@ def test_the_unit_passes_systemd_analyze(node: Path, tmp_path: Path, whose: str)
     assert (done.returncode, [line for line in done.stderr.splitlines() if "spore" in line]) == (0, [])
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_unit_is_installed_and_removed(node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unit = tmp_path / "config/systemd/user/spore.service"
     monkeypatch.setenv("FAILS", "enable-linger")

@@ -268,7 +268,7 @@ def test_the_config_hash_depends_on_values_and_not_on_formatting() -> None:
     assert first.hash != third.hash
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_the_hash_is_the_same_in_every_process() -> None:
     code = f"from node.config import load_fleet; print(load_fleet({str(ROOT)!r}).hash)"

@@ -217,7 +217,7 @@ def home(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     ("more", "token"),
     [
@@ -317,7 +317,7 @@ def test_the_endpoint_follows_from_region_bucket_name_and_profile(home: Path) ->
     assert place("https://other.blob.core.windows.net/plain/x") == "https://other.blob.core.windows.net/plain/a%20b"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_credentials_that_expire_during_use_are_renewed(issuer: Issuer) -> None:
     with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
         for token in ("first", "second", "third"):
@@ -352,7 +352,7 @@ def service_account(issuer: Issuer) -> tuple[dict[str, str], rsa.RSAPublicKey]:
     return account | {"token_uri": f"{issuer.gate.url}/token"}, key.public_key()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.usefixtures("pauses")
 def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     path, (account, public_key) = tmp_path / "key.json", service_account(issuer)
@@ -413,7 +413,7 @@ def test_an_hmac_key_signs_with_googles_names(issuer: Issuer) -> None:
     assert [name for name in headers if name.startswith("x-amz-")] == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.usefixtures("pauses")
 def test_azures_credentials_are_found(issuer: Issuer, home: Path) -> None:
     assert of_azure(issuer, {"AZURE_STORAGE_KEY": "a2V5"}).startswith("SharedKey firm:")

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.system
 TEAM = ["a", "b", "c", "d"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_url_is_taken_literally() -> None:
     assert read_location("S3://b/a b+c%20?#/") == Location("s3", "b", "a b+c%20?#/")
     assert read_location("az://firm@box/x", "host:1/") == Location("az", "box", "x", "https://host:1", account="firm")
@@ -40,7 +40,7 @@ def test_a_url_is_taken_literally() -> None:
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("text", ["s3:/b", "s3://", "s3://key:secret@b", "s3://b/a/../c", "s3://a b", "http://b/a"])
 def test_an_invalid_url_is_rejected_without_echoing_its_secret(text: str) -> None:
     with pytest.raises(ValueError, match=r"bucket|address") as refusal:
@@ -48,7 +48,7 @@ def test_an_invalid_url_is_rejected_without_echoing_its_secret(text: str) -> Non
     assert "secret" not in str(refusal.value)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_any_text_round_trips_as_a_url_or_is_rejected() -> None:
     chance, read = random.Random(1), 0
     for _ in range(5_000):
@@ -97,7 +97,7 @@ def test_a_listing_continues_after_empty_pages_with_one_page_in_memory(gate: Gat
         tracemalloc.stop()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "content",
     [
@@ -114,7 +114,7 @@ def test_an_incomplete_listing_is_not_mistaken_for_an_empty_one(gate: Gate, cont
         list(bucket.objects(""))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_directory_of_any_size_is_walked_in_bucket_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upload_dir, "SORTED_MAX", 4)
     names = ["a/b", "a.txt", "a0", "a b", "B", "ä", "line\nend", "\U0001f600", "\uff5e", *map(str, range(15))]
@@ -127,7 +127,7 @@ def owners(team: list[str], entries: list[Entry], **rates: int) -> list[str]:
     return [node for entry in entries for node in partition.owners(entry)]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_partitions_are_balanced_follow_the_limits_and_spread_a_dead_nodes_work() -> None:
     entries = [Entry("large", 8000 * MIB)]
     first = owners(TEAM, entries)
@@ -138,13 +138,13 @@ def test_partitions_are_balanced_follow_the_limits_and_spread_a_dead_nodes_work(
         assert max(left.values()) < 1.15 * left.total() / len(living)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_artifact_is_assigned_to_its_holders() -> None:
     assert set(owners(TEAM, [Entry("a", 100 * MIB, holders=("b", "d", "other"))])) == {"b", "d"}
     assert len(owners(TEAM, [Entry("a", 100 * MIB, holders=("other",))])) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_progress_shows_the_total_and_each_node() -> None:
     ours = State(phase="moving", view="v", size_bytes=100 * MIB, counted=True, done_bytes=30 * MIB, flying_bytes=MIB)
     ours.chunks, ours.trouble = [Chunk(0, 1, 9 * MIB, 3)], "s3://b is not available"
@@ -156,13 +156,13 @@ def test_progress_shows_the_total_and_each_node() -> None:
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_rate_in_a_report_is_computed_as_in_osmos_example() -> None:
     state = State(chunks=[Chunk(1741290915889, 1741290920902, 104857600, 100)])
     assert report_of(TransferJob("a", "s3://b"), {"n": state}, [])["benchmark_results"][0]["average_mbps"] == 159
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "said", [None, [], {"source": 1, "destination": ""}, {"source": "", "destination": "", "new": 1}]
 )
@@ -171,7 +171,7 @@ def test_an_invalid_job_is_rejected(said: object) -> None:
         TransferJob.read(said)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @seed(1)
 @given(st.lists(st.tuples(st.text("a./0", min_size=1, max_size=4), st.integers(0, 1)), unique_by=lambda row: row[0]))
 def test_directory_markers_are_recognized_in_any_order(rows: list[tuple[str, int]]) -> None:
@@ -182,7 +182,7 @@ def test_directory_markers_are_recognized_in_any_order(rows: list[tuple[str, int
     assert sorted(found) == sorted(key for key, size in rows if size or not is_marker(key))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     ("spared", "host", "is_direct"),
     [
@@ -199,7 +199,7 @@ def test_no_proxy_lists_domains_ports_and_networks(spared: str, host: str, is_di
     assert proxy_url(env, "http", host, 9000) == ("" if is_direct else "proxy.test:3128")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("is_denied", [False, True])
 def test_a_listing_in_any_order_never_hides_an_object(is_denied: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     def objects(keys: tuple[str, ...]) -> Iterator[Info]:
@@ -217,7 +217,7 @@ def test_a_listing_in_any_order_never_hides_an_object(is_denied: bool, monkeypat
             assert is_conclusive or is_denied or min(ahead, kept) <= len(keys)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_upload_lists_no_more_than_its_files_justify() -> None:
     objects = (Info(f"{number:06}", 1, "") for number in range(10**6))
     found = listing.Listing(objects)

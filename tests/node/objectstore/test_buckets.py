@@ -77,7 +77,7 @@ def unanswered(asked: Asked, store: Callable[[], Reply]) -> Reply:
     return replace(store(), cut_at=-1)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket) -> None:
     for name in NAMES:
         bucket.put(f"p/{name}", name.encode(), metadata={"name": f" {name}\n"})
@@ -93,7 +93,7 @@ def test_names_and_metadata_are_preserved(store: Store, url: str, bucket: Bucket
     assert (bucket.stat("p2"), bucket.get("p2")) == (None, None)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucket: Bucket) -> None:
     first = bucket.put("a", b"first")
     with pytest.raises(ObjectConflictError):
@@ -108,7 +108,7 @@ def test_a_write_replaces_only_the_expected_object(store: Store, url: str, bucke
     assert store.contents(url) == {"a": b"third"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_interrupted_download_resumes(store: Store, url: str, bucket: Bucket) -> None:
     store.write(f"{url}/a", LARGE[:300_000])
     info, got = described(bucket, "a"), bytearray()
@@ -127,7 +127,7 @@ def test_a_full_disk_is_not_mistaken_for_a_network_error(bucket: Bucket) -> None
     assert bucket.control.retries == 0
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_upload_resumes_from_the_parts_in_the_store(store: Store, url: str, bucket: Bucket) -> None:
     store.gate.fail(1, error(400, "Broken"), lambda asked: is_part(asked) and asked.size < PART_BYTES)
     with pytest.raises(BucketError, match="cannot be written: 400 Broken"):
@@ -202,7 +202,7 @@ def test_writes_whose_responses_are_lost_succeed_once(store: Store, url: str, bu
     assert store.contents(url) == {"small": b"small", "large": LARGE}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_part_corrupted_in_transit_is_resent(store: Store, url: str, bucket: Bucket) -> None:
     def damaged(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         asked.body = b"!" + asked.body[1:]
@@ -306,7 +306,7 @@ def test_a_success_without_the_content_is_no_download(store: Store, bucket: Buck
         bucket.read(info, bytes)
 
 
-@pytest.mark.ci(cases=["s3"])
+@pytest.mark.main(cases=["s3"])
 def test_a_bad_key_is_told_from_a_missing_right_also_for_a_head(store: Store, bucket: Bucket) -> None:
     answers = {"s3": (400, "ExpiredToken"), "gs": (403, "SignatureDoesNotMatch"), "az": (403, "AuthenticationFailed")}
     status, code = answers[store.scheme]
@@ -336,7 +336,7 @@ def test_a_request_without_an_answer_can_be_aborted(store: Store, bucket: Bucket
     assert time.monotonic() - began < transport.STALL_SECONDS
 
 
-@pytest.mark.ci(cases=["s3"])
+@pytest.mark.main(cases=["s3"])
 def test_archived_objects_are_marked(store: Store, url: str, bucket: Bucket) -> None:
     cold = {"s3": "DEEP_ARCHIVE", "gs": "ARCHIVE", "az": "Archive"}[store.scheme]
     bucket.put("hot", b"a")

@@ -53,7 +53,7 @@ def test_transfers_work_over_tls_and_a_proxy_and_only_with_trusted_servers(tmp_p
     assert "Proxy-Authorization: Basic bWU6cEBzcw==" in heads[0]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_rejection_before_the_end_of_the_body_is_read(certificate: Path) -> None:
     """Otherwise a token that expires during a large upload looks like a network error and is never renewed."""
 

@@ -37,7 +37,7 @@ def test_a_mistyped_address_is_no_path(tmp_path, monkeypatch):
     assert not any(map(directory_in, ("", "s3://bucket", "s3:/bucket", "me@host:/runs")))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_large_object_is_one_file_and_abandoned_drafts_are_deleted(root):
     os.utime(write(root / ".spore/drafts/old"), (0, 0))
     write(root / ".spore/drafts/live")
@@ -50,7 +50,7 @@ def test_a_large_object_is_one_file_and_abandoned_drafts_are_deleted(root):
     assert os.listdir(root / ".spore/drafts") == ["live"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_two_mounts_lose_no_conditional_update(root, sshd, tmp_path):  # noqa: F811
     def count(mount):
         bucket, written = opened(mount), []
@@ -76,7 +76,7 @@ def test_a_writer_that_was_frozen_after_its_check_replaces_nothing(root, monkeyp
     assert (root / "lease").read_bytes() == b"next"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("below", ["nothing", VOLUME])
 def test_the_directory_below_an_unmounted_volume_is_not_used(root, below):
     bucket = opened(root)

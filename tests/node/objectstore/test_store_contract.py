@@ -186,7 +186,7 @@ def check_uploads_of_the_release(store: Store, url: str, folder: Path) -> None:
         assert bucket.unfinished("released/") == []
 
 
-@pytest.mark.ci(cases=["garage"])
+@pytest.mark.main(cases=["garage"])
 @pytest.mark.slow(cases=["ceph", "seaweedfs", "rclone"])
 @pytest.mark.parametrize("name", SERVERS)
 def test_a_real_server_keeps_the_contract(name: str, tmp_path: Path) -> None:
@@ -237,7 +237,7 @@ def test_a_store_that_allows_few_parts_gets_larger_ones(
     assert store.gate.uploaded_bytes(url) < len(LARGE) + 1000
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_label_is_never_taken_for_a_last_part_of_its_size(store: Store) -> None:
     url, content = store.new_bucket(), LARGE[: 2 * PART_BYTES + s3.LABEL_SIZES[0]]
     with store.open(url) as bucket:
@@ -283,7 +283,7 @@ def test_markers_and_spores_own_objects_are_not_downloaded(store: Store, tmp_pat
     assert contents_of(tmp_path) == files
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_new_version_is_stored_although_the_old_one_is_archived(store: Store, tmp_path: Path) -> None:
     url, old, new = store.new_bucket(), record_of(b"old", 1), record_of(b"new", 2)
     with store.open(url) as bucket:

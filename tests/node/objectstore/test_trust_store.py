@@ -13,7 +13,7 @@ from tests.support.servers.tls import serving
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("system_files", [trust_store.SYSTEM_FILES, ()])
 def test_there_are_authorities_without_default_paths(monkeypatch: pytest.MonkeyPatch, system_files: tuple[str]) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", "/dev/null/none")
@@ -22,7 +22,7 @@ def test_there_are_authorities_without_default_paths(monkeypatch: pytest.MonkeyP
     assert ssl.create_default_context(cafile=trust_store.fallback_authorities()).get_ca_certs()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_home_made_authority_is_trusted_only_for_the_names_that_it_has_signed(tmp_path: Path) -> None:
     request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout -"
     authority = tmp_path / "authority.pem"

@@ -36,7 +36,7 @@ def test_files_written_by_torch_are_parsed(tmp_path: Path) -> None:
     assert read_shards(tmp_path / ".metadata") == {"__0_0.distcp": 1577, "__1_0.distcp": 1577}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["time"])
 @pytest.mark.system
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def test_labels_need_no_attributes_and_move_out_of_an_outer_run(
     assert read_label(inner, data, "host") == b"1"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 @pytest.mark.parametrize("fits", [True, False])
 def test_a_mount_point_uses_the_data_directory_if_the_files_fit(tmp_path: Path, fits: bool) -> None:

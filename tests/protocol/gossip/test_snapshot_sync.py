@@ -133,7 +133,7 @@ def both_endings(tmp_path: Path, seed: int, kinds: tuple[Kind, ...]) -> list[dic
     return ends
 
 
-@pytest.mark.ci(cases=["8"])
+@pytest.mark.main(cases=["8"])
 @pytest.mark.system
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("seed", [1, 2, 6, 8])
@@ -143,7 +143,7 @@ def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path,
     assert by_tables["records"] == by_rows["records"]
 
 
-@pytest.mark.ci(cases=["9"])
+@pytest.mark.main(cases=["9"])
 @pytest.mark.system
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize(

@@ -216,7 +216,7 @@ def test_the_example_fleet_keeps_its_promises_for_every_kind() -> None:
         assert not any(fleet.host(holder.node).ephemeral for holder in found.holders if holder.counts)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.deadline
 def test_one_placement_among_fifty_nodes_takes_at_most_200_microseconds() -> None:
     group = [candidate(number, "xyz"[number % 3]).member for number in range(50)]

@@ -80,7 +80,7 @@ def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: 
     assert max(rows) <= (3 + 10 + 2) * len(world.nodes)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["nfs-fleet", "swarm"])
 @pytest.mark.system
 @pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes"])

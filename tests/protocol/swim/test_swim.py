@@ -301,7 +301,7 @@ def test_a_seed_gives_one_run_and_another_seed_another() -> None:
     assert trace_of(3) != trace_of(4)
 
 
-@pytest.mark.ci(cases=["77"])
+@pytest.mark.main(cases=["77"])
 @pytest.mark.system
 @pytest.mark.parametrize("hash_seed", ["0", "77"])
 def test_a_run_does_not_depend_on_the_hash_seed(hash_seed: str) -> None:

@@ -103,7 +103,7 @@ def test_a_clone_of_a_running_machine_is_rejected_by_the_originals_peers() -> No
     assert w.lives["n0004"].up
 
 
-@pytest.mark.ci(cases=["1"])
+@pytest.mark.main(cases=["1"])
 @pytest.mark.system
 @pytest.mark.parametrize("boot", [1, 2, 7])
 def test_a_clone_that_is_admitted_somewhere_meets_its_original_and_yields(boot: int) -> None:

@@ -49,7 +49,7 @@ def test_a_folder_arrives_whole_under_its_name(origin: Bench, receiver: Bench) -
     assert receiver.staged() == []
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_a_directory_is_served_as_a_tar_with_the_plain_hash_of_the_record(origin: Bench, tmp_path: Path) -> None:
     write_folder(origin.root / PATH)

@@ -345,7 +345,7 @@ def test_a_users_file_stays_whichever_member_of_a_group_accepted_it(tmp_path: Pa
     assert (second.root / PATH).read_bytes() == OLD
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @pytest.mark.parametrize("count", [1, SYNC_EACH_MAX + 1])

@@ -244,7 +244,7 @@ def test_mtimes_rounded_by_archivers_match_and_a_later_write_does_not(mtime_ns: 
     assert not same_file(place, StatSignature(1, inode + 1, size, mtime_ns))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_a_copied_disk_keeps_its_replicas_and_a_users_new_file_is_ingested() -> None:
     kinds = {"npz": {"paths": ["training/*.npz"], "namespace": "node"}}

@@ -417,7 +417,7 @@ def _age(bench: Bench, stem: str, seconds: float) -> None:
         os.utime(path, (then, then))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["5"])
 @pytest.mark.system
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])

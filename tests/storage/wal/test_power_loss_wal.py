@@ -150,7 +150,7 @@ def test_every_synced_entry_is_live_after_power_loss_at_any_operation(
     assert survive_everywhere(setup, tmp_path) > 25
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 @pytest.mark.parametrize("verb", ["writev", "fdatasync", "fsync", "fsync_dir"])
 def test_power_loss_after_a_failed_write_or_sync_loses_nothing_that_was_promised(verb: str, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from tests.stress.blackbox.tree_history import TreeHistory
 from tests.stress.blackbox.workload import User
 from tests.support.disks.folders import write_folder
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 NAME = "model/models/best.pth"
 RUN = "checkpoint/checkpoints/run"

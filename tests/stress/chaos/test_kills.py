@@ -34,7 +34,7 @@ def test_two_hundred_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:
     held_promises(scaled(200, least=12), 1, tmp_path)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_oracle_lists_the_versions_that_may_be_current() -> None:
     promises = Promises()
     first, second, third = (promises.attempt("a", "checkpoint/x", digest, 1) for digest in ("1", "2", "3"))

@@ -45,7 +45,7 @@ def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path, style, s
         database.kill_writer()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["truncate-*", "persist-*", "memory-*", "off-*", "exclusive*"])
 @LENGTHS
 @pytest.mark.parametrize("style", MODES)

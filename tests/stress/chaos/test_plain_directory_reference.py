@@ -12,7 +12,7 @@ from tests.stress.comparison.programs import Programs
 from tests.stress.comparison.reference import Difference, Item, Reference
 from tests.stress.comparison.sites import Site
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 FILE = "samples/a.dat"
 DATABASE = "studies/a.db"
 LOG = "logs/a.jsonl"

@@ -28,7 +28,7 @@ def fleet() -> Iterator[LocalFleet]:
         yield started
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_line_that_the_guide_calls_tested_is_tested() -> None:
     guide = (ROOT / "docs/guides/trainers.md").read_text()
     lines = re.findall(r"\| `(spore run .*)` \|", guide)

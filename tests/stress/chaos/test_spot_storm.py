@@ -44,7 +44,7 @@ def test_a_storm_behind_nat_loses_nothing_durable() -> None:
     assert storm(2) <= RESTORED_MS_MAX
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_storm_fails_if_durable_artifacts_were_lost_with_ephemeral_machines() -> None:
     fleet = fleet_of("a", "b", "c", "d", min_copies=1)
     world = build_case(what_if(fleet, Request("kill", "[ab]:90")))

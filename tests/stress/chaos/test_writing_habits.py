@@ -13,7 +13,7 @@ SEEDS = range(40)  # not scaled, because fewer seeds would wait just as long
 CI_SEEDS = [seed for seed in SEEDS[:24] if disks_of(seed) == "low"]  # each habit in each place, with each ending
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_each_habit_reaches_the_trainer_from_a_rental_with_a_low_disk(tmp_path: Path) -> None:
     faults = run(tmp_path, CI_SEEDS)
     assert not faults, "\n".join(faults)

@@ -184,7 +184,7 @@ def check_the_end(cluster: Cluster, dying: str) -> None:
         member.sh(SAFE)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_last_games_of_a_dead_member_arrive_exactly_once() -> None:
     with running("vers=4.2", auto_sync_interval_seconds=2) as cluster:
         start_players(cluster)

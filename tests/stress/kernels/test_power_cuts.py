@@ -55,7 +55,7 @@ def start(writer: VirtualMachine, trainer: Machine) -> None:
     writer.sh("mkdir outputs && spore watch outputs --name outputs")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_confirmed_data_of_every_form_survives_its_writers_power_cut():
     with private_network() as network:
         writer = VirtualMachine(network, "writer", "xfs")

@@ -26,6 +26,7 @@ from node import cli
 from node.base.host.fast_start import importing_agent, prepare_process
 from node.config import parse_fleet
 from node.ingest.root.patterns import KindPatterns
+from tests.support.clusters.own_network import current_network, join_network
 from tests.support.orphans import die_with_the_parent
 from tests.support.paths import ROOT
 
@@ -87,8 +88,11 @@ def popen(
         cwd = "/dev"
     request = json.dumps([arguments, dict(env), str(cwd)]).encode()
     assert len(request) < REQUEST_BYTES_MAX
-    with open(os.devnull, "rb") if isinstance(stdin, int) else nullcontext(stdin) as given:
-        socket.send_fds(_server(), [request], [given.fileno(), stdout.fileno(), stderr.fileno(), tells])
+    with (
+        open(os.devnull, "rb") if isinstance(stdin, int) else nullcontext(stdin) as given,
+        current_network() as network,
+    ):
+        socket.send_fds(_server(), [request], [given.fileno(), stdout.fileno(), stderr.fileno(), network, tells])
     os.close(tells)
     return Forked(command, told)
 
@@ -118,16 +122,17 @@ def _serve(requests: socket.socket) -> bool:
             _report_exits(children)
         if requests not in ready:
             continue
-        request, passed, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
+        request, passed, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 5)
         if not request:
             return False
-        *streams, tells = passed
+        *streams, network, tells = passed
         pid = os.fork()
         if pid == 0:
             requests.close()
+            join_network(network)
             _prepare_child(request, streams)
             return True
-        for number in streams:
+        for number in (*streams, network):
             os.close(number)
         children[pid] = tells
         with suppress(BrokenPipeError):  # the test was interrupted

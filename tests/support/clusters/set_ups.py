@@ -24,10 +24,10 @@ from tests.support.disks.loop_disks import loop_disk
 MEMBERS = {"fleet": KEEPERS, "home": {"home": {}}, "to": {}}
 
 
-def set_ups(ci: str, without: str = "") -> pytest.MarkDecorator:
-    """Run a test in the set-up `ci`, and in the long tier in the others. `without` lacks the feature."""
-    others = [pytest.param(kind, marks=pytest.mark.soak) for kind in MEMBERS if kind not in (ci, without)]
-    return pytest.mark.parametrize("set_up", [ci, *others], indirect=True)
+def set_ups(main: str, without: str = "") -> pytest.MarkDecorator:
+    """Run a test in the set-up `main`, and in the long tier in the others. `without` lacks the feature."""
+    others = [pytest.param(kind, marks=pytest.mark.soak) for kind in MEMBERS if kind not in (main, without)]
+    return pytest.mark.parametrize("set_up", [main, *others], indirect=True)
 
 
 class SetUp:

@@ -55,7 +55,7 @@ def test_no_answer_is_sent_from_a_halted_core(tmp_path: Path, command: str) -> N
     run(tmp_path, body, halted=lambda: "it has halted")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_a_put_larger_than_the_disk_is_refused_before_its_bytes_arrive() -> None:
     with running({"a": {}}) as fleet:

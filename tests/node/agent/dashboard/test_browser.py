@@ -90,7 +90,7 @@ def shows(tab: Tab, selector: str, *phrases: str) -> None:
             tab.says(selector, phrase)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_shows_a_replicated_checkpoint_and_a_killed_node(fleet: LocalFleet, tab: Tab, tmp_path: Path) -> None:
     (tmp_path / "weights").write_bytes(b"weights")
     fleet.spore("a", "put", str(tmp_path), "--kind", "checkpoint", "--name", "run/step-1")
@@ -485,7 +485,7 @@ def other_site() -> Iterator[str]:
             server.shutdown()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_nothing_is_shown_without_a_token_and_cross_site_requests_fail(chrome: Browser, fleet: LocalFleet) -> None:
     bare = fleet.ask("a", "page")["url"].partition("#")[0]
     with chrome.tab(bare) as tab:

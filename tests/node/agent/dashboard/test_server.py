@@ -62,7 +62,7 @@ def listening(fleet: LocalFleet) -> set[tuple[str, int]]:
     }
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_dashboard_listens_only_on_request_on_loopback_and_until_closed(fleet: LocalFleet) -> None:
     fleet.ask("a", "page", close=True)
     assert listening(fleet) == set()
@@ -85,7 +85,7 @@ def test_an_agent_imports_only_the_dashboard_launcher() -> None:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_another_local_user_gets_no_data_and_cannot_read_the_tokens(fleet: LocalFleet, visitor: Visitor) -> None:
     stranger = Visitor(f"http://127.0.0.1:{visitor.port}/#token={'0' * 32}")
     for method, path in API:
@@ -98,7 +98,7 @@ def test_another_local_user_gets_no_data_and_cannot_read_the_tokens(fleet: Local
     assert visitor.token not in fleet.nodes["a"].log.read_text()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "headers",
     [

@@ -428,7 +428,7 @@ def test_names_in_use_are_not_revealed_without_the_secret(a: Identity) -> None:
     run(story)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["half a body"])
 @pytest.mark.system
 @pytest.mark.parametrize(

@@ -121,7 +121,7 @@ def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any
     assert ended.value.args == (daemon.EXIT_UNSAFE,)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")
 @pytest.mark.parametrize(("role", "session_nice"), [("leader", "-10"), ("supervised", "-10"), ("in a shell", "0")])

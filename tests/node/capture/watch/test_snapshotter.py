@@ -401,7 +401,7 @@ def test_a_watch_that_a_bug_has_ended_says_so_to_every_safety_check(
     run(story)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_user_gets_only_the_files_that_they_can_read(tmp_path: Path) -> None:
     user = 54_321

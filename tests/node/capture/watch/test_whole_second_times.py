@@ -27,7 +27,7 @@ def write_at(path, content, seconds):
     os.utime(write(path, content), (seconds, seconds))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_save_waits_until_the_next_one_would_get_another_time(run, monkeypatch):
     monkeypatch.setattr(save_gate, "COARSE_TICK_NS", HOUR_NS)
     write(run.top / "state.chk", NEW)
@@ -35,7 +35,7 @@ def test_a_save_waits_until_the_next_one_would_get_another_time(run, monkeypatch
     assert not run.update(ended=True).pending
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_file_that_is_rewritten_within_its_second_waits_for_the_rest_of_its_save(run):
     run.saved_earlier("actor.chk", "critic.chk")
     write_at(run.top / "actor.chk", NEW, 1000)

@@ -17,7 +17,7 @@ from protocol.values import Record
 from tests.support.components.stream_backups import NEW, STREAM
 from tests.support.servers.buckets import STORES
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 NAME = "game/gpu/games/play.db"
 

@@ -53,7 +53,7 @@ def moved(store: Store, *arguments: object, code: int = 0) -> dict:
     return Command(store.env, *arguments, "--json").report(code)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_directory_round_trips_and_nothing_is_copied_twice(store: Store, url: str, tmp_path: Path) -> None:
     source = fill(tmp_path / "source", FILES | LARGE | {"d0.txt": b"", ".hidden": b"h"})
     done = Command(store.env, source, url).ended()
@@ -105,7 +105,7 @@ def test_one_file_has_the_name_that_cp_would_give_it(store: Store, url: str, tmp
     assert sorted(contents_of(tmp_path)) == ["a.pt", "b.pt", "c.pt", "new/b.pt"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("down", [False, True])
 def test_a_killed_transfer_exposes_no_partial_file_and_resumes(
     store: Store, url: str, tmp_path: Path, down: bool
@@ -134,7 +134,7 @@ def test_a_killed_transfer_exposes_no_partial_file_and_resumes(
     assert contents_of(tmp_path) == store.contents(url) == LARGE
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_keys_stay_inside_the_folder(store: Store, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     odd = ["../out", "a/../../out", "/etc/x", "a//b", "link/x", "file/x", "a.spore-mirror", "x" * 300, "folder"]
     rows = "".join(
@@ -160,7 +160,7 @@ def test_keys_stay_inside_the_folder(store: Store, url: str, tmp_path: Path, mon
     assert [path.readlink() for path in state_of(target).glob("replaced-*/*")] == [outside / "a"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_file_replaced_by_a_download_is_kept_and_reported(store: Store, url: str, tmp_path: Path) -> None:
     store.write(f"{url}/a", b"theirs")
     done = Command(store.env, url, fill(tmp_path, {"a": b"my own"})).ended()
@@ -173,7 +173,7 @@ def test_a_file_replaced_by_a_download_is_kept_and_reported(store: Store, url: s
     assert list(state_of(tmp_path).glob("replaced-*/a")) == [kept]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_corrupt_download_is_not_renamed_into_place(store: Store, url: str, tmp_path: Path) -> None:
     def damaged(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         reply = answer()
@@ -257,7 +257,7 @@ def test_an_edit_that_keeps_size_and_mtime_is_kept_too(store: Store, url: str, t
     assert [path.read_bytes() for path in state_of(tmp_path).glob("replaced-*/a")] == [b"my own"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_database_in_use_is_not_replaced(store: Store, url: str, tmp_path: Path) -> None:
     store.write(f"{url}/games.db", b"another")
     with closing(sqlite3.connect(tmp_path / "games.db")) as database:
@@ -363,7 +363,7 @@ def test_a_usage_error_is_one_sentence(
     assert not (tmp_path / "new").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_no_file_of_a_database_in_use_is_uploaded(store: Store, url: str, tmp_path: Path) -> None:
     """A log would stay in the bucket, and SQLite would replay it onto a later version."""
     (tmp_path / "latest.db").symlink_to("games.db")

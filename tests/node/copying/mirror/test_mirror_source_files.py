@@ -43,7 +43,7 @@ def test_replacing_the_source_directory_loses_nothing(here: Path, there: Path) -
     assert kept(write(here, {"logs": None}), there) == before
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_unmounting_a_disk_inside_the_source_loses_nothing(here: Path, there: Path) -> None:
     with loop_disk(here, 4 * MIB) as disk:

@@ -168,7 +168,7 @@ def test_a_refused_rename_becomes_a_copy(here: Path, there: Path, monkeypatch: p
     assert_continues(write(here, {"link": "a"}), there)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_files_get_the_group_of_a_shared_directory(here: Path, there: Path) -> None:
     os.chown(there, -1, 54_321)
@@ -177,7 +177,7 @@ def test_files_get_the_group_of_a_shared_directory(here: Path, there: Path) -> N
     assert (there / "new").stat().st_gid == 54_321
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_volume_takes_its_state_to_another_machine_and_mount_point(here: Path, volume: Path) -> None:
     mirrored(here, volume / "projects/p")
@@ -191,7 +191,7 @@ def test_a_volume_takes_its_state_to_another_machine_and_mount_point(here: Path,
         subprocess.run(["umount", "--lazy", other], check=True)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_mount_point_resumes_without_the_home_directory_and_ends_clean(here: Path, volume: Path) -> None:
     mirrored(write(here, {"large.pt": LARGE}), volume, pace=cut_after(3.5 * MIB))
@@ -205,7 +205,7 @@ def unknown_in(sync) -> list[str]:
     return sorted(each["path"] for each in sync.facts()["warnings"] if each["why"] == UNKNOWN_ORIGIN)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 @pytest.mark.parametrize("has_attributes", [True, False])
 def test_a_mount_point_that_lost_its_index_names_the_paths_that_may_be_stale(
@@ -252,7 +252,7 @@ def test_a_lost_index_is_noticed_by_a_dry_run_and_after_a_send(here: Path, there
     assert unknown_in(mirrored(here, there)) == ["lib/b"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_destination_that_is_moved_deeper_takes_its_state_to_the_volume(here: Path, volume: Path) -> None:
     assert "two levels below" in next(remarks(mirrored(here, volume / "cat").facts()))
@@ -263,7 +263,7 @@ def test_a_destination_that_is_moved_deeper_takes_its_state_to_the_volume(here: 
     assert_continues(here, volume / "data/cat")
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_volume_that_becomes_a_destination_loses_its_state_root(here: Path, volume: Path) -> None:
     mirrored(here, volume / "p/q")
@@ -272,7 +272,7 @@ def test_a_volume_that_becomes_a_destination_loses_its_state_root(here: Path, vo
     assert sorted(os.listdir(volume)) == ["b", "p"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_nested_mount_stages_its_own_files_within_its_own_space(here: Path, there: Path) -> None:
     with small_disk(there / "data", 66):  # 64 MiB must stay free
@@ -284,7 +284,7 @@ def test_a_nested_mount_stages_its_own_files_within_its_own_space(here: Path, th
         assert read((there / outcome.kept["data/y"]).parent) == {"x/result": b"theirs", "y": b"edited"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_a_replaced_file_that_fits_nowhere_else_stays_and_is_named(here: Path, volume: Path) -> None:
     with small_disk(Path.home() / ".local", 1):
@@ -333,7 +333,7 @@ def test_a_fetched_file_replaces_a_jobs_only_after_an_edit(here: Path, there: Pa
     assert everything(there) == everything(here)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 @pytest.mark.parametrize("has_home", [True, False])
 def test_a_destination_needs_no_writable_parent(has_home: bool, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -357,7 +357,7 @@ def test_a_destination_that_cannot_be_listed_gets_a_warning(here: Path, tmp_path
     assert "may miss it" in next(remarks(mirrored(here, tmp_path / "copy").facts()))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.root
 def test_the_top_of_a_volume_has_only_the_copied_directories(here: Path, volume: Path) -> None:
     mirrored(here, volume / "cat")

@@ -248,7 +248,7 @@ def test_the_watch_limit_is_logged_once_and_scans_become_more_frequent(
     assert caplog.text.count("fs.inotify.max_user_watches") == 1
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_a_scan_recovers_events_that_the_kernel_dropped(root: Path, agent: Agent) -> None:
     queue = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
@@ -287,7 +287,7 @@ def test_an_old_file_that_was_not_accepted_stays_old_in_later_scans(root: Path, 
     asyncio.run(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_files_of_a_root_that_was_unavailable_are_not_gone_and_not_live(
     root: Path, agent: Agent, caplog: pytest.LogCaptureFixture

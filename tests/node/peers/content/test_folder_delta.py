@@ -22,7 +22,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["a file in each chunk", "a file is gone", "a file is new"])
 @pytest.mark.system
 @pytest.mark.parametrize("change", CHANGES)

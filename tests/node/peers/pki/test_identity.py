@@ -143,7 +143,7 @@ def test_the_signature_distinguishes_two_cas_with_the_same_name() -> None:
     assert ca_pin(ca_pem) != ca_pin(namesake)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_openssl_accepts_our_chain_by_its_strict_rules(tmp_path: Path, issuer: Identity) -> None:
     openssl = shutil.which("openssl")

@@ -272,7 +272,7 @@ def test_asyncio_on_both_ends_exchanges_bytes(a: Node, b: Node) -> None:
     assert asyncio.run(asyncio.wait_for(exchange(), GENEROUS_SECONDS)) == b"echo"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_curl_with_a_nodes_certificate_verifies_the_listeners_name(a: Node, b: Node) -> None:
     curl = shutil.which("curl")

@@ -212,7 +212,7 @@ def tool(name: str) -> str:
     return found
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_curl_fetches_a_blob_by_range_with_a_nodes_certificate_and_nothing_without(
     a: Identity, b: Identity, tmp_path: Path

@@ -63,7 +63,7 @@ def test_a_hangup_comes_after_everything_that_was_sent(a: Identity, b: Identity)
     run(story)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_round_trips_are_measured(a: Identity, b: Identity) -> None:
     async def story() -> None:

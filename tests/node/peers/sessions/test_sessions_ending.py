@@ -400,7 +400,7 @@ def test_a_peer_that_drops_its_connection_is_down_at_once(a: Identity, b: Identi
     run(story)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.system
 def test_a_peer_killed_after_its_hello_is_not_logged_as_an_internal_error(
     a: Identity, b: Identity, caplog: pytest.LogCaptureFixture

@@ -39,7 +39,7 @@ def two_sources(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Fetcher,
     return Fetcher(b), record, a, c
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_aria2_fetches_from_several_nodes_at_once(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
     fetcher, record, _, _ = two_sources
     assert fetcher.fetch(record, "a", "c") == ""
@@ -64,7 +64,7 @@ def test_aria2_continues_when_one_of_its_sources_dies(two_sources: tuple[Fetcher
     assert fetcher.has(record, CONTENT)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_chunks_that_aria2_got_wrong_are_refetched_over_the_bulk_protocol(
     two_sources: tuple[Fetcher, Record, Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,7 +137,7 @@ class CarryingNode:
         self.futures[record.digest].set_result(record)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize("size", [5, 9 * MIB + 5])
 def test_a_relay_forwards_an_artifact_and_does_not_keep_it(world: World, size: int) -> None:
     content = CONTENT[:size]

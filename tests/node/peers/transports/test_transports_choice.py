@@ -4,7 +4,7 @@ import pytest
 
 from node.peers.transports.selection import ARIA2_BYTES_MIN, Route, Situation, Source, routes
 
-pytestmark = [pytest.mark.ci, pytest.mark.system]
+pytestmark = [pytest.mark.main, pytest.mark.system]
 
 SMALL, LARGE = 1_000, ARIA2_BYTES_MIN + 1
 SHUT = "b is not tried over p2p_http for 9 s after repeated failures: no route to host"

@@ -13,7 +13,7 @@ from tests.support.components.transports import CONTENT, Fetcher
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_download_that_is_cancelled_after_its_last_chunk_has_arrived(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

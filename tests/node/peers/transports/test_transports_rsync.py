@@ -33,7 +33,7 @@ from tests.support.servers.sshd import Sshd, closed_port
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_rsync_downloads_from_an_ssh_only_node_and_cleans_up(only_ssh: tuple[Fetcher, Record]) -> None:
     fetcher, record = only_ssh
     assert fetcher.fetch(record, "a") == ""
@@ -101,7 +101,7 @@ def test_rsync_resumes_from_the_chunks_in_staging(only_ssh: tuple[Fetcher, Recor
     assert MIB < wire.came_bytes < 2 * MIB  # two chunks are missing, one of five bytes
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_wrong_chunks_over_ssh_are_dropped_and_reported(only_ssh: tuple[Fetcher, Record], tmp_path: Path) -> None:
     fetcher, record = only_ssh
     lie = bytearray(CONTENT)
