@@ -8,6 +8,7 @@ PACKAGES := $(VENV)/.packages
 SYSTEM   := $(VENV)/.system
 TRAINERS := $(VENV)/trainers/.installed
 PROGRAMS := $(VENV)/programs/.installed
+FRAMEWORKS := $(VENV)/frameworks/.installed
 CONDA_ENV := $(VENV)/conda
 RATTLER := $(VENV)/.rattler
 RIVALS := $(VENV)/rivals
@@ -20,12 +21,14 @@ SLOWEST ?= 20
 PYTEST := $(BIN)/pytest -q --dist worksteal --durations $(SLOWEST) $(PYTEST_OPTIONS)
 # One worker more than there are cores, because some tests wait for syncs. Each worker must first import all tests.
 QUICK_WORKERS ?= $(shell cores=$$(getconf _NPROCESSORS_ONLN); echo $$((cores < 8 ? cores + 1 : 8)))
-# More workers than a small machine has cores, because the system tests mostly wait for agents.
+# A test of the gate runs several agents, and a busier machine would fail it by chance.
+GATE_WORKERS ?= $(shell cores=$$(getconf _NPROCESSORS_ONLN); echo $$((cores < 8 ? cores : 8)))
+# More workers than a small machine has cores, because the other system tests mostly wait for agents.
 WORKERS ?= 6
 # The tests start hundreds of agents. With this variable set, each agent would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-fast test-costly test-system test-extended test-all test-rollout test-seeds test-bucket \
+.PHONY: help demo test test-fast test-costly test-gate test-system test-extended test-all test-rollout test-seeds test-bucket \
 	release-check nightly requirements lint lint-deploy \
 	types bundle bench test-bundle mutants coverage clean
 
@@ -55,7 +58,7 @@ $(PACKAGES): tests/setup/system.sh $(DEV)
 	@sh $<
 	@touch $@
 
-$(SYSTEM): tests/setup/stores.sh tests/setup/kernels.sh $(PACKAGES)
+$(SYSTEM): tests/setup/azurite.sh tests/setup/stores.sh tests/setup/kernels.sh $(PACKAGES)
 	@echo "installing Ansible, moto, Azurite, JAX, Orbax and wandb into $(VENV)"
 	@$(INSTALL) '.[dev,system-test]'
 	@sh tests/setup/azurite.sh $(VENV)
@@ -73,6 +76,11 @@ $(TRAINERS): tests/setup/trainers.sh | $(PACKAGES)
 $(PROGRAMS): tests/setup/programs.sh | $(SYSTEM)
 	@echo "installing LLaMA-Factory, Ultralytics and other training programs into $(@D) (7 GB)"
 	@sh $< $(@D)
+	@touch $@
+
+$(FRAMEWORKS): tests/setup/frameworks.sh $(TRAINERS)
+	@echo "installing DeepSpeed, Megatron Core, OLMo-core, verl and other libraries into $(@D)"
+	@sh $< $(@D) $(VENV)/trainers
 	@touch $@
 
 $(CONDA_ENV)/.installed: pyproject.toml | $(RUNTIME)
@@ -97,16 +105,20 @@ test-costly: $(DEV) ## the other tests that need neither root nor system package
 test-bundle: $(SYSTEM) ## build the bundle that the system tests install, if the code has changed
 	$(BIN)/python -m tests.tools.built_bundle
 
-test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the system tests that CI runs (root); installs Debian packages, PyTorch and test servers
+test-gate: $(SYSTEM) $(TRAINERS) ## one system test for each guarantee and main feature (root); installs Debian packages, PyTorch and test servers
+	$(PYTEST) -n $(GATE_WORKERS) --tier gate
+	$(PYTEST) --tier gate --deadlines
+
+test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the other main system tests, which the mutants rely on (root)
 	$(PYTEST) -n $(WORKERS) --tier system
 	$(PYTEST) --tier system --deadlines
 
-test-extended: $(SYSTEM) $(TRAINERS) test-bundle ## the system tests that CI does not run (root)
+test-extended: $(SYSTEM) $(TRAINERS) test-bundle ## the remaining system tests, except the long ones (root)
 	$(PYTEST) -n $(WORKERS) --tier extended
 	$(PYTEST) --tier extended --deadlines
 
 test-all: ## all tests except the long ones (root)
-	$(MAKE) --keep-going --jobs=1 lint test test-costly test-system test-extended
+	$(MAKE) --keep-going --jobs=1 lint test test-costly test-gate test-system test-extended
 
 test-rollout: $(SYSTEM) $(TRAINERS) ## install three nodes with Ansible, in namespaces with systemd and sshd (root)
 	$(BIN)/python -m tests.stress.fleet short
@@ -117,10 +129,10 @@ test-seeds: $(RUNTIME) ## simulate 50 new seeds, derived from the commit
 test-bucket: $(RUNTIME) ## check a real bucket with the keys in your environment, and print a report; URL=s3://BUCKET/PREFIX
 	@$(BIN)/python -m tests.tools.check_bucket "$$URL"
 
-release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the steps that this version has not passed (root, several hours); STEPS="seeds kills" selects
+release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) $(FRAMEWORKS) test-bundle ## the steps that this version has not passed (root, several hours); STEPS="seeds kills" selects
 	$(BIN)/python -m tests.tools.release_check $(STEPS)
 
-nightly: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the long checks, oldest first (root); MINUTES=60 TEST_LENGTH=0.1 CHECKS="conda e2e/" run less
+nightly: $(SYSTEM) $(TRAINERS) $(PROGRAMS) $(FRAMEWORKS) test-bundle ## the long checks, oldest first (root); MINUTES=60 TEST_LENGTH=0.1 CHECKS="conda e2e/" run less
 	$(BIN)/python -m tests.tools.nightly $(addprefix --minutes ,$(MINUTES)) $(CHECKS)
 
 mutants: $(SYSTEM) $(TRAINERS) ## check that the tests catch deliberate bugs (root); OF="reader verifier collector" selects
