@@ -212,12 +212,24 @@ class KillMonitor:
             tracked.is_child |= process.parent == os.getpid()
             tracked.handled |= process.handled
             self._note_writer(process.pid, written[process.pid])
+        self._untrack_idle({process.pid for process in writers_first[PROCESSES_MAX:]})
         self._has_unsurveyed_close = False
         for write in self._files.open.values():
             write.is_surveyed = True
         cpu_seconds = time.thread_time() - cpu_began
         self._next_survey_at = time.monotonic() + max(SURVEY_SECONDS_MIN, IDLE_FACTOR * cpu_seconds)
         self._record_killed_writes(self._exited_unnoticed(written))
+
+    def _untrack_idle(self, surplus: set[int]) -> None:
+        """Forget those of the processes beyond PROCESSES_MAX that are no children and have no open write."""
+        for pid in (surplus & self._processes.keys()) - self._files.writers():
+            if not self._processes[pid].is_child:
+                self._untrack(pid)
+
+    def _untrack(self, pid: int) -> None:
+        process = self._processes.pop(pid)
+        if process.pidfd >= 0:
+            os.close(process.pidfd)
 
     def _files_of(self, pid: int) -> dict[str, FileUse]:
         """Return the files that a process has open or mapped for writing, apart from the ignored ones."""
@@ -290,9 +302,7 @@ class KillMonitor:
             reports_a_kill = os.WEXITSTATUS(status) - 128 in ABRUPT  # as a shell does for its command
             if reports_a_kill and not self._saw_kill:  # that command was never seen
                 unclosed += self._files.closed_just_now()
-            process = self._processes.pop(pid)
-            if process.pidfd >= 0:
-                os.close(process.pidfd)
+            self._untrack(pid)
         for write in unclosed:
             write.was_killed = not is_usable_without_close(self._root, write.path)
         self._record_continuous([*closes.values(), *self._files.open.values()])
@@ -355,10 +365,15 @@ class KillMonitor:
     def _read_events(self) -> Iterator[tuple[str, Event]]:
         """Yield the queued events. A file without events has been closed once none of its writers has it open."""
         yield from self._events.read()
-        polled = self._events.unreported([path for path, write in self._files.open.items() if write.writers])
-        writers = {pid for path in polled for pid in self._files.open[path].writers}
+        writes = {path: write for path, write in self._files.open.items() if write.writers}
+        polled = set(self._events.unwatched(writes))
+        for path, write in writes.items():
+            write.may_miss_close |= self._events.has_overflowed
+            if write.may_miss_close:
+                polled.add(path)
+        writers = {pid for path in polled for pid in writes[path].writers}
         still_open = {path for pid in writers for path in files_written_by(pid, self._root)}
-        for path in set(polled) - still_open:
+        for path in polled - still_open:
             yield path, Event.MODIFIED
             yield path, Event.CLOSED
 

@@ -51,7 +51,7 @@ class WriteEvents:
         self._is_remote = may_be_remote(Path(root))
         self._changed_at = time.monotonic()
         self._folders: dict[int, str] = {}  # by watch descriptor, oldest first
-        self._has_overflowed = False  # the kernel has dropped events, or one read could not take them all
+        self.has_overflowed = False  # at the last read, the kernel had dropped events, or had too many for one read
         self._inotify: inotify.Inotify | None = None
         with suppress(OSError):
             self._inotify = inotify.Inotify()
@@ -72,9 +72,9 @@ class WriteEvents:
         """The monotonic time of the last event other than a write to a log. It is infinite without reliable events."""
         return self._changed_at if self.is_watching and not self._is_remote else math.inf
 
-    def unreported(self, paths: Collection[str]) -> list[str]:
-        """Return those of some files whose close may be missed: they have no watch, or there were too many events."""
-        watched = set(self._folders.values()) if paths and not self._has_overflowed else set()
+    def unwatched(self, paths: Collection[str]) -> list[str]:
+        """Return those of some files whose directories should have a watch, and have none."""
+        watched = set(self._folders.values()) if paths else set()
         unwatched = (path for path in paths if parent_of(path) not in watched)
         return [path for path in unwatched if all(map(_is_watched, with_parents(parent_of(path))))]
 
@@ -95,9 +95,9 @@ class WriteEvents:
             self._changed_at = time.monotonic()
             yield from self._arrivals("")
         events = self._inotify.read(EVENTS_MAX)
-        self._has_overflowed |= len(events) >= EVENTS_MAX  # a writer's exit may then be seen before its close
+        self.has_overflowed = len(events) >= EVENTS_MAX  # a writer's exit may then be seen before its close
         for watch, mask, name in events:
-            self._has_overflowed |= bool(mask & inotify.IN_Q_OVERFLOW)
+            self.has_overflowed |= bool(mask & inotify.IN_Q_OVERFLOW)
             if mask & inotify.IN_IGNORED:
                 self._folders.pop(watch, None)
             if watch not in self._folders:

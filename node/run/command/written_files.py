@@ -38,6 +38,7 @@ class Write:
     opened_at: float = field(default_factory=time.monotonic)
     closed_at: float = 0.0
     writers: set[int] = field(default_factory=set)  # empty until a survey finds it open
+    may_miss_close: bool = False  # events were dropped while it was open
     is_surveyed: bool = False
     is_recorded: bool = False  # as continuous
     is_created: bool = False

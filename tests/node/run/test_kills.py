@@ -175,6 +175,26 @@ def test_a_kill_is_noticed_beyond_the_limits_on_processes_files_and_events(tmp_p
     assert set(record_of(tmp_path, python(f"supervisor = os.getppid()\n{script}")).mtimes_ns) == unclosed
 
 
+TAKING_TURNS = """
+supervisor, workers = os.getppid(), []
+for number in range(8):
+    workers.append(os.fork() or (f := begin(f"{number}.chk"), time.sleep(0.2), f.close(), time.sleep(60)))
+    time.sleep(0.25)
+links = [os.path.realpath(f"/proc/{supervisor}/fd/{fd}") for fd in os.listdir(f"/proc/{supervisor}/fd")]
+print(sum("pidfd" in link for link in links))
+for worker in workers:
+    os.kill(worker, signal.SIGKILL)
+"""
+
+
+@pytest.mark.costly
+def test_workers_that_write_in_turn_do_not_use_up_the_descriptors(tmp_path: Path) -> None:
+    limited = f"from node.run.command import kills; kills.PROCESSES_MAX = 2{SUPERVISE}"
+    command = [sys.executable, "-c", limited, *python(TAKING_TURNS)]
+    pidfds = int(subprocess.check_output(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}))
+    assert pidfds <= 4  # the limit, the command itself, and a worker whose close has not been surveyed
+
+
 @pytest.mark.costly
 def test_a_kill_is_noticed_in_a_directory_that_more_kept_checkpoints_than_watches_precede(tmp_path: Path) -> None:
     for step in range(FOLDERS_MAX // 2):
