@@ -28,7 +28,6 @@ from node.saves.formats import DamagedError, read_whole
 from node.saves.frameworks import Framework
 from node.saves.names import is_log, is_log_in_checkpoint
 from node.saves.save_names import (
-    POINTER_BYTES_MAX,
     is_report,
     numbers_in,
     pattern_of,
@@ -38,6 +37,7 @@ from node.saves.save_names import (
 from node.saves.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
 from protocol.errors import Code, Reason
 
+POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
 SMALL_BYTES_MAX = 64 << 10  # of a file that is read into memory as soon as its save is found
 SMALL_FILES_MAX = 256  # per update
@@ -49,12 +49,17 @@ class RunReader(ChangeReader):
     """The reader for a directory in which `spore run` has started a command."""
 
     _saves: Sequence[Save] = ()  # all but the checkpoint directories that are read alone
+    _paths_of_saves: Collection[str] = ()
     _small_files: Mapping[str, bytes | None] = {}  # as they were when their saves were found
     _checkpoint_reads: Mapping[str, Callable[[], Batch]]  # of the checkpoint directories in `_saves`
 
     @cached_property
     def _finder(self) -> SaveFinder:
         return SaveFinder(self._access.root, self._listing, self._capture.continuous)
+
+    def _set_saves(self, saves: Sequence[Save]) -> None:
+        self._saves = saves
+        self._paths_of_saves = {path for save in saves for path in save.paths}
 
     def _time_limit(self) -> float:
         """The longest read does not count, because the small files beside a large save belong in its snapshot."""
@@ -72,8 +77,8 @@ class RunReader(ChangeReader):
 
         for path in filter(mixed.may_need_state, frameworks):
             failure_of(partial(offer, path))  # the read of the checkpoint reports a failure
-        self._saves = mixed.joined()
-        halves = frameworks.keys() & {path for save in self._saves for path in save.paths}
+        self._set_saves(mixed.joined())
+        halves = frameworks.keys() & self._paths_of_saves
         self._checkpoint_reads = {
             path: partial(self._checkpoint_batch, path, frameworks[path], quiet) for path in halves
         }
@@ -125,7 +130,7 @@ class RunReader(ChangeReader):
             has_deletions = found.removed and not self._capture.moment.is_repeated
             if has_deletions or folder not in self._listing.folders:  # either may say that an item is done
                 self._capture.moment.note_read(folder, self._mtime_ns(folder))
-        self._saves = self._finder.saves_in(folders, self._update.checkpoints)
+        self._set_saves(self._finder.saves_in(folders, self._update.checkpoints))
         self._read_small_files()
         of_saves = {entry.path for save in self._saves for entry in save.folders}
         super().list_folders({folder: found for folder, found in folders.items() if folder not in of_saves})
@@ -217,8 +222,8 @@ class RunReader(ChangeReader):
 
     def _pending_saves(self) -> list[str]:
         """Return the files and directories of the saves that the snapshot will lack."""
-        paths = [*self._update.checkpoints, *(path for save in self._saves for path in save.paths)]
-        return [path for path in paths if path in self._update.pending]
+        pending = self._update.pending
+        return [path for path in pending if path in self._update.checkpoints or path in self._paths_of_saves]
 
     def _require_no_pending_target(self, captured: Captured) -> None:
         """Compare a symlink or a file such as `latest` with the names and numbers of the pending saves."""

@@ -70,8 +70,8 @@ class NewDirectory(Enum):
     HAS_DATABASE = False, "it has a database that is in use"
     HAS_LOG = False, "it has a log or another continuously written file, as a whole training does"
     HAS_OWN_SAVES = False, "it has numbered saves of its own, as a whole training does"
+    TOO_MANY_FILES = False, "it has more files than most saves, and does not continue a series of saves"
     CONTINUES_SERIES = True, "it has a predecessor"
-    TOO_MANY_FILES = False, "it has no predecessor, and more files than most saves"
     EMPTY = False, "it has neither files nor a predecessor"
     NUMBERED_SAVE = True, "it has a number, and it or one of its files is named like a save"
     REUSED_NAME = True, "it is named like a directory that each save overwrites"
@@ -234,13 +234,14 @@ class SaveFinder:
             has_other_step = step_of(inner) not in (None, *numbers_in(name))
             if has_other_step and resembles_save(inner):
                 return NewDirectory.HAS_OWN_SAVES
+        is_named_like_save = any(map(resembles_save, (top, *paths)))
+        if len(paths) > FILES_MAX and not (is_named_like_save and self.predecessors(top)):
+            return NewDirectory.TOO_MANY_FILES
         if self.predecessors(top):
             return NewDirectory.CONTINUES_SERIES
-        if len(paths) > FILES_MAX:
-            return NewDirectory.TOO_MANY_FILES
         if not paths:
             return NewDirectory.EMPTY
-        if numbers_in(name) and any(map(resembles_save, (top, *paths))):
+        if numbers_in(name) and is_named_like_save:
             return NewDirectory.NUMBERED_SAVE
         if _is_reused(name):
             return NewDirectory.REUSED_NAME

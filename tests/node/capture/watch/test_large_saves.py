@@ -82,6 +82,16 @@ def test_a_save_that_lacks_its_last_shard_does_not_get_its_own_name(run, name):
     assert run.files() == dict.fromkeys(old, OLD) | dict.fromkeys(new, NEW)
 
 
+@pytest.mark.costly
+def test_the_finished_items_of_a_large_round_keep_their_names_after_an_abort(run):
+    run.saved_earlier(*(f"round1/item{item}.bin" for item in range(RANKS + 50)))
+    finished = [f"round2/item{item}.bin" for item in range(RANKS)]
+    write_all(run, dict.fromkeys(finished, NEW))
+    record_unclosed(str(run.top), finished[-5:], Mark.LAST)
+    run.update(ended=True)
+    assert run.paths() >= set(finished)
+
+
 def save_pretrained(folder, weights):
     write(folder / "config.json", "{}")
     write(folder / "model.safetensors", weights)
