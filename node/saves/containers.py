@@ -10,7 +10,6 @@ import os
 import pickletools
 import re
 import struct
-from collections.abc import Iterator
 from enum import Enum
 
 HEAD_BYTES = 64  # has every signature, and an HDF5 superblock up to its end-of-file address
@@ -100,18 +99,18 @@ def _check_zip(file: File, size: int) -> State:
     """Find the end record of the file's last archive.
 
     A shard of torch.distributed.checkpoint has one archive for each tensor, one after another (filesystem.py there,
-    _write_item). Such a file looks the same if it was cut between two of them, so it is never known to be whole.
+    _write_item). Such a file looks the same if it was cut between two of them, so several archives prove nothing.
     """
     for comment_bytes in (0, _ZIP_COMMENT_MAX):
-        for start in _last_archives(file, size, max(0, size - _ZIP_END.size - comment_bytes), size):
+        start = _last_archive(file, size, max(0, size - _ZIP_END.size - comment_bytes), size)
+        if start is not None:
             return State.WHOLE if start == 0 else State.UNKNOWN
-    for _ in _last_archives(file, size, 0, min(size, ZIP_HEAD_BYTES)):
-        return State.UNKNOWN  # the program has written other data after it
-    return State.CUT
+    has_trailing_data = _last_archive(file, size, 0, min(size, ZIP_HEAD_BYTES)) is not None
+    return State.UNKNOWN if has_trailing_data else State.CUT
 
 
-def _last_archives(file: File, size: int, low: int, high: int) -> Iterator[int]:
-    """Yield the start of each archive whose end record is between two offsets, and that no other archive follows."""
+def _last_archive(file: File, size: int, low: int, high: int) -> int | None:
+    """Return the start of an archive whose end record is between two offsets, and that no other archive follows."""
     window = _read(file, high - low, low)
     for found in re.finditer(rb"PK\x05\x06(?=.{18})", window, re.DOTALL):
         _, directory_bytes, directory_at, comment_length = _ZIP_END.unpack_from(window, found.start())
@@ -123,7 +122,8 @@ def _last_archives(file: File, size: int, low: int, high: int) -> Iterator[int]:
         if start is None:
             start = at - directory_bytes - directory_at
         if start == 0 or _follows_archive(file, start):  # otherwise it is a member of the archive
-            yield start
+            return start
+    return None
 
 
 def _starts_archive(file: File, at: int) -> bool:
@@ -142,9 +142,8 @@ def _zip64_start(file: File, at: int) -> int | None:
     locator_at = at - _ZIP64_LOCATOR.size
     if locator_at < _ZIP64_END_BYTES:
         return None
-    signature, stated_at = _ZIP64_LOCATOR.unpack(
-        _read(file, _ZIP64_LOCATOR.size, locator_at).ljust(_ZIP64_LOCATOR.size)
-    )
+    locator = _read(file, _ZIP64_LOCATOR.size, locator_at).ljust(_ZIP64_LOCATOR.size)  # the file may have shrunk
+    signature, stated_at = _ZIP64_LOCATOR.unpack(locator)
     if signature != b"PK\x06\x07":
         return None
     if stated_at < locator_at:

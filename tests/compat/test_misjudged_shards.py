@@ -20,6 +20,7 @@ pytestmark = pytest.mark.processes
 FAULTY_RELEASE = "75ad4eb6e"
 SHARD = b"".join(saved(Random(tensor).randbytes(100_000)) for tensor in range(3))
 FILES = {"__0_0.distcp": SHARD, ".metadata": metadata({"__0_0.distcp": len(SHARD)}), "extra.pt": saved("state")}
+FILES |= {"settings.yaml": b"layers: 3\n", "DONE": b""}
 
 # Loads the save that `latest` names, and saves once. At SIGTERM, it saves again, and stops after $LAST_FILES files.
 TRAINER = """
@@ -28,14 +29,15 @@ out, files = pathlib.Path("outputs"), pickle.loads(pathlib.Path("files").read_by
 step = int((out / "latest").read_text()) if (out / "latest").exists() else 0
 folder_of = lambda step: out / sys.argv[1].format(step)
 def save(step, count=9):
-    folder_of(step).mkdir(exist_ok=True)
     for name, content in [*files.items(), ("../latest", str(step).encode())][:count]:
+        folder_of(step).mkdir(exist_ok=True)
         (folder_of(step) / name).write_bytes(content)
 if step:
     assert {name: (folder_of(step) / name).read_bytes() for name in files} == files
 print("begins at", step, flush=True)
 signal.signal(signal.SIGTERM, lambda *_: (save(step + 20, int(os.environ["LAST_FILES"])), sys.exit(1)))
-save(step + 10)
+if not os.environ.get("ONLY_AT_SIGTERM"):
+    save(step + 10)
 print("saved", flush=True)
 time.sleep(600)
 """
@@ -106,3 +108,14 @@ def test_the_last_save_survives_the_attempts_that_could_not_load_it(tmp_path: Pa
         assert continued_step(machine, "step-{}") == 20
     with rented(tmp_path / "next") as machine:
         assert continued_step(machine, "step-{}") == 40
+
+
+def test_the_only_save_survives_an_attempt_that_did_not_get_it(tmp_path: Path, old_code: Path) -> None:
+    for disk, last_files in (("old", 9), ("retry", 0)):
+        with rented(tmp_path / disk) as machine:
+            machine.env["ONLY_AT_SIGTERM"] = "1"
+            start(machine, "step-{}", old_code, last_files).heard("begins at 0\nsaved\n")
+            machine.process.terminate()
+            assert machine.wait() == EXIT_PREEMPTED, machine.said()
+    with rented(tmp_path / "new") as machine:
+        assert continued_step(machine, "step-{}") == 20

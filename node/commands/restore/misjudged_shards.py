@@ -13,22 +13,22 @@ the snapshot that still has it.
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping
-from itertools import takewhile
+from itertools import groupby, takewhile
 from pathlib import Path
 from typing import Any
 
-from node.base.files.paths import name_of, parent_of
+from node.base.files.paths import is_within_any, name_of, parent_of
 from node.capture.watch.saves import SaveFinder
-from node.commands.restore.source import Source
-from node.saves.checkpoints import NEVER_FINISHED, is_usable_without_close
+from node.commands.restore.source import READ_ERRORS, Source
+from node.saves.checkpoints import NEVER_FINISHED, is_cut_off, is_usable_without_close
 from node.saves.formats import DamagedError, read_shards
-from node.saves.names import is_log_in_checkpoint
-from node.saves.save_names import POINTER_BYTES_MAX, pattern_of, resembles_pointer
+from node.saves.save_names import pattern_of, resembles_pointer
 from node.saves.shards import METADATA, is_finished_shard, is_shard
 from storage import presence
 from storage.snapshots.entries import Entry
-from storage.snapshots.listing import Listing, joined
+from storage.snapshots.listing import Listing
 
+Row = dict[str, Any]  # see `workflow.Row`
 Copies = Mapping[str, Entry]  # the files with `~incomplete` in their paths, by the paths that their program gave them
 
 
@@ -40,40 +40,55 @@ def unmark_finished(listing: Listing) -> None:
     index.incomplete -= finished
 
 
-def before_failed_attempts(rows: list[dict[str, Any]], source_of: Callable[[str], Source]) -> int:
+def before_failed_attempts(rows: list[Row], source_of: Callable[[str], Source], warn: Callable[[str], None]) -> int:
     """Return the position of the snapshot that a run continues from, among its snapshots from newest to oldest.
 
-    That is 0, unless the newest one has misjudged shards, and an earlier one with no other saves also has a later,
-    unnamed save. Raises one of `READ_ERRORS`.
+    That is 0, unless an earlier attempt has ended with the same named saves, and with a later, unnamed one.
     """
     newest = rows[0]
-    index = source_of(newest["snapshot"]).index()
-    if index.knows_shards or not any(map(is_shard, index.incomplete)):
+    same_saves = takewhile(lambda row: _saves_of(row) == _saves_of(newest), rows)
+    last_of_attempts = [next(group) for _, group in groupby(same_saves, lambda row: row.get("watch"))]
+    if len(last_of_attempts) == 1:
         return 0
-    same_saves = takewhile(lambda row: (row["save"], row["checkpoint"]) == (newest["save"], newest["checkpoint"]), rows)
-    for position, row in enumerate(same_saves):
-        if row["available"] and _has_finished_shards(_copies_in(source_of(row["snapshot"]).listing())):
-            return position
+    for row in last_of_attempts:
+        source = source_of(row["snapshot"])
+        try:
+            if source.index().knows_shards:
+                return 0
+            has_unnamed_save = _has_finished_shards(_copies_in(source.listing()))
+        except READ_ERRORS as error:
+            warn(f"the snapshot {row['snapshot']} may have a later save, and cannot be read: {error}")
+            continue
+        if has_unnamed_save:
+            if row is not newest:
+                warn(f"continuing from the snapshot {row['snapshot']}, whose last save the later ones lack")
+            return rows.index(row)
     return 0
 
 
+def _saves_of(row: Row) -> tuple[int, str]:
+    return row["save"], row["checkpoint"]
+
+
 def release_last_save(root: str, listing: Listing) -> None:
-    """Give the restored `~incomplete` files their own names, if all of them are whole. Raises OSError.
+    """Give the restored `~incomplete` files of a finished save their own names. Raises OSError.
 
     It renames all or none, because the files beside a save, such as `latest`, are held back with it.
     """
     if listing.index.knows_shards:
         return
     copies = _copies_in(listing)
-    if not (_has_finished_shards(copies) and _are_whole(root, listing, copies)):
+    if not _has_finished_shards(copies):
         return
-    for top in sorted({_outermost_copy(entry.path) for entry in copies.values()}):
-        os.replace(f"{root}/{top}", f"{root}/{top.removesuffix(NEVER_FINISHED)}")
+    save = _UnnamedSave(root, listing, copies)
+    if save.is_whole():
+        for top in sorted({_outermost_copy(copy.path) for copy in save.files.values()}):
+            os.replace(f"{root}/{top}", f"{root}/{top.removesuffix(NEVER_FINISHED)}")
 
 
 def _copies_in(listing: Listing) -> Copies:
-    copies = (entry for entry in listing.below() if NEVER_FINISHED in entry.path and entry.type != "d")
-    return {entry.path.replace(NEVER_FINISHED, "", 1): entry for entry in copies}
+    copies = (entry for entry in listing.below() if entry.path.count(NEVER_FINISHED) == 1 and entry.type != "d")
+    return {copy.path.replace(NEVER_FINISHED, ""): copy for copy in copies}
 
 
 def _outermost_copy(path: str) -> str:
@@ -91,46 +106,64 @@ def _has_finished_shards(copies: Copies) -> bool:
     return bool(shards) and all(is_finished_shard(path, mtime_ns_of) for path in shards)
 
 
-def _are_whole(root: str, listing: Listing, copies: Copies) -> bool:
-    """Whether each restored copy proves that it is whole, and no save among them lacks a file."""
-    for path, entry in copies.items():
-        if NEVER_FINISHED in path or entry.path in listing.index.open_files or not _is_restored(root, entry):
+class _UnnamedSave:
+    """The restored copies that belong to a sharded save. Arguments are the paths that the program gave its files."""
+
+    def __init__(self, root: str, listing: Listing, copies: Copies) -> None:
+        self._root = root
+        self._listing = listing
+        self._finder = SaveFinder(root, listing, ())
+        self._folders = {_folder_of_save(path, copy) for path, copy in copies.items() if is_shard(path)}
+        self.files = {path: copy for path, copy in copies.items() if self._may_belong(path, copy)}
+
+    def _may_belong(self, path: str, copy: Entry) -> bool:
+        """A file outside the save stays a copy if it is new, and nothing shows that it is whole or names the save."""
+        if is_within_any(path, self._folders) or self._finder.predecessors(path):
+            return True
+        return resembles_pointer(path) or is_usable_without_close(self._root, copy.path)
+
+    def is_whole(self) -> bool:
+        shard_folders = {parent_of(path) for path in self.files if is_shard(path)}
+        return (
+            all(map(self._is_intact, self.files))
+            and all(map(self._has_all_shards, shard_folders))
+            and all(map(self._has_usual_files, self._folders))
+        )
+
+    def _is_intact(self, path: str) -> bool:
+        """Whether a copy is restored and may take its name, and neither its format nor its size shows a cut."""
+        copy = self.files[path]
+        restored = Path(self._root, copy.path)
+        own_name = _outermost_copy(copy.path).removesuffix(NEVER_FINISHED)
+        if not os.path.lexists(restored) or presence.is_dir(f"{self._root}/{own_name}"):
             return False
-        if name_of(path) == METADATA:
-            is_whole = _has_all_shards(root, path, copies) and _has_usual_files(root, listing, path, copies)
-        else:
-            is_pointer = entry.type == "l" or (resembles_pointer(path) and 0 < entry.size <= POINTER_BYTES_MAX)
-            is_whole = is_shard(path) or is_pointer or is_usable_without_close(root, entry.path)
-        if not is_whole:
+        if copy.path in self._listing.index.open_files or is_cut_off(restored):
             return False
-    return True
+        if is_shard(path) or not self._finder.compare_size(path, copy.size).is_shorter:
+            return True
+        return is_usable_without_close(self._root, copy.path)
 
-
-def _is_restored(root: str, entry: Entry) -> bool:
-    """Whether a copy is on the disk, and no local directory has taken its name."""
-    own_name = _outermost_copy(entry.path).removesuffix(NEVER_FINISHED)
-    return os.path.lexists(f"{root}/{entry.path}") and not presence.is_dir(f"{root}/{own_name}")
-
-
-def _has_all_shards(root: str, metadata: str, copies: Copies) -> bool:
-    try:
-        ends = read_shards(Path(root, copies[metadata].path))
-    except DamagedError:
-        return False
-    for name, end in ends.items():
-        shard = copies.get(joined(parent_of(metadata), name))
-        if shard is None or shard.size < end:
+    def _has_all_shards(self, folder: str) -> bool:
+        """Apply the library's own proof to the copies in one directory, under the names that they will get."""
+        files = {name_of(path): copy for path, copy in self.files.items() if parent_of(path) == folder}
+        if METADATA not in files:  # ranks that save independently do not say how many they are
             return False
-    return True
+        try:
+            ends = read_shards(Path(self._root, files[METADATA].path))
+        except DamagedError:
+            return False
+        return all(name in files and files[name].size >= end for name, end in ends.items())
+
+    def _has_usual_files(self, folder: str) -> bool:
+        """Whether a save has a counterpart of each file of the save before it, which it may have overwritten."""
+        expected: Counter[str] = Counter()
+        for previous in self._finder.predecessors(folder)[:1]:
+            files = filter(self._finder.may_be_saved, self._listing.below(previous.path))
+            expected.update(pattern_of(entry.path) for entry in files if NEVER_FINISHED not in entry.path)
+        return expected <= Counter(map(pattern_of, self.files))
 
 
-def _has_usual_files(root: str, listing: Listing, metadata: str, copies: Copies) -> bool:
-    """Whether a save has a counterpart of each file of the save before it, which it may have overwritten."""
-    outermost = _outermost_copy(copies[metadata].path).removesuffix(NEVER_FINISHED)
-    folder = parent_of(metadata) if outermost == metadata else outermost
-    expected: Counter[str] = Counter()
-    for previous in SaveFinder(root, listing, ()).predecessors(folder)[:1]:
-        files = (entry.path for entry in listing.below(previous.path) if entry.type != "d")
-        saved = (path for path in files if NEVER_FINISHED not in path and not is_log_in_checkpoint(name_of(path)))
-        expected.update(map(pattern_of, saved))
-    return expected <= Counter(map(pattern_of, copies))
+def _folder_of_save(shard: str, copy: Entry) -> str:
+    """Return the new directory that was held back with a shard, or else the directory that its save has overwritten."""
+    held_back = _outermost_copy(copy.path).removesuffix(NEVER_FINISHED)
+    return parent_of(shard) if held_back == shard else held_back

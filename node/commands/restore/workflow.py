@@ -320,8 +320,8 @@ class _Job:
         if self.choice.at is None and not self.choice.follows and has_lost_most_files:
             self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
         if self.policy.keep_newer and rows[0]["available"]:
-            with suppress(*READ_ERRORS):  # the restore reports them
-                rows = rows[before_failed_attempts(rows, partial(Source, self.directory, self.name)) :]
+            first = before_failed_attempts(rows, partial(Source, self.directory, self.name), self.warn)
+            return rows[first:]
         return rows
 
     @contextmanager
