@@ -59,7 +59,7 @@ def unsafe(fleet: LocalFleet, name: str) -> spore.Safety:
     return fleet.until(naming, f"{name} would be lost", GENEROUS_SECONDS)[0]
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_checkpoint_put_on_one_node_is_restored_on_another(fleet: LocalFleet) -> None:
     files = {"weights.bin": os.urandom(3 << 20), "state/é x.json": b"{}", "empty": b""}
     write_folder(Path("checkpoints/step-999"), {"weights.bin": b"older"})

@@ -34,6 +34,7 @@ def run(*command: object, cwd: Path | None = None) -> str:
     return done.stdout
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
 def test_a_module_is_python_3_9_and_needs_the_standard_library_alone(path: Path) -> None:
     nodes = list(ast.walk(ast.parse(path.read_text(), feature_version=(3, 9))))

@@ -152,7 +152,7 @@ def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table
     return json.loads(python(release, "-c", "\n".join(lines)))
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_nothing_from_the_released_interface_was_removed(release: Path) -> None:
     tables = [commands, requests, settings, metrics, python_names]
     released = tables_of_release(release, tables)
@@ -216,7 +216,7 @@ def shape(value: Any) -> Any:
     return KINDS.get(type(value))
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.processes
 def test_every_response_field_of_released_agents_still_exists(release: Path) -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}

@@ -30,7 +30,7 @@ def echoed(code: Path, frames: list[str]) -> list[str]:
     return released.python(code, "-c", ECHO, stdin="\n".join(frames)).split()
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_the_release_reads_every_message_of_this_tree(released_code: Path) -> None:
     frames = [encode(message).hex() for message in MESSAGES.values()]
     assert [encode(decode(bytes.fromhex(frame))).hex() for frame in echoed(released_code, frames)] == frames
@@ -43,7 +43,7 @@ def test_the_release_reads_an_audit_that_states_checksums(released_code: Path) -
     assert decode(bytes.fromhex(frame)) == question
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_this_tree_keeps_every_field_of_the_messages_of_the_release(tmp_path: Path) -> None:
     code = released.unpacked(tmp_path, "tests/support")
     frames = released.python(code, "-c", SAMPLES).split()

@@ -161,6 +161,19 @@ def test_a_seed_that_found_a_bug_stays_clean(scenario: str, nodes: int | None, s
     assert_kept(run(scenario, nodes, seed))
 
 
+# A seed that fails in `make nightly` or `make release-check` is pinned here.
+@pytest.mark.ci
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [
+        pytest.param("streams", 998079, id="a node that is still dialling a holder starts no eviction"),
+    ],
+)
+def test_a_seed_that_failed_a_long_check_stays_clean(scenario: str, seed: int) -> None:
+    assert_kept(run(scenario, seed=seed))
+
+
 @pytest.mark.costly
 def test_a_cluster_from_a_hosts_file_can_be_simulated() -> None:
     hosts_file = ROOT / "distributed_hosts.yaml"

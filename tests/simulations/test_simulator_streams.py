@@ -27,7 +27,6 @@ SEEDS = (
     958,  # a writer rejoins after months, and knows only its unsent snapshots
     1338,  # a single node is replaced, and only its bucket has the snapshot
     2269,  # the only holder of a part has lost its root, and is offered the part again
-    998079,  # after a partition, an excluded origin can evict its copies, but is still dialling one of their holders
 )
 
 

@@ -25,7 +25,7 @@ def put(fleet: LocalFleet, node: str, name: str, content: bytes, kind: str = "ch
     fleet.spore(node, "put", str(given), "--kind", kind, "--name", name, "--wait", "1", "--timeout", "60")
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_two_runs_with_one_name_keep_their_own_files_and_both_can_be_fetched(fleet: LocalFleet) -> None:
     path, name = "models/policy.pth", "model/models/policy.pth"
     last = {}

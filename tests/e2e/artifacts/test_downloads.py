@@ -94,7 +94,7 @@ def test_a_get_whose_kept_bytes_are_damaged_starts_again(fleet: LocalFleet, tmp_
     assert read_folder(tmp_path / "back") == FILES
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_the_cap_applies_to_no_kind_of_download(fleet: LocalFleet, tmp_path: Path) -> None:
     spore.get("file/step", tmp_path / "by-client", directory=fleet.nodes["c"].folder)
     assert read_folder(tmp_path / "by-client") == FILES

@@ -64,7 +64,7 @@ def test_an_open_file_is_safe_while_it_stays_empty(fleet: LocalFleet) -> None:
         assert not is_safe(fleet, 1)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_an_edit_in_the_middle_of_a_streamed_log_is_found(fleet: LocalFleet, tmp_path: Path) -> None:
     path = fleet.nodes["a"].root / "runs/stdout"
     with path.open("wb", 0) as log:

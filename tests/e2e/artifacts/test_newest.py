@@ -52,7 +52,7 @@ def expect(fleet: LocalFleet, kind: str, *models: str) -> None:
     fleet.until(agree, f"the players have exactly {models}")
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.slow(cases=["*single", "shared-*"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_players_follow_the_newest_model_through_a_rollback(fleet: LocalFleet, kind: str, tmp_path: Path) -> None:

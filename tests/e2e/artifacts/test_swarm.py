@@ -33,7 +33,7 @@ def has_part(fleet: LocalFleet, node: str, path: str, share: float) -> None:
     )
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_push_to_two_nodes_uploads_about_one_copy_from_the_source() -> None:
     with limited("abc") as fleet:
         content = os.urandom(SIZE)

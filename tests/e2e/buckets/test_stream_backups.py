@@ -59,7 +59,7 @@ def is_marked(store: Store, url: str) -> bool:
     return {f"{key}.removed" in keys for key in keys if key.endswith(".gz")} == {True}
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path: Path) -> None:
     url, first, second = f"{store.new_bucket()}/runs", tmp_path / "first", tmp_path / "second"
     base, has = project(first), partial(has_part, store, url)

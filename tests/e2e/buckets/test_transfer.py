@@ -221,7 +221,7 @@ def test_a_directory_and_a_file_are_not_uploaded_to_the_same_object(world: World
     assert world.store.contents(world.url) == {"checkpoint/twin.tar": b"the file"}
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_nodes_access_only_the_locations_that_their_hosts_file_allows(world: World, tmp_path: Path) -> None:
     def refusal(*places: object) -> str:
         (message,) = world.transfer(*places, "--nodes", "gpu-1", "--json").report(1)["failed_messages"]

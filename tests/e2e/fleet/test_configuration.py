@@ -47,7 +47,7 @@ def agree(fleet: LocalFleet) -> None:
     assert len({file_of(fleet, name).read_text() for name in names}) == 1
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_change_reaches_every_node_and_can_be_undone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with running(HOSTS, only=("a", "nat", "spot"), env={"SPORE_SYNC_BANDWIDTH_MBPS": "7"}) as fleet:
         original = file_of(fleet, "a").read_text()

@@ -138,7 +138,7 @@ def test_aria2c_fetches_a_blob_over_several_connections(fleet: LocalFleet, diges
     assert (tmp_path / "fetched").read_bytes() == CONTENT
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_client_without_a_cluster_certificate_gets_nothing(fleet: LocalFleet, digest: str, tmp_path: Path) -> None:
     authority = ["--cacert", fleet.nodes["c"].folder / "identity/ca.pem"]
     pem, key = foreign(tmp_path)

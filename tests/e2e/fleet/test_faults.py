@@ -55,7 +55,7 @@ def put(fleet: LocalFleet, node: str, folder: Path, name: str, content: bytes) -
 # --- signals ---
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_sigterm_with_a_backlog_exits_in_time_logs_it_and_replicates_it_after_the_restart(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:

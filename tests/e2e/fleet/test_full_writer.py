@@ -33,7 +33,7 @@ def use_up_inodes(disk: Path) -> None:
             (disk / f"filler-{number}").touch()
 
 
-@pytest.mark.main(cases=["bytes"])
+@pytest.mark.ci(cases=["bytes"])
 @pytest.mark.parametrize("lacking", ["bytes", "inodes"])
 def test_the_final_flush_of_a_full_writer_sends_its_files_and_commits(
     lacking: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

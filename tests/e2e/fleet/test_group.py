@@ -111,7 +111,7 @@ def test_a_rollback_arrives_although_a_member_died_before_it_announced_the_versi
     shows(fleet, shared / file, first)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_users_file_in_a_shared_root_is_kept_whichever_member_receives_the_next_version(
     fleet: LocalFleet, shared: Path
 ) -> None:

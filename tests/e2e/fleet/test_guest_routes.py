@@ -242,6 +242,7 @@ async def barrier(caller: Caller) -> list[Any]:
     return (await caller.until(m.Confirmed))[:-1]
 
 
+@pytest.mark.ci
 def test_messages(world: World) -> None:
     async def story() -> None:
         async with calling(

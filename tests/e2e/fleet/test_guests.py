@@ -119,7 +119,7 @@ sys.exit(0 if step == 3 else 1)
 """
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_run_moves_between_guests(tmp_path: Path) -> None:
     def run(node: str, name: str = "run7") -> subprocess.CompletedProcess[str]:
         outputs = str(tmp_path / "outputs")

@@ -64,7 +64,7 @@ def accepts(fleet: LocalFleet) -> bool:
     return bool(peer["accepting"])
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_status_safe_and_sigterm_answer_while_the_root_hangs_and_peers_send_elsewhere(tmp_path: Path) -> None:
     root = tmp_path / "mount"
     hangs = f"the root {root} does not respond: check its mount and its file server"

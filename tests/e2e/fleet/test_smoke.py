@@ -100,7 +100,7 @@ def test_files_that_two_nodes_wrote_under_one_name_are_stored_side_by_side(fleet
                 assert database.execute("SELECT name FROM writer").fetchall() == [(origin,)]
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_put_waits_for_two_and_get_ls_and_where_agree(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "step-1"
     source.write_bytes(os.urandom(200_000))
@@ -162,7 +162,7 @@ def test_a_single_node_reports_everything_as_at_risk_and_says_why(fleet: LocalFl
     durable(fleet, "a", "checkpoint/lonely", plain(source.read_bytes()))
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_deleted_artifact_is_removed_everywhere_and_not_resurrected_by_a_node_that_was_down(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:

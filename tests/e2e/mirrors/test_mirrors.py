@@ -101,7 +101,7 @@ def test_an_impossible_mirror_fails_with_a_one_line_error(
     assert mirrors(fleet, "desk") == []
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_saves_moves_modes_rules_and_a_checkout_are_mirrored_as_they_happen(fleet: LocalFleet, source: Path) -> None:
     places = [workspace(fleet, node) / "live" for node in ("gpu-1", "gpu-2")]
     for command in ("init -b main", "add .", "commit -m one", "checkout -b other", "mv lib net", "commit -m two"):

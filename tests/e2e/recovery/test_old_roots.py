@@ -169,7 +169,7 @@ def test_the_snapshots_in_a_root_without_a_catalog_return_without_their_names(ol
         assert {restored_step(fleet, "home", name) for name in names} >= {1, 2, 3}
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.parametrize("part", ["files", pytest.param(".", marks=soak)])
 def test_adopt_brings_back_runs_holds_and_rollbacks(old, part):
     with running({"new": {}}, KINDS) as fleet:

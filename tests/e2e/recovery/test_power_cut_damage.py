@@ -64,7 +64,7 @@ def test_a_file_that_comes_back_empty_replaces_its_confirmed_version_only_after_
             holds(fleet, "trainer", "models/best.sha256", bytes(4096))
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_watched_file_that_comes_back_empty_is_restored_as_it_was_confirmed(tmp_path):
     checksum = tmp_path / "outputs/best.sha256"
     checksum.parent.mkdir()

@@ -14,7 +14,7 @@ SOAK_ROUNDS = 20
 SOAK_MISTAKES = 8  # per run
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.timeout(1800)
 def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_data() -> None:
     outcome = run(1, SHORT_PLAN)

@@ -120,7 +120,7 @@ def test_a_generated_program_continues_from_its_last_whole_save(fleet, host, new
         assert has_step(fleet, name, seed, tmp_path / "seen", STEPS)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "seed",
     [
