@@ -97,7 +97,7 @@ def test_the_same_disk_continues_after_an_upgrade(tmp_path: Path, old_code: Path
         assert continued_step(machine, "step-{}") == 20
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_last_save_survives_the_attempts_that_could_not_load_it(tmp_path: Path, old_code: Path) -> None:
     with rented(tmp_path / "old") as machine:
         preempt(start(machine, "step-{}", old_code))

@@ -126,7 +126,8 @@ def test_the_archives_are_small_and_include_the_last_release() -> None:
     assert released.COMMIT in COMMITS
 
 
-@pytest.mark.ci
+@pytest.mark.ci(cases=[FIRST, released.COMMIT])
+@pytest.mark.main
 @pytest.mark.parametrize("commit", COMMITS)
 def test_data_directories_of_a_killed_release_are_opened_on_another_machine(left: Left) -> None:
     expected = left.expected
@@ -165,7 +166,8 @@ def test_a_backup_is_adopted_by_a_new_cluster(left: Left, store: Store) -> None:
         assert_files(fleet, "new", left.expected["pending"])
 
 
-@pytest.mark.ci(cases=["8068889e", released.COMMIT])
+@pytest.mark.ci(cases=[released.COMMIT])
+@pytest.mark.main(cases=["8068889e"])
 @pytest.mark.parametrize("commit", [commit for commit in COMMITS if commit not in WITHOUT_RUNS])
 def test_a_run_is_restored_from_its_bucket(left: Left, store: Store) -> None:
     url = frozen.upload_bucket(store, left.folder / "buckets", "runs")

@@ -111,7 +111,7 @@ def restored_step(fleet: LocalFleet, target: Path) -> str:
     return zipfile.ZipFile(target / "last.pt").read("step").decode() if (target / "last.pt").exists() else ""
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_a_fleet_with_a_guest_an_nfs_group_and_a_run_is_upgraded_while_games_flow(tmp_path: Path) -> None:
     code = released.unpacked(tmp_path / "code", "spore_command.py")
     shared = {"role": "selfplay", "root": str(tmp_path / "shared")}

@@ -12,6 +12,11 @@ $install "$torch" "transformers>=5.27,<6" "accelerate>=1.16,<2" "lightning>=2.6.
     "trl>=1.21,<2" "jsonargparse[signatures]>=4.55,<5" "keras>=3.16,<4" \
     "h5py>=3.16,<4" "lmdb>=3.1,<4" "duckdb>=2.0,<3"
 
+# Compile only the modules that the tests import. The first test would otherwise spend a minute on that.
+PYTHONDONTWRITEBYTECODE="" HF_HUB_OFFLINE=1 "$1/bin/python" -c "
+import h5py, lightning, pyarrow.parquet, torch._dynamo, torch.distributed.checkpoint, torch.distributed.run
+from transformers import GPT2LMHeadModel, Trainer"
+
 # The differential test puts one of these directories first on its path.
 $install --upgrade --no-deps --target "$1/peft" "peft==0.22.*"
 $install --upgrade --no-deps --target "$1/transformers4" "transformers==4.57.*" "peft==0.17.*" "datasets==4.0.*" \

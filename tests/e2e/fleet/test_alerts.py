@@ -145,7 +145,7 @@ def holders_fill_up(cluster: Cluster) -> None:
     assert "not becoming durable" in cluster.hears("run_not_durable", "slow")["text"]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_every_event_reaches_the_webhook_once_and_no_guest_learns_its_url(tmp_path: Path) -> None:
     with alerting(tmp_path) as cluster:
         fleet = cluster.fleet

@@ -128,7 +128,7 @@ def games_in(path):
         return database.execute("SELECT count(*) FROM games").fetchone()[0]
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_each_kind_of_data_returns_from_a_plain_copy_of_one_root(disk, tmp_path):
     before = contents(disk.root)
     for name in (*disk.directories, *disk.files, DATABASE):
@@ -349,7 +349,7 @@ def surviving(source, damaged, expected):
 SEEDS = [(*range(7), 134), pytest.param(sampled(range(8, 150)), marks=pytest.mark.soak)]
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 def test_damage_to_a_root_costs_only_the_files_that_it_touches(disk, tmp_path, seeds):
     source = tmp_path / "source"

@@ -76,7 +76,7 @@ def retired(fleet, node, name, count=1):
     return fleet.until(found, "they are in the trash", GENEROUS_SECONDS)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_retired_save_is_listed_restored_held_and_continued(fleet, tmp_path):
     train(fleet, tmp_path, 4)
     retired(fleet, "c", "run", 3)

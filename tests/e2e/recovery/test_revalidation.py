@@ -48,7 +48,7 @@ def test_replicas_survive_their_deletion_and_the_loss_of_the_manifest(tmp_path: 
         assert [durable(fleet, "b", name)["versions"] for name in names] == [1] * len(names)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_replicas_of_private_files_are_private() -> None:
     with running(sections=SECTIONS) as fleet:
         a, b = fleet.nodes["a"].root, fleet.nodes["b"].root

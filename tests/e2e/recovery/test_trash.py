@@ -59,7 +59,7 @@ def in_trash(fleet: LocalFleet, node: str, content: bytes) -> Path:
     return path
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_an_expired_own_file_is_restored_from_the_only_intact_copy(fleet: LocalFleet) -> None:
     content, name = os.urandom(2 << 20), "model/models/best.pth"
     own = written(fleet, "a", "models/best.pth", content)

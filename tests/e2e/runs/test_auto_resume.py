@@ -50,7 +50,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     assert "checkpoint-8 (step 8) to the trainer of transformers" in done.stdout
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "scenarios",
     [

@@ -60,7 +60,8 @@ def weights_without_spore(command: list[str], folder: Path) -> str:
     return re.findall(r"weights (\w{64})", done.stdout)[0]
 
 
-@pytest.mark.ci(cases=["async_save-during*"])
+@pytest.mark.slow
+@pytest.mark.release("preemptions")
 @pytest.mark.parametrize("notice", ["after a save", "during a save"])
 @pytest.mark.parametrize("variant", ["save", "async_save"])
 def test_the_loop_ends_with_the_weights_of_an_uninterrupted_one(tmp_path: Path, variant: str, notice: str) -> None:

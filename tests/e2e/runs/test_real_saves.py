@@ -202,7 +202,7 @@ def check_saves(copy: Path, saves: Saves) -> None:
 
 
 @ROUTE
-@pytest.mark.main
+@pytest.mark.ci
 def test_every_format_and_sharded_save_is_whole_and_returns(set_up: SetUp, tmp_path: Path) -> None:
     copy = preempt_libraries(set_up, tmp_path, "formats", TRAINER_PYTHON, FORMATS)
     check_saves(copy, FORMATS)

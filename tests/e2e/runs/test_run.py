@@ -56,7 +56,7 @@ def listed(set_up: SetUp, name: str, state: str) -> dict[str, object]:
     return Machine.until(row, f"{name} is listed as {state}")
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @set_ups(main="fleet")
 def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "1", "first") as first, set_up.rent(tmp_path / "2", "second") as second:
@@ -231,7 +231,7 @@ def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_pa
                 step = last_step(machine)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Machine(tmp_path / "1", store.env) as first, Machine(tmp_path / "2", store.env) as second:

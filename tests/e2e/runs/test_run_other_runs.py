@@ -36,7 +36,7 @@ def assert_refused(machine: Machine, name: str, owner: str, *options: object) ->
     assert f"has files of the {owner}," in machine.said()
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @set_ups(main="home")
 def test_runs_alternate_in_a_directory_only_through_a_restore(machine: Machine) -> None:
     save = write(machine.outputs / "walkers.xyz", b"bare\n")

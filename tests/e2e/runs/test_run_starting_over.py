@@ -65,7 +65,7 @@ def test_the_next_attempt_gets_the_state_before_the_stopped_one(
         assert "seen 900 900" in last.said()
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @set_ups(main="home")
 def test_the_best_model_survives_an_attempt_that_ends_before_its_first_checkpoint(set_up: SetUp, tmp_path: Path):
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:

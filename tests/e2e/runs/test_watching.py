@@ -55,7 +55,7 @@ def project(top: Path) -> Path:
     return top
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_a_project_moves_to_another_machine_and_continues(tmp_path: Path) -> None:
     here, there = project(tmp_path / "outputs"), tmp_path / "there"
     with (

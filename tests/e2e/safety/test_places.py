@@ -228,7 +228,7 @@ def test_a_finished_run_is_skipped_only_if_it_has_stored_these_directories(fleet
         assert runs()
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.parametrize("scope", ["watch/run7/*", pytest.param("", marks=pytest.mark.soak)])
 def test_one_command_makes_unknown_content_safe(fleet, tmp_path, scope):
     terms = {"guest": True, "write": [scope]} if scope else {"ephemeral": True}

@@ -57,7 +57,7 @@ def ask_safe(machine):
         return client.ask("safe", deadline_seconds=GENEROUS_SECONDS)
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_safe_drain_and_the_last_report_repair_missed_writes_or_say_no(fleet, broken, tmp_path):
     write(broken.outputs / "a/result.json", b"1")
     with (

@@ -179,7 +179,7 @@ def test_a_version_dropped_for_lack_of_space_is_reported_by_name() -> None:
 # --- agents ---
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.system
 def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
     hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "0.1 MB/s"}}  # a minute for each copy

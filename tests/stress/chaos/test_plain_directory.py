@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.release("comparison")]
 NFS_TIMEOUT_SECONDS = 240.0  # a client may cache a directory for a minute, and virtual machines are slow
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_the_roots_equal_a_plain_directory_after_a_short_history() -> None:
     outcome = run(0, Plan(rounds=2))
     assert not outcome.failure, str(outcome)
