@@ -1,4 +1,4 @@
-"""CI runs only a selection of the system tests. It has a test for each guarantee, each mutant and each feature."""
+"""The gate has a test for each guarantee. With the main system tests, each mutant and each feature has one too."""
 
 import shlex
 import subprocess
@@ -14,7 +14,7 @@ sys.path.insert(0, str(ROOT / "tests/mutants"))
 
 from run import all_mutants
 
-pytestmark = [pytest.mark.system, pytest.mark.main]  # collecting imports the system tests' libraries
+pytestmark = pytest.mark.system  # collecting imports the system tests' libraries
 
 COMMANDS = sorted({mutant.pytest_arguments for mutant in all_mutants()} - {""})
 # These files mark each test as long, instead of the whole file.
@@ -40,25 +40,34 @@ def is_named(test: str, command: str) -> bool:
     return test.startswith(paths_in(command)) and matches_keywords(test, command)
 
 
-def test_ci_runs_a_test_of_every_guarantee_and_of_every_mutant() -> None:
-    files = {f"tests/{file}" for file, _ in TEST.findall(PAGE)}
-    files.update(path.partition("::")[0] for command in COMMANDS for path in paths_in(command))
-    collect = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "--in-ci", *sorted(files)]
+def collected(files: set[str], last_tier: str) -> list[str]:
+    collect = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", f"--up-to={last_tier}", *sorted(files)]
     listing = subprocess.run(collect, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
-    tests = [line for line in listing.splitlines() if "::" in line]
-    functions = {test.partition("[")[0] for test in tests}
+    return [line for line in listing.splitlines() if "::" in line]
 
+
+@pytest.mark.ci
+def test_ci_runs_a_test_of_every_guarantee() -> None:
+    tests = collected({f"tests/{file}" for file, _ in TEST.findall(PAGE)}, "gate")
+    functions = {test.partition("[")[0] for test in tests}
     untested_guarantees = []
     for row in PAGE.splitlines():
         named = {f"tests/{file}::{function}" for file, function in TEST.findall(row)}
         if named and named.isdisjoint(functions):
             untested_guarantees.append(row)
     assert untested_guarantees == []
+
+
+@pytest.mark.main
+def test_every_mutant_has_a_test_that_it_runs() -> None:
+    tests = collected({path.partition("::")[0] for command in COMMANDS for path in paths_in(command)}, "system")
     assert [command for command in COMMANDS if not any(is_named(test, command) for test in tests)] == []
 
 
-def test_ci_runs_a_test_of_each_file_with_real_agents() -> None:
-    """Each of these files tests one feature. Only a file in which every test is long may have none for CI."""
-    without_ci = [file for file in (ROOT / "tests/e2e").rglob("test_*.py") if "ci" not in tiers.markers_in(file)]
-    not_long = {file.name for file in without_ci if tiers.LONG_MARKERS.isdisjoint(tiers.markers_of_file(file))}
+@pytest.mark.main
+def test_each_file_with_real_agents_has_a_main_test() -> None:
+    """Each of these files tests one feature. Only a file in which every test is long may have none."""
+    files = (ROOT / "tests/e2e").rglob("test_*.py")
+    without_main = [file for file in files if tiers.markers_in(file).isdisjoint({"ci", "main"})]
+    not_long = {file.name for file in without_main if tiers.LONG_MARKERS.isdisjoint(tiers.markers_of_file(file))}
     assert not_long == ONLY_LONG_TESTS

@@ -20,7 +20,7 @@ from tests.tools.long_checks import PYTEST, RESULTS, Check, Results, run_checks,
 from tests.tools.revisions import has_same_product
 
 JOBS = 1  # steps at a time; on two cores, the agents of several steps starve each other
-WORKERS = 6  # in all steps together, as in CI
+WORKERS = 6  # in all steps together
 STEP_WORKERS_MAX = 4  # more trainers than this starve their agents
 
 # Waits, `safe`, a run's flush and the agent's final flush.
@@ -70,6 +70,7 @@ def all_steps(workers: int) -> list[Check]:
     steps.append(Check("memory", f"{PYTEST} tests/stress/chaos/test_busy_fleet_soak.py"))
     late = f".venv/bin/pytest -q --up-to=system --late-threads=new -n {workers} {' '.join(LATE_THREADS_FILES)}"
     steps.append(Check("late-threads", late))
+    steps.append(Check("rollout-short", ".venv/bin/python -m tests.stress.fleet short"))
     steps.append(Check("rollout", ".venv/bin/python -m tests.stress.fleet upgrade"))
     notices = f"{PYTEST} --step self-play --deadlines {_files_of('self-play')}"
     steps.append(Check("self-play-notices", notices, runs_alone=True))

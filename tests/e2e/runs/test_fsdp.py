@@ -12,7 +12,7 @@ from node.cli.demo.local_fleet import free_ports
 from node.run import EXIT_PREEMPTED
 from tests.support.clusters.rented import SCRIPTS, SECONDS_MAX, TRAINER_PYTHON, Machine
 
-pytestmark = [pytest.mark.processes, pytest.mark.system]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release("preemptions")]
 
 STEPS = 10  # the script saves every second one
 ENVIRONMENT = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
@@ -60,8 +60,6 @@ def weights_without_spore(command: list[str], folder: Path) -> str:
     return re.findall(r"weights (\w{64})", done.stdout)[0]
 
 
-@pytest.mark.slow
-@pytest.mark.release("preemptions")
 @pytest.mark.parametrize("notice", ["after a save", "during a save"])
 @pytest.mark.parametrize("variant", ["save", "async_save"])
 def test_the_loop_ends_with_the_weights_of_an_uninterrupted_one(tmp_path: Path, variant: str, notice: str) -> None:

@@ -1,7 +1,7 @@
 """`python -m tests.stress.fleet short|upgrade|full|up`: test the Ansible deployment on containers with systemd and
 sshd.
 
-- `short` runs in CI. It installs a self-play fleet, on which the login user then plays and trains.
+- `short` installs a self-play fleet, on which the login user then plays and trains.
 - `upgrade` installs that fleet with the last release, and upgrades it while the user's programs run.
 - `full` runs the other commands of docs/guides/deployment.md on five hosts and two spares.
 - `up` installs five hosts and keeps them until it is interrupted.
