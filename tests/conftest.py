@@ -116,6 +116,8 @@ def selects_soak(config) -> bool:
 
 
 def pytest_sessionstart(session):
+    if session.config.option.tier == "gate" and os.geteuid() != 0:
+        raise pytest.UsageError("the gate needs root, because it gives each test a network namespace")
     needs_disk = session.config.option.tier in ("gate", "system", "extended", "long") or selects_soak(session.config)
     if needs_disk and (shortage := temp_disk.shortage()):
         raise pytest.UsageError(shortage)
@@ -187,7 +189,7 @@ def pytest_runtest_protocol(item):
 def pytest_runtest_makereport(item):
     """Fail a skip where every test must run, report a known fault, and add the agents' logs to a failure."""
     report = yield
-    may_skip = item.config.option.tier in (None, "system", "extended") and not os.environ.get("CI")
+    may_skip = item.config.option.tier in (None, "gate", "system", "extended") and not os.environ.get("CI")
     if report.skipped and not may_skip:
         report.outcome, report.longrepr = "failed", f"this test must not be skipped here: {report.longrepr[-1]}"
     known_faults.report_as_expected_failure(report)
