@@ -108,6 +108,7 @@ class Watched:
             "bytes": 0,
             "checkpoint": "",
             "step": None,
+            "save": 0,
             "partial": False,
         }
         rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
