@@ -216,7 +216,7 @@ def shape(value: Any) -> Any:
     return KINDS.get(type(value))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.processes
 def test_every_response_field_of_released_agents_still_exists(release: Path) -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}

@@ -13,7 +13,7 @@ from tests.support.components.live_files import program
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.slow(cases=["ro"])
 @pytest.mark.parametrize("mode", ["rwc", "ro"])
 def test_a_reader_always_finds_the_database_while_it_outgrows_its_whole_versions(mode):

@@ -50,7 +50,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     assert "checkpoint-8 (step 8) to the trainer of transformers" in done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.parametrize(
     "scenarios",
     [
@@ -85,7 +85,7 @@ def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path,
     compare(tmp_path, scenarios, PYTHONPATH=str(added), RELEASE=str(release))
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.parametrize("length", ["short", pytest.param("long", marks=pytest.mark.soak)])
 def test_a_script_continues_on_another_machine(tmp_path: Path, length: str) -> None:
     release = [released.unpacked(tmp_path / "code")] if length == "long" else []

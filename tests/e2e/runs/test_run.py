@@ -231,7 +231,7 @@ def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_pa
                 step = last_step(machine)
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Machine(tmp_path / "1", store.env) as first, Machine(tmp_path / "2", store.env) as second:

@@ -53,7 +53,7 @@ def files_of(machine: Machine) -> Files:
     return {name: path.read_bytes() for name, path in named.items() if path.name != ".spore-partial"}
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(set_up: SetUp, hosts: list[Machine]) -> None:
     """One run saves every layout at step 100. At step 200 only the first host finishes, and writes its trackers."""
     layouts = {name.lower(): LAYOUTS[name] for name in ("DCP", "DeepSpeed", "Megatron", "verl")}

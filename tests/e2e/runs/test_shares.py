@@ -61,7 +61,7 @@ def refusal(fleet: LocalFleet, node: str, request: str, **arguments: Any) -> Com
     return raised.value
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_shares_become_one_checkpoint(fleet: LocalFleet, tmp_path: Path) -> None:
     equal, own = os.urandom(2 << 20), [os.urandom(2 << 20) for _ in HOSTS]
     many = {f"small/{number}.json": b"%d" % number for number in range(270)}

@@ -413,7 +413,7 @@ def test_an_hmac_key_signs_with_googles_names(issuer: Issuer) -> None:
     assert [name for name in headers if name.startswith("x-amz-")] == []
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.usefixtures("pauses")
 def test_azures_credentials_are_found(issuer: Issuer, home: Path) -> None:
     assert of_azure(issuer, {"AZURE_STORAGE_KEY": "a2V5"}).startswith("SharedKey firm:")

@@ -95,7 +95,7 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
     return done
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_databases_survive_a_kill_of_their_writer_its_agent_and_a_holder() -> None:
     kill_at_random(3, SEED, {style: MODES[style] for style in ("wal", "delete", "memory", "reopened")})
 
