@@ -107,7 +107,6 @@ test-bundle: $(SYSTEM) ## build the bundle that the system tests install, if the
 
 test-gate: $(SYSTEM) $(TRAINERS) ## one system test for each guarantee and main feature (root); installs Debian packages, PyTorch and test servers
 	$(PYTEST) -n $(GATE_WORKERS) --tier gate
-	$(PYTEST) --tier gate --deadlines
 
 test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the other main system tests, which the mutants rely on (root)
 	$(PYTEST) -n $(WORKERS) --tier system

@@ -3,9 +3,10 @@
 - `lint` (`make lint`) has the checks of the source and the manual, which are marked `lint`.
 - `quick` (`make test`) needs neither root nor system packages.
 - `costly` (`make test-costly`) has the tests that would be quick but for their CPU time, which are marked `costly`.
-- `gate` (`make test-gate`) has the system tests marked `ci`: those with `system`, `root`, `processes` or `deadline`.
+- `gate` (`make test-gate`) has the system tests marked `ci`: those with `system`, `root` or `processes`.
   Each gets a network namespace of its own. CI runs only this tier and those above.
-- `system` (`make test-system`) has the system tests marked `main`. The mutants use only this tier and those above.
+- `system` (`make test-system`) has those marked `main`, also with `deadline`. The mutants use only this tier and
+  those above.
 - `extended` (`make test-extended`) has the other system tests.
 - `long` (`make nightly`) has the tests marked `soak` or `slow`. `make release-check` runs those of them that are also
   marked `release`.
@@ -98,7 +99,7 @@ def tier_of(path: Path, markers: Collection[str]) -> str:
     if LONG_MARKERS.intersection(markers):
         return "long"
     if SYSTEM_MARKERS.intersection(markers) and may_have_system_tests(path):
-        if "ci" in markers:
+        if "ci" in markers and "deadline" not in markers:  # a deadline would make the gate depend on the machine
             return "gate"
         return "system" if "main" in markers else "extended"
     if "lint" in markers:

@@ -152,7 +152,7 @@ def tables_of_release(release: Path, tables: list[Callable[[], Table]]) -> Table
     return json.loads(python(release, "-c", "\n".join(lines)))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_nothing_from_the_released_interface_was_removed(release: Path) -> None:
     tables = [commands, requests, settings, metrics, python_names]
     released = tables_of_release(release, tables)

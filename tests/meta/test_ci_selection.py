@@ -46,7 +46,7 @@ def collected(files: set[str], last_tier: str) -> list[str]:
     return [line for line in listing.splitlines() if "::" in line]
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_ci_runs_a_test_of_every_guarantee() -> None:
     tests = collected({f"tests/{file}" for file, _ in TEST.findall(PAGE)}, "gate")
     functions = {test.partition("[")[0] for test in tests}

@@ -52,7 +52,7 @@ def assert_kept(report: Report) -> None:
     assert report.accepted >= 5, f"{report.reproduce} accepted next to nothing and proves nothing"
 
 
-@pytest.mark.ci
+@pytest.mark.main
 @pytest.mark.slow(cases=["crash-8", "disk-full-4"])
 @pytest.mark.system
 @pytest.mark.parametrize(("scenario", "seeds"), [("first-light", 5), ("crash", 8), ("disk-full", 4)])

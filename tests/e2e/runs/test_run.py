@@ -136,7 +136,7 @@ def test_a_writer_that_was_replaced_while_it_was_frozen_stops(set_up: SetUp, tmp
         assert second.process.poll() is None
 
 
-@pytest.mark.main
+@pytest.mark.ci
 def test_an_agent_that_is_signalled_too_stays_for_the_last_save(tmp_path: Path) -> None:
     slow = 'trap "sleep 3; echo last >$0/late.txt; exit 0" TERM; echo started; while :; do sleep 0.1; done'
     with (

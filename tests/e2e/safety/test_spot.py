@@ -176,7 +176,7 @@ def test_a_warning_signal_from_the_scheduler_makes_the_agent_flush_and_exit(flee
     durable(fleet, "b", "checkpoint/checkpoints/last", plain(content))
 
 
-@pytest.mark.ci
+@pytest.mark.main
 def test_an_aws_instance_saves_its_data_before_it_is_preempted(tmp_path_factory: pytest.TempPathFactory) -> None:
     """The metadata service announces the time. The node reports that it is a spot instance and why, and exits before
     that time.

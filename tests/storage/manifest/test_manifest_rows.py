@@ -100,7 +100,7 @@ def files_no_larger_than(size_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-@pytest.mark.main
+@pytest.mark.ci
 @pytest.mark.system
 def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
