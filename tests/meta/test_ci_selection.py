@@ -18,7 +18,13 @@ pytestmark = pytest.mark.system  # collecting imports the system tests' librarie
 
 COMMANDS = sorted({mutant.pytest_arguments for mutant in all_mutants()} - {""})
 # These files mark each test as long, instead of the whole file.
-ONLY_LONG_TESTS = {"test_failover.py", "test_new_user.py", "test_quick_start.py", "test_run_bucket_history.py"}
+ONLY_LONG_TESTS = {
+    "test_failover.py",
+    "test_large_checkpoints.py",
+    "test_new_user.py",
+    "test_quick_start.py",
+    "test_run_bucket_history.py",
+}
 
 
 def paths_in(command: str) -> tuple[str, ...]:

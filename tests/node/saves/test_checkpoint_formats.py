@@ -42,7 +42,7 @@ def test_files_written_by_torch_are_parsed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content",
     [
-        b"\x80\x04Nr\x00\x00\x00\x80.",  # memo index 2**31, for which the unpickler allocates 32 GiB
+        b"\x80\x04" + b"}" * (24 << 20),  # empty dictionaries, which take 64 times their bytes in the file
         b"\x80\x04}" + b")" + 60 * b"2\x86" + b"Ns.",  # a key that hashes 2**60 tuples
         b"\x80\x04" + b"\x8f" * (8 << 20),  # eight million sets
     ],
