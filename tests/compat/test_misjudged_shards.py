@@ -34,6 +34,8 @@ def save(step, count=9):
         (folder_of(step) / name).write_bytes(content)
 if step:
     assert {name: (folder_of(step) / name).read_bytes() for name in files} == files
+with open(out / "train.log", "a") as log:
+    print("begins at", step, file=log)
 print("begins at", step, flush=True)
 signal.signal(signal.SIGTERM, lambda *_: (save(step + 20, int(os.environ["LAST_FILES"])), sys.exit(1)))
 if not os.environ.get("ONLY_AT_SIGTERM"):
