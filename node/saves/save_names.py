@@ -18,6 +18,7 @@ _HALF = re.compile(
     r"(?<![a-z])(?:states?|opt|optim|optimizer|sched|scheduler|scaler|rng|trainer)(?![a-z])", re.IGNORECASE
 )
 _OCCASIONAL = re.compile(r"best|final|~", re.IGNORECASE)  # `~` marks a copy that spore has kept
+POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _POINTER = re.compile(r"last|latest|current|checkpoint|ckpt", re.IGNORECASE)
 
 

@@ -28,12 +28,13 @@ import os, pathlib, pickle, signal, sys, time
 out, files = pathlib.Path("outputs"), pickle.loads(pathlib.Path("files").read_bytes())
 step = int((out / "latest").read_text()) if (out / "latest").exists() else 0
 folder_of = lambda step: out / sys.argv[1].format(step)
+content_of = lambda name, step: files[name][:4] if (name, step) == (os.environ.get("CUT"), 20) else files[name]
 def save(step, count=9):
-    for name, content in [*files.items(), ("../latest", str(step).encode())][:count]:
+    for name, content in [*((name, content_of(name, step)) for name in files), ("../latest", str(step).encode())][:count]:
         folder_of(step).mkdir(exist_ok=True)
         (folder_of(step) / name).write_bytes(content)
 if step:
-    assert {name: (folder_of(step) / name).read_bytes() for name in files} == files
+    assert all((folder_of(step) / name).read_bytes() == content_of(name, step) for name in files)
 with open(out / "train.log", "a") as log:
     print("begins at", step, file=log)
 print("begins at", step, flush=True)
@@ -91,6 +92,18 @@ def test_a_new_machine_continues_from_the_newest_whole_save(
         assert "is stored as ~incomplete" in machine.said()
     with rented(tmp_path / "new") as machine:
         assert continued_step(machine, layout) == step
+
+
+@pytest.mark.parametrize(("last_files", "step"), [(len(FILES), 10), (len(FILES) + 1, 20)])
+def test_a_save_with_a_short_file_gets_its_name_only_if_the_program_has_named_it(
+    tmp_path: Path, old_code: Path, last_files: int, step: int
+) -> None:
+    with rented(tmp_path / "old") as machine:
+        machine.env["CUT"] = "settings.yaml"
+        preempt(start(machine, "step-{}", old_code, last_files))
+    with rented(tmp_path / "new") as machine:
+        machine.env["CUT"] = "settings.yaml"
+        assert continued_step(machine, "step-{}") == step
 
 
 def test_the_same_disk_continues_after_an_upgrade(tmp_path: Path, old_code: Path) -> None:

@@ -28,6 +28,7 @@ from node.saves.formats import DamagedError, read_whole
 from node.saves.frameworks import Framework
 from node.saves.names import is_log, is_log_in_checkpoint
 from node.saves.save_names import (
+    POINTER_BYTES_MAX,
     is_report,
     numbers_in,
     pattern_of,
@@ -37,7 +38,6 @@ from node.saves.save_names import (
 from node.saves.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
 from protocol.errors import Code, Reason
 
-POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
 SMALL_BYTES_MAX = 64 << 10  # of a file that is read into memory as soon as its save is found
 SMALL_FILES_MAX = 256  # per update

@@ -18,12 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from node.base.files.paths import is_within_any, name_of, parent_of
+from node.base.ipc.errors import CommandError
 from node.capture.watch.saves import SaveFinder
-from node.commands.restore.source import READ_ERRORS, Source
+from node.commands.restore.source import LOCAL_CODES, READ_ERRORS, Source
 from node.saves.checkpoints import NEVER_FINISHED, is_cut_off, is_usable_without_close
 from node.saves.formats import DamagedError, read_shards
-from node.saves.save_names import pattern_of, resembles_pointer
+from node.saves.save_names import POINTER_BYTES_MAX, pattern_of, resembles_pointer
 from node.saves.shards import METADATA, is_finished_shard, is_shard
+from protocol.errors import Code
 from storage import presence
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing
@@ -44,6 +46,7 @@ def before_failed_attempts(rows: list[Row], source_of: Callable[[str], Source], 
     """Return the position of the snapshot that a run continues from, among its snapshots from newest to oldest.
 
     That is 0, unless an earlier attempt has ended with the same named saves, and with a later, unnamed one.
+    Raises CommandError for a passing failure, because no later attempt would search again.
     """
     newest = rows[0]
     same_saves = takewhile(lambda row: _saves_of(row) == _saves_of(newest), rows)
@@ -57,9 +60,13 @@ def before_failed_attempts(rows: list[Row], source_of: Callable[[str], Source], 
                 return 0
             has_unnamed_save = _has_finished_shards(_copies_in(source.listing()))
         except READ_ERRORS as error:
+            if error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):
+                raise CommandError(f"{source.name} cannot be restored: {error}", code=error.code) from error
             warn(f"the snapshot {row['snapshot']} may have a later save, and cannot be read: {error}")
             continue
-        if has_unnamed_save:
+        if has_unnamed_save and not row["available"]:
+            warn(f"the snapshot {row['snapshot']} has a later save, but no reachable node has some of its parts")
+        elif has_unnamed_save:
             if row is not newest:
                 warn(f"continuing from the snapshot {row['snapshot']}, whose last save the later ones lack")
             return rows.index(row)
@@ -114,13 +121,14 @@ class _UnnamedSave:
         self._listing = listing
         self._finder = SaveFinder(root, listing, ())
         self._folders = {_folder_of_save(path, copy) for path, copy in copies.items() if is_shard(path)}
+        self._named_ns = max((entry.mtime_ns for entry in listing.below() if _is_pointer(entry)), default=0)
         self.files = {path: copy for path, copy in copies.items() if self._may_belong(path, copy)}
 
     def _may_belong(self, path: str, copy: Entry) -> bool:
         """A file outside the save stays a copy if it is new, and nothing shows that it is whole or names the save."""
         if is_within_any(path, self._folders) or self._finder.predecessors(path):
             return True
-        return resembles_pointer(path) or is_usable_without_close(self._root, copy.path)
+        return _is_pointer(copy) or is_usable_without_close(self._root, copy.path)
 
     def is_whole(self) -> bool:
         shard_folders = {parent_of(path) for path in self.files if is_shard(path)}
@@ -139,9 +147,10 @@ class _UnnamedSave:
             return False
         if copy.path in self._listing.index.open_files or is_cut_off(restored):
             return False
-        if is_shard(path) or not self._finder.compare_size(path, copy.size).is_shorter:
+        if is_shard(path) or copy.mtime_ns <= self._named_ns:  # the program has gone on to name the save
             return True
-        return is_usable_without_close(self._root, copy.path)
+        usual_bytes = min((entry.size for entry in self._finder.predecessors(path)), default=0)
+        return copy.size >= usual_bytes or is_usable_without_close(self._root, copy.path)
 
     def _has_all_shards(self, folder: str) -> bool:
         """Apply the library's own proof to the copies in one directory, under the names that they will get."""
@@ -161,6 +170,12 @@ class _UnnamedSave:
             files = filter(self._finder.may_be_saved, self._listing.below(previous.path))
             expected.update(pattern_of(entry.path) for entry in files if NEVER_FINISHED not in entry.path)
         return expected <= Counter(map(pattern_of, self.files))
+
+
+def _is_pointer(entry: Entry) -> bool:
+    """Whether an entry may say which save is the newest, as a symlink or a file `latest` does."""
+    is_short_text = entry.type == "f" and 0 < entry.size <= POINTER_BYTES_MAX
+    return entry.type == "l" or (is_short_text and resembles_pointer(entry.path))
 
 
 def _folder_of_save(shard: str, copy: Entry) -> str:
