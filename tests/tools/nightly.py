@@ -1,4 +1,4 @@
-"""Rotates through all checks that CI does not run, within a time budget. `make nightly` starts it.
+"""Rotates through the system tests and the long checks within a time budget. `make nightly` starts it.
 
     [TEST_LENGTH=0.1] python -m tests.tools.nightly [--minutes M] [--jobs N] [--list] [PREFIX…]
 
@@ -48,6 +48,7 @@ def all_checks(test_files: Iterable[str]) -> list[Check]:
     first_seed = int(time.time()) * SEEDS
     return [
         Check("conda", CONDA),
+        Check("fresh-install", ".venv/bin/python -m tests.tools.fresh_install"),
         Check("system", "CI=true make --no-print-directory test-system", runs_alone=True),
         Check("extended", "CI=true make --no-print-directory test-extended", runs_alone=True),
         Check("rollout-short", ".venv/bin/python -m tests.stress.fleet short"),
