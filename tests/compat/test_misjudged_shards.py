@@ -30,7 +30,8 @@ step = int((out / "latest").read_text()) if (out / "latest").exists() else 0
 folder_of = lambda step: out / sys.argv[1].format(step)
 content_of = lambda name, step: files[name][:4] if (name, step) == (os.environ.get("CUT"), 20) else files[name]
 def save(step, count=9):
-    for name, content in [*((name, content_of(name, step)) for name in files), ("../latest", str(step).encode())][:count]:
+    contents = [(name, content_of(name, step)) for name in files]
+    for name, content in [*contents, ("../latest", str(step).encode())][:count]:
         folder_of(step).mkdir(exist_ok=True)
         (folder_of(step) / name).write_bytes(content)
 if step:
