@@ -33,6 +33,7 @@ _IDENTIFIER = re.compile(
 )
 _RUN_NUMBER = re.compile(rf"{_WORD}(?:run|exp|experiment|version|job|attempt)[-_=]?$")
 _STAGE = re.compile(rf"{_WORD}(?:stage|phase|round)[-_=]?([0-9]{{1,15}})")
+_TRAINING = re.compile(rf"{_WORD}(?:fold|cv|split|seed|trial|task|stage|phase|round)s?[-_=/]?[0-9]+")
 _SHARD_COUNT = re.compile(r"-of-[0-9]")
 
 _DATE = re.compile(
@@ -42,6 +43,7 @@ _DATE = re.compile(
 _DECIMAL = re.compile(r"(?:(?<=[-_=])-)?(?:(?<![0-9])[0-9]+\.[0-9]+(?:e[-+]?[0-9]+)?|(?<![a-z])(?:nan|inf)(?![a-z]))")
 _WHOLE_METRIC = re.compile(r"(loss|acc|accuracy|score|reward|elo|ppl|bleu)([-_=]?)-?[0-9]+")
 _ENDING = re.compile(r"(?:\.[a-z][a-z0-9]*)*$")  # `.weights.h5`, `.pth.tar`
+_EXTENSION = re.compile(r"\.[a-z][a-z0-9]*(?:\.tar)?$")  # of `epoch.2.opt.pt`, only `.pt`
 _DUPLICATE = re.compile(r"-v[0-9]+(?=\.ckpt$)")  # Lightning appends this if the name is taken
 _PADDED = re.compile(r"0[0-9]{3,14}")  # LeRobot: `checkpoints/005000/pretrained_model`
 # The id of a run in W&B or MLflow. Unlike `resnet50`, it has a digit before a letter.
@@ -54,6 +56,15 @@ _SETTING = re.compile(r"(?<![a-z])(?:args|arguments|config|hparams|options|opts|
 _COMBINED = re.compile(r"[-_](?:and|with)[-_]")  # `model_and_optim`
 _MODEL = re.compile(r"model|weights|checkpoint|ckpt|last")
 _TRAINER_ENDINGS = (".ckpt", ".pt", ".pth", ".tar", ".keras", ".safetensors")
+# Megatron Bridge copies each save's counters to this file beside `iter_0000100`, and reads only the step from it
+# (megatron/bridge/training/checkpointing.py, save_checkpoint and _resolve_checkpoint_iteration).
+BRIDGE_TRACKER = "latest_train_state.pt"
+
+_LETTERS = re.compile(r"[a-z]+")
+# These words say only that a file is a checkpoint, or what its number counts.
+_GENERIC_WORD = re.compile(
+    rf"(?:{_STEP_WORDS}|global|epoch|ep|e|model|weight|checkpoint|ckpt|save|snapshot)s?|la(te)?st"
+)
 
 
 def lowercase_name(path: str) -> str:
@@ -119,6 +130,17 @@ def stages_in(path: str) -> tuple[int, ...]:
     return tuple(map(int, _STAGE.findall(path.lower())))
 
 
+def trainings_in(path: str) -> list[str]:
+    """Return the parts of a path that name one of several independent trainings, such as `fold_2` or `stage1`."""
+    return _TRAINING.findall(path.lower())
+
+
+def role_of(path: str) -> frozenset[str]:
+    """Return the words that tell a checkpoint from the other files of its save, such as `critic`, if it has any."""
+    stem = _EXTENSION.sub("", series_key(path))
+    return frozenset(word for word in _LETTERS.findall(stem) if not _GENERIC_WORD.fullmatch(word))
+
+
 def is_setting(path: str) -> bool:
     """Whether a file in a checkpoint's format is named like a run's settings, such as `args.pt`."""
     name = lowercase_name(path)
@@ -136,12 +158,13 @@ def folder_of(path: str) -> str:
 def newest_of(saved_ns: Mapping[str, int], depths: Mapping[str, int] | None = None) -> str | None:
     """Return the checkpoint that a run continues from, given the save time of each whole one.
 
-    Between series whose names are equally suitable, the depth decides (`streams.resuming`), and then the time.
+    Between series whose names are equally suitable, the depth decides (`streams.resuming`), and then the time. The
+    result may be any file of the newest save; `node.run.checkpoint.choice` chooses the one that a command gets.
     """
     depths = depths or {}
 
     def rank(path: str) -> tuple[tuple[bool, ...], int, int, int]:
-        return _suitability(path), depths.get(path, 0), saved_ns[path], step_of(path) or 0
+        return suitability_of(path), depths.get(path, 0), saved_ns[path], step_of(path) or 0
 
     return max(heads_of(saved_ns, depths).values(), key=rank, default=None)
 
@@ -166,14 +189,14 @@ def is_called_latest(path: str) -> bool:
     return _LATEST.search(lowercase_name(path)) is not None
 
 
-def _suitability(path: str) -> tuple[bool, ...]:
+def suitability_of(path: str) -> tuple[bool, ...]:
     """Rank a name by how likely a run can continue from it. Each condition outweighs the later ones."""
     name = lowercase_name(path)
     names_a_model = bool(_MODEL.search(name))
     is_accessory = bool(_ACCESSORY.search(name)) and not _COMBINED.search(name)
     is_general_format = _ENDING.sub("", name) != name and not name.endswith(_TRAINER_ENDINGS)
     return (
-        not is_setting(path),
+        not is_setting(path) and name != BRIDGE_TRACKER,
         not is_accessory,  # `optimizer.pt` is saved after the model that it belongs to
         "best" not in name,
         names_a_model or not is_general_format,  # `state.pkl` beside `ckpt.pt` is the smaller part

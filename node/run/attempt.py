@@ -178,6 +178,8 @@ class _Attempt:
         if lacks_only_upload:
             observer.start()
             return self._conclude(SUCCESS, observer, results)
+        with held.watches.ending_on_error():
+            observer.selector.require_usable()
         host = preparation.job.host if preparation.job else 0
         results.begin(host)
         # --again may stay in a job's line, but it concerns only the attempt that restarts a finished run.

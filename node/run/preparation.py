@@ -88,7 +88,7 @@ class Preparation:
         observer = Observer(self._options, is_first_host, say, self._held.events)
         self._held.observer = observer
         with self._held.watches.ending_on_error():
-            observer.choose(start.checkpoint, self._held.agent.ask)
+            observer.choose(start.saves, self._held.agent.ask)
         return observer
 
     def _prepare_as_only_writer(self) -> Start:

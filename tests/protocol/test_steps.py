@@ -103,6 +103,7 @@ def test_any_name_has_a_key_and_a_step_that_fits_64_bits() -> None:
         ("ckpt.pt state_5.pkl", "ckpt.pt"),
         ("model_5.pt optimizer_5.pt", "model_5.pt"),
         ("ckpt.pt args.pt", "ckpt.pt"),
+        ("iter_0000100 latest_train_state.pt", "iter_0000100"),  # Megatron Bridge
         ("best.pt optimizer.pt", "best.pt"),
         ("rl_model_500_steps.zip rl_model_replay_buffer_500_steps.pkl", "rl_model_500_steps.zip"),
         ("state.pkl", "state.pkl"),

@@ -13,6 +13,7 @@ from pathlib import Path
 from node.agent.alerts.settings import TO_VARIABLE
 from node.base.host.atomic_files import replace_file
 from node.base.ipc.address import FOLDER_VARIABLE
+from node.base.ipc.errors import EXIT_USAGE
 from node.run.agent.nodes import TOKEN_VARIABLE
 from node.run.checkpoint import auto_resume
 from node.run.checkpoint.injected.spore_auto_resume import (
@@ -127,18 +128,25 @@ class CommandFiles:
         self.variables["PYTHON_EXEC"] = str(self.folder / "worker")
         return True
 
-    def publish(self, order: Sequence[Checkpoint], arguments: Sequence[str]) -> None:
+    def publish(
+        self, order: Sequence[Checkpoint], passed: Checkpoint | None, arguments: Sequence[str], refusal: str
+    ) -> None:
         """Replace the list of checkpoints, and the resume arguments for workers that torchrun restarts.
 
         The observer calls this whenever the checkpoints change, so that a restarted worker resumes from the newest save
-        and not from the attempt's first checkpoint.
+        and not from the attempt's first checkpoint. With a `refusal`, the worker prints it and fails.
         """
         rows = [{"path": str(each.absolute), "step": each.step, "saved_at": each.saved_ns / 1e9} for each in order]
         self._write_atomically("checkpoints.json", json.dumps({"checkpoints": rows}))
-        if "PYTHON_EXEC" in self.variables:
-            newest = str(order[0].absolute) if order else ""
-            values = {RESUME_VARIABLE: newest, "PYTHON_EXEC": os.getenv("PYTHON_EXEC")}  # the user's own interpreter
-            self._write_atomically("current.sh", f'{_exports(values)}set -- "$@" {shlex.join(arguments)}\n')
+        if "PYTHON_EXEC" not in self.variables:
+            return
+        if refusal:
+            script = f"printf 'spore: %s\\n' {shlex.quote(refusal)} >&2\nexit {EXIT_USAGE}\n"
+        else:
+            path = str(passed.absolute) if passed else ""
+            values = {RESUME_VARIABLE: path, "PYTHON_EXEC": os.getenv("PYTHON_EXEC")}  # the user's own interpreter
+            script = f'{_exports(values)}set -- "$@" {shlex.join(arguments)}\n'
+        self._write_atomically("current.sh", script)
 
     def requests(self) -> list[Path]:
         """Return the files of the workers that wait for a scan. Deleting its file lets a worker start."""

@@ -1,4 +1,4 @@
-"""Ranks the whole checkpoints in a run's directories, and chooses the one that the command resumes from."""
+"""Ranks the whole checkpoints in a run's directories. `choice` picks the one that the command gets."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -78,7 +78,7 @@ def _prefer_optimizer_state(order: list[Checkpoint], hosts: int) -> list[Checkpo
     A trainer cannot continue from weights alone: it fails, or it resets its optimizer.
     """
     newest = order[0]
-    if newest.contents is not Contents.WEIGHTS:
+    if newest.contents not in (Contents.WEIGHTS, Contents.OPTIMIZER):
         return order
     candidates = equivalents(newest, order)
     if hosts == 1:  # other hosts would have copies of only the newest step
@@ -106,23 +106,6 @@ def _is_full_state_of_same_training(other: Checkpoint, weights: Checkpoint) -> b
         return False
     differ_only_in_numbers = _DIGITS.sub("", weights_folder) == _DIGITS.sub("", other_folder)
     return not differ_only_in_numbers
-
-
-def checkpoint_to_resume(
-    order: Sequence[Checkpoint], agreed: Checkpoint | None, by_glob: bool, by_step: bool
-) -> Checkpoint | None:
-    """Return the checkpoint to pass to the command, or None if there is none. It is usually the first in `order`.
-
-    `agreed` is a multi-host save from which all hosts must resume. If the user selects checkpoints `by_glob`, the
-    selected path of that step stands for it. With `by_step` the command takes a number, so a name with a step wins.
-    """
-    numbered = [each for each in order if each.step is not None]
-    if agreed is not None:
-        same_step = [each for each in numbered if each.step == agreed.step]
-        return same_step[0] if by_glob and same_step else agreed
-    if by_step and numbered:
-        return numbered[0]
-    return order[0] if order else None
 
 
 def equivalents(checkpoint: Checkpoint, others: Sequence[Checkpoint]) -> list[Checkpoint]:

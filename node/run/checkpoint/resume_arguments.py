@@ -17,6 +17,11 @@ _HELPERS = frozenset(
 )
 
 
+def needs_path(template: Sequence[str]) -> bool:
+    """Whether the resume arguments pass the checkpoint's path."""
+    return any("{path}" in word for word in template)
+
+
 def needs_step(template: Sequence[str]) -> bool:
     """Whether the resume arguments pass a step number, which only some checkpoints have in their names."""
     return any("{step}" in word for word in template)

@@ -56,13 +56,14 @@ class Execution:
                 remove_keeping_files(options.folder, options.data, say)
         self._announce_checkpoint(observer, start)
         target = self._output_target(host)
-        arguments = observer.arguments(checkpoint)
+        arguments = observer.selector.arguments()
         if self._wrap_restarted_workers(observer):
             command = list(options.command)  # the wrapper adds the arguments
         else:
             command = with_arguments(options.command, arguments)
         observer.files.index_labels(options, command)
-        variables = command_environment(options, held.agent.directory, checkpoint, observer.files)
+        passed = observer.selector.choice.certain
+        variables = command_environment(options, held.agent.directory, passed, observer.files)
 
         self._report_start(observer)
         held.events.write_about("started", checkpoint, command=command)

@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from node.base.ipc.errors import EXIT_USAGE, CommandError
-from node.run.checkpoint import ranking, resume_arguments
+from node.run.checkpoint import ranking
+from node.run.checkpoint.choice import Selector
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.inventory import Checkpoint, Inventory, Scan
 from node.run.command.coverage import Coverage
@@ -22,7 +22,6 @@ from node.run.events import Events
 from node.run.options import Options
 from node.saves.attempts import UNCONFIRMED
 from node.saves.labels import read_label, write_label
-from protocol.errors import Code
 from protocol.runs.resuming import Descent, Saved, with_depths
 
 SCAN_SECONDS = 0.25  # between scans, at least
@@ -56,6 +55,7 @@ class Observer:
         self.coverage = Coverage(options.folders, is_first_host, say)
         self.report = ResumptionReport(options.name, say)
         self.files = CommandFiles()
+        self.selector = Selector(options, say)
         self.restored: Checkpoint | None = None
 
     @property
@@ -63,12 +63,10 @@ class Observer:
         """The request to stop a command that had to resume, and did not."""
         return self._verification.stop if self._verification else None
 
-    def choose(self, agreed: str | None, ask: Callable[..., Any] | None = None) -> None:
+    def choose(self, agreed: Sequence[str] | None, ask: Callable[..., Any] | None = None) -> None:
         """Scan the restored directories, and set `restored` to the checkpoint that the command resumes from, if any.
 
-        `agreed` is the save that all hosts must resume from. Raises CommandError if the command needs a step number
-        that the checkpoint's name lacks, because it would otherwise start over. `ask` sends an optional request to
-        the agent.
+        `agreed` has the saves that all hosts must resume from. `ask` sends an optional request to the agent.
         """
         options = self._options
         scan = self._inventory.scan()
@@ -80,14 +78,11 @@ class Observer:
         self._order = self._ranked(scan)
         # Later scans must not report these unchanged checkpoints as saves of the command.
         self._earlier_marks = {each.mark for each in (*scan.checkpoints, *scan.unfinished)}
-        agreed_checkpoint = None if agreed is None else Checkpoint(options.folder, agreed)
-        self.restored = self._checkpoint_to_resume(agreed_checkpoint)
+        self.selector.begin(self._order, agreed or ())
+        self.restored = self.selector.choice.checkpoint
         self.coverage.has_had_files = self.restored is not None
         if self.restored is None and options.resume.globs:
             self._warn_of_unmatched_checkpoint()
-        if self.restored is not None and self.restored.step is None and self._needs_step:
-            message = f"--resume-args has {{step}}, but the name of {self.restored.label} has no step"
-            raise CommandError(f"{message}; use {{path}} or --checkpoints", EXIT_USAGE, code=Code.INVALID_REQUEST)
 
     def _ranked(self, scan: Scan) -> list[Checkpoint]:
         """Rank a scan's checkpoints. If the command has resumed, its saves are newer than those from before."""
@@ -104,22 +99,6 @@ class Observer:
         recognized = Inventory(self._options.folders).scan().checkpoints
         if order := ranking.ranked(recognized):
             self._say(f"warning: --checkpoints matches nothing, although there is {order[0].label}")
-
-    @property
-    def _needs_step(self) -> bool:
-        """Whether `--resume-args` has `{step}`, so that only a checkpoint with a number in its name can be passed."""
-        return resume_arguments.needs_step(self._options.resume.arguments)
-
-    def _checkpoint_to_resume(self, agreed: Checkpoint | None = None) -> Checkpoint | None:
-        """Return the checkpoint that a command would get if it started now, according to the last scan."""
-        by_glob = bool(self._options.resume.globs)
-        return ranking.checkpoint_to_resume(self._order, agreed, by_glob, self._needs_step)
-
-    def arguments(self, checkpoint: Checkpoint | None) -> list[str]:
-        """Return the arguments that make the command resume from a checkpoint."""
-        if checkpoint is None or (checkpoint.step is None and self._needs_step):
-            return []
-        return resume_arguments.filled(self._options.resume.arguments, str(checkpoint.absolute), checkpoint.step)
 
     def expect_read(self, ask: Callable[..., Any], data: Path, starts_again: bool) -> None:
         """Have the agent observe whether the command reads the restored checkpoint, whose directory it must watch.
@@ -216,9 +195,11 @@ class Observer:
         # The cost excludes the verification, which may wait for the agent without slowing the trainer.
         blocked_seconds = min(BLOCKED_SECONDS_MAX, time.monotonic() - began)
         self._verify(scan, saves, is_last)
-        if set(scan.checkpoints) != known and not is_last:  # after the last scan, no command reads the list
+        if set(scan.checkpoints) != known:
             self._order = self._ranked(scan)
-            self._publish(self._checkpoint_to_resume())
+            self.selector.update(self._order)
+            self._publish(self.selector.choice.checkpoint)
+        self.selector.warn_of_rivals(is_last)
         cpu_seconds = time.thread_time() - cpu_began
         for save in saves:
             self._events.write_about("saved", save, bytes=save.size, saved_at=save.saved_ns / 1e9)
@@ -249,7 +230,7 @@ class Observer:
         if chosen is not None:
             others = [each for each in order if each.absolute != chosen.absolute]
             order = [chosen, *others]
-        self.files.publish(order, self.arguments(chosen))
+        self.files.publish(order, self.selector.choice.certain, self.selector.arguments(), self.selector.refusal)
 
 
 def _release_workers(requests: Sequence[Path]) -> None:

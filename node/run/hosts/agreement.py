@@ -31,7 +31,12 @@ class Start:
     """How a host's directory was prepared."""
 
     continued: bool = False  # it has the newest snapshot of its watch
-    checkpoint: str | None = None  # the save that the trainer must load, if it is one
+    saves: tuple[str, ...] = ()  # the multi-host saves of the step that the trainer must load, newest first
+
+    @property
+    def checkpoint(self) -> str | None:
+        """The save that stands for that step."""
+        return self.saves[0] if self.saves else None
 
 
 def watch_name(run: str, host: int) -> str:
@@ -62,16 +67,15 @@ class Agreement:
         continued = resumption.restore(self._known.absent_nodes, self._known.was_written_here, leave=save_paths)
         if not continued:  # an unused download wastes space, and some trainers refuse a directory that is not empty
             discard_staged(self._folder)
-        checkpoint = self._restore_newest_save(save_paths) if save_paths else None
-        if checkpoint is not None:
-            return Start(continued, checkpoint)
+        if save_paths and (restored := self._restore_newest_step(save_paths)):
+            return Start(continued, restored)
         self._try_restore(lambda _: discard_save_downloads(self._folder))
         if save_paths:  # the restore of the snapshot has left the local shares alone, and none of them is used
             resumption.report_set_aside(set_aside_torn(self._folder, globs=self._globs))
         return Start(continued)
 
-    def _restore_newest_save(self, save_paths: set[str]) -> str | None:
-        """Restore all ranks' files of the newest usable step, and return its path. None if no save is to be used.
+    def _restore_newest_step(self, save_paths: set[str]) -> tuple[str, ...]:
+        """Restore all ranks' files of the newest usable step, and return its saves' paths, or () if none is to be used.
 
         A run's only writer has no other hosts to load their own shares, so it needs all files. After a failure it
         chooses again, because a holder may have gone.
@@ -84,9 +88,9 @@ class Agreement:
         while saves := chooser.choose_saves(listing, local):
             failure = self._try_restore(partial(self._saves.restore_step, saves, recipient))
             if not failure:
-                return str(saves[0]["path"])
+                return tuple(save["path"] for save in saves)
             chooser.note_failure([save["id"] for save in saves], failure)
-        return None
+        return ()
 
     def restore_together(self, rendezvous: Rendezvous, job: Job) -> Start:
         """Restore this host's directory to the point that the first host chooses, and wait until all hosts have.
@@ -108,8 +112,8 @@ class Agreement:
                 rendezvous.post(failed="", why="", ready=choice_id)
             notes = _await_results(rendezvous, choice_id)
             if all(note.ready == choice_id for note in notes):
-                checkpoint = self._saves_of(point)[0]["path"] if point.saves else None
-                return Start(continued, checkpoint)
+                saves = self._saves_of(point) if point.saves else []
+                return Start(continued, tuple(save["path"] for save in saves))
             failures = [f"host {host}: {note.why}" for host, note in enumerate(notes) if note.failed == choice_id]
             if is_first_host and failures:
                 self._chooser.note_failure(point.saves, failures[0])

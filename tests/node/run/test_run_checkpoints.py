@@ -106,12 +106,6 @@ def test_a_glob_selects_no_file_that_is_open_or_cut_off(tmp_path: Path) -> None:
     assert sorted(each.step for each in inventory.scan().checkpoints) == [1, 3]
 
 
-def test_a_trainer_that_takes_a_step_gets_a_numbered_checkpoint(tmp_path: Path) -> None:
-    save(tmp_path, "step_9.pt:full last.pt:full")
-    order = ranking.ranked(Inventory([tmp_path]).scan().checkpoints)
-    assert [ranking.checkpoint_to_resume(order, None, False, by_step).step for by_step in (False, True)] == [None, 9]
-
-
 def test_directories_are_merged_and_named() -> None:
     folders = outermost([Path(each) for each in ("/p/out/logs", "/p/a/logs", "/p/out", "/p/b/logs", "/p/w b")])
     assert folders[0] == Path("/p/out")
