@@ -1,7 +1,8 @@
 """The mistakes of trainers and their users. Each continues a run that has durable progress, on the given machines.
 
 A trainer that restarts from zero saves often enough to displace the good checkpoint from the last saves. It runs
-with `--no-require-resume`, so only the history's rules protect that checkpoint.
+with `--no-require-resume`, so only the history's rules protect that checkpoint. The functions whose names end in
+`with_defaults` pass no such option: spore must stop each trainer that starts over, and no other.
 """
 
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from contextlib import suppress
 from tests.stress.blackbox.attempts import EndedError
 from tests.stress.blackbox.cluster import PORT, Machine
 from tests.stress.blackbox.oracle import KEEP
-from tests.stress.blackbox.runs import Run
+from tests.stress.blackbox.runs import Ending, Run
 from tests.stress.blackbox.trainer import FILE, FOLDERS_KEPT
 
 DISPLACING = KEEP + 1  # saves; one more, because the first snapshot may still contain the good checkpoint
@@ -38,6 +39,35 @@ def restart_from_zero(run: Run, machine: Machine, _other: Machine) -> None:
     with run.attempt(machine, must_resume=False) as training:
         training.save(DISPLACING)
         training.finish()
+
+
+def resume_with_defaults(run: Run, machine: Machine, other: Machine) -> None:
+    """A correct trainer continues after each ending."""
+    resume(run, machine, other)  # the run may have finished
+    for chosen, ending in zip((other, other, machine), Ending, strict=True):
+        _continue_with_defaults(run, chosen, ending)
+
+
+def start_over_with_defaults(run: Run, machine: Machine, other: Machine) -> None:
+    """A trainer overwrites or deletes the newest save unread, and has each ending. A correct one then continues."""
+    resume(run, machine, other)  # the run may have finished
+    before = run.restored(machine)
+    for chosen, ending in zip((other, other, machine), Ending, strict=True):
+        with run.attempt(chosen, again=False) as training:
+            with suppress(EndedError):
+                training.attempt.ask("log")
+                training.save(FOLDERS_KEPT, wait=False)
+            training.end_stopped(ending, before)
+    _continue_with_defaults(run, other, Ending.PREEMPTED)
+
+
+def _continue_with_defaults(run: Run, machine: Machine, ending: Ending) -> None:
+    step = run.history.step_of_result()
+    with run.attempt(machine, again=False) as training:
+        training.resume(step)
+        training.attempt.ask("log")
+        training.save(FOLDERS_KEPT)
+        training.end_counted(ending)
 
 
 def crash_in_a_loop(run: Run, machine: Machine, other: Machine) -> None:
@@ -93,4 +123,12 @@ def return_late(run: Run, machine: Machine, other: Machine) -> None:
             successor.finish()
 
 
-LOCAL: tuple[Mistake, ...] = (restart_from_zero, crash_in_a_loop, tear_saves, clear_directory, reuse_name)
+LOCAL: tuple[Mistake, ...] = (
+    restart_from_zero,
+    resume_with_defaults,
+    start_over_with_defaults,
+    crash_in_a_loop,
+    tear_saves,
+    clear_directory,
+    reuse_name,
+)

@@ -23,6 +23,14 @@ class Snapshot:
     weights: Collection[str]  # the fingerprints of all its weights
 
 
+@dataclass(frozen=True, slots=True)
+class AttemptResult:
+    """The exit code of `spore run`, and the files that `restore` returns afterwards."""
+
+    code: int
+    files: Files | None  # None if `restore` fails
+
+
 class RunHistory:
     def __init__(self, name: str) -> None:
         self.name = name
@@ -48,6 +56,22 @@ class RunHistory:
             self._result = files
             for fingerprint in files.values():
                 self.acknowledged(fingerprint)
+
+    def step_of_result(self) -> int:
+        """Return the highest step among the files that the last attempt has left in the run."""
+        fingerprints = (self._result or {}).values()
+        return max((self._steps.get(fingerprint, 0) for fingerprint in fingerprints), default=0)
+
+    def judge_attempt(self, required: AttemptResult, found: AttemptResult) -> list[Violation]:
+        """Judge an attempt that must count wholly or not at all. Its files stay required until the next attempt."""
+        self._result = required.files
+        violations = []
+        if found.code != required.code:
+            violations.append(Violation(Rule.WRONG, f"{self.name} exited with {found.code}, not {required.code}"))
+        if found.files is None or found.files != required.files:
+            detail = f"{self.name} must have {required.files} after this attempt; `restore` returns {found.files}"
+            violations.append(Violation(Rule.STALE, detail))
+        return violations
 
     def judge_resumed(self, fingerprint: str, step: int) -> list[Violation]:
         """Judge the checkpoint that a trainer read, which must have at least this step."""

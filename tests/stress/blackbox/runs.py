@@ -7,6 +7,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,20 @@ from tests.stress.blackbox.attempts import Attempt
 from tests.stress.blackbox.cluster import GUEST_SLOT, PATIENCE_SECONDS, Cluster, Machine, StuckError, log
 from tests.stress.blackbox.oracle import Rule, Violation
 from tests.stress.blackbox.project import RESTORE_SECONDS
-from tests.stress.blackbox.run_history import Files, RunHistory, Snapshot
+from tests.stress.blackbox.run_history import AttemptResult, Files, RunHistory, Snapshot
 
 SAVE_BYTES = 20_000  # each save is a little larger, so that its size identifies its snapshot
 POLL_SECONDS = 0.2
+EXIT_STOPPED = 1
 EXIT_PREEMPTED = 75
+
+
+class Ending(Enum):
+    """The ways in which a trainer ends between two saves, with the exit code of `spore run`."""
+
+    PREEMPTED = EXIT_PREEMPTED
+    CRASHED = 9
+    FINISHED = 0
 
 
 def paths_in(top: Path) -> list[Path]:
@@ -40,8 +50,13 @@ class Run:
         self._last_users: dict[Path, Machine] = {}  # by directory
 
     @contextmanager
-    def attempt(self, machine: Machine, folder: str = "outputs", must_resume: bool = True) -> Iterator[Training]:
-        """Start `spore run`. All machines use the same path, which is emptied when the run moves to another."""
+    def attempt(
+        self, machine: Machine, folder: str = "outputs", must_resume: bool = True, again: bool = True
+    ) -> Iterator[Training]:
+        """Start `spore run`. All machines use the same path, which is emptied when the run moves to another.
+
+        With `must_resume` and without `again`, all options have their defaults, so the run must not have finished.
+        """
         outputs = self.cluster.directory / self.name / folder
         if self._last_users.get(outputs, machine) is not machine:
             shutil.rmtree(outputs)
@@ -50,7 +65,9 @@ class Run:
         log_file = outputs.with_name(f"{next(self._attempts)}-{machine.label}.log")
         log.info("%s starts on %s; see %s", self.name, machine.label, log_file)
         self.history.began(on_guest=machine.slot == GUEST_SLOT)
-        options = ["--name", self.name, "--data-dir", machine.disk, "--again"]
+        options = ["--name", self.name, "--data-dir", machine.disk]
+        if again:
+            options.append("--again")
         if not must_resume:
             options.append("--no-require-resume")
         with Attempt(options, outputs, self.layout, log_file, machine.environment()) as attempt:
@@ -89,13 +106,14 @@ class Run:
         """Restore the run and each of its snapshots through a machine, and compare them with the history."""
         snapshots = []
         for row in self.listed(machine):
-            files = self._restored(machine, "--snapshot", row["snapshot"]) or {}
+            files = self.restored(machine, "--snapshot", row["snapshot"]) or {}
             weights = {path: files[path] for path in files if Path(path).name in (trainer.WEIGHTS, trainer.LAST)}
             named = weights.get(row["checkpoint"]) or weights.get(f"{row['checkpoint']}/{trainer.WEIGHTS}", "")
             snapshots.append(Snapshot(named, list(weights.values())))
-        return self.history.judge(self._restored(machine), snapshots)
+        return self.history.judge(self.restored(machine), snapshots)
 
-    def _restored(self, machine: Machine, *options: str) -> Files | None:
+    def restored(self, machine: Machine, *options: str) -> Files | None:
+        """Return the files that `spore restore` writes, or None if it fails."""
         with tempfile.TemporaryDirectory() as directory:
             target = Path(directory, "restored")
             result = machine.spore("restore", self.name, target, *options, give_up_seconds=RESTORE_SECONDS)
@@ -140,6 +158,24 @@ class Training:
 
     def tear(self) -> None:
         self.ended(self.attempt.end(f"tear {self._run.next_size()}"), expected=137)
+
+    def end_counted(self, ending: Ending) -> None:
+        """End an attempt that must count wholly: the run has the files on the trainer's disk."""
+        found = self._end(ending)
+        required = AttemptResult(ending.value, files_in(self.attempt.outputs))
+        self._run.report(self._run.history.judge_attempt(required, found))
+
+    def end_stopped(self, ending: Ending, before: Files | None) -> None:
+        """End an attempt that spore must stop, or has stopped: the run has the files from `before` it."""
+        found = self._end(ending)
+        required = AttemptResult(EXIT_STOPPED, before)
+        self._run.report(self._run.history.judge_attempt(required, found))
+
+    def _end(self, ending: Ending) -> AttemptResult:
+        is_preempted = ending is Ending.PREEMPTED
+        code = self.attempt.preempt() if is_preempted else self.attempt.end(f"exit {ending.value}")
+        log.info("%s on %s exited with %d: %s", self._run.name, self._machine.label, code, self.attempt.said())
+        return AttemptResult(code, self._run.restored(self._machine))
 
     def ended(self, code: int, expected: int) -> None:
         log.info("%s on %s exited with %d: %s", self._run.name, self._machine.label, code, self.attempt.said())

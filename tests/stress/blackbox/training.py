@@ -58,6 +58,8 @@ SHORT_PLAN = Plan(
         Story(FILE, [Step(mistakes.tear_saves, "c", "b"), Step(mistakes.reuse_name, "b", "c")]),
         Story(FOLDERS, [Step(mistakes.crash_in_a_loop, "b", "c")]),
         Story(FOLDERS, [Step(mistakes.clear_directory, GUEST_SLOT, "c")]),
+        Story(FILE, [Step(mistakes.start_over_with_defaults, "b", "c"), Step(mistakes.resume_with_defaults, "c", "b")]),
+        Story(FOLDERS, [Step(mistakes.start_over_with_defaults, "c", GUEST_SLOT)]),
         Story(FOLDERS, [Step(mistakes.return_late, CUT_OFF, "b")]),
     ],
     clocks=[("c", -240)],

@@ -12,7 +12,7 @@ import pytest
 from tests.stress.blackbox import audit, faults, fingerprints
 from tests.stress.blackbox.cluster import ISSUER, SLOTS
 from tests.stress.blackbox.oracle import KEEP, MODEL_VERSIONS, Observation, Oracle, Rule, Version
-from tests.stress.blackbox.run_history import EXTRA_MAX, RunHistory, Snapshot
+from tests.stress.blackbox.run_history import EXTRA_MAX, AttemptResult, RunHistory, Snapshot
 from tests.stress.blackbox.scenario import random_plan
 from tests.stress.blackbox.tree_history import TreeHistory
 from tests.stress.blackbox.workload import User
@@ -314,6 +314,25 @@ def test_a_run_keeps_its_best_progress_and_its_result_within_the_bound(
 @pytest.mark.parametrize(("read", "expected"), [("new 9", []), ("torn", [Rule.WRONG]), ("", [Rule.STALE])])
 def test_a_trainer_resumes_from_a_whole_save(restarted: RunHistory, read: str, expected: list[Rule]) -> None:
     assert [violation.rule for violation in restarted.judge_resumed(read, step=1)] == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "files", "expected"),
+    [
+        (1, {"last.pt": "good", "train.log": "old"}, []),
+        (1, {"last.pt": "good", "train.log": "new"}, [Rule.STALE]),
+        (1, None, [Rule.STALE]),
+        (75, {"last.pt": "good", "train.log": "old"}, [Rule.WRONG]),
+        (75, {"last.pt": "new 1", "train.log": "new"}, [Rule.WRONG, Rule.STALE]),
+    ],
+)
+def test_a_stopped_attempt_leaves_the_run_as_it_was(
+    restarted: RunHistory, code: int, files: dict[str, str] | None, expected: list[Rule]
+) -> None:
+    required = AttemptResult(1, {"last.pt": "good", "train.log": "old"})
+    violations = restarted.judge_attempt(required, AttemptResult(code, files))
+    assert [violation.rule for violation in violations] == expected
+    assert restarted.step_of_result() == 800
 
 
 def test_an_acknowledged_file_needs_its_own_name(oracle: Oracle) -> None:
