@@ -25,11 +25,11 @@ lazy import shutil
 lazy import sqlite3
 lazy import zipfile
 
-STEPS = 8  # of a single training, or items of a batch job
+STEPS = 9  # of a single training, or items of a batch job
 PART_STEPS = 3  # of a fold, a trial, a stage, or a member of a sweep
 PARTS = 3
 BEST_STEP = 4  # the model improves until this step
-UNSORTED_ITEMS = (731, 208, 954, 17, 402, 88, 615, 340)
+UNSORTED_ITEMS = (731, 208, 954, 17, 402, 88, 615, 340, 59)
 EXTENSIONS = (".pt", ".ckpt", ".npz", ".safetensors", ".msgpack", ".pkl")
 PADDING = bytes(range(256)) * 80
 STARTED = "the program has started"
