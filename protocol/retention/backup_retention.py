@@ -27,7 +27,7 @@ from protocol.retention.versions.protected_copies import halvings, used_bytes
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.steps import step_of
-from protocol.streams import pruning
+from protocol.streams import order, pruning
 from protocol.streams.output import is_output
 from protocol.streams.save_order import series_name
 from protocol.streams.trash import deletion_name
@@ -136,9 +136,11 @@ def whole_save(documents: Iterable[Document]) -> list[Document]:
 def last_resort(epochs: Epochs, backup: Backup, has_successor: bool) -> list[Document]:
     """Return the documents of the newest complete snapshot, which stays even if it is retired.
 
-    The exception is a save that retention has retired, once the backup `has_successor` under another name.
+    So does the newest one that is not partial, because a run continues from no other. The exception is a save that
+    retention has retired, once the backup `has_successor` under another name.
     """
-    newest = whole_save(backup.complete) or backup.complete[:1]
+    resumable = [document for document in backup.complete if order.complete_among([document.index])]
+    newest = whole_save(backup.complete) or [*backup.complete[:1], *resumable[:1]]
     return [document for document in newest if not (has_successor and is_replaced(epochs, document.index))]
 
 

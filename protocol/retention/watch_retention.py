@@ -6,7 +6,7 @@ Each rule is one function. A history is one snapshot followed by its ancestors, 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 from protocol.clock import stamp_ms
@@ -82,7 +82,7 @@ class WatchPolicy:
             *kept_by(Rule.LAST_CHANGES, (*saves, *last_changes(history, count), *history[:count])),
             *(kept for kept in extra if kept.rule is not Rule.PROTECTED),
             *(() if self._keep_last else hourly(history, saves, self._now_ms)),
-            *kept_by(Rule.LAST_COMPLETE, last_complete(history)),
+            *kept_by(Rule.LAST_COMPLETE, last_complete(history, self._is_durable)),
             *kept_by(Rule.BEFORE_DELETION, before_deletion(history)),
         ]
 
@@ -260,9 +260,13 @@ def wants_age_rule(keep_last: int) -> bool:
     return (keep_last or KEEP_LAST) >= KEEP_LAST
 
 
-def last_complete(history: Sequence[Record]) -> list[Record]:
-    """A partial snapshot does not replace the last complete one."""
-    return [index for index in history if not Summary.of(index).partial][:1]
+def last_complete(history: Sequence[Record], is_durable: Callable[[Record], bool]) -> list[Record]:
+    """A partial snapshot does not replace the last complete one, and its copies do not replace that one's copies."""
+    complete = order.complete_among(history)
+    durable = next(filter(is_durable, history), None)
+    if durable is None or not Summary.of(durable).partial:
+        return complete[:1]
+    return [*complete[:1], *islice(filter(is_durable, complete), 1)]
 
 
 def before_deletion(history: Sequence[Record]) -> list[Record]:

@@ -85,7 +85,6 @@ class Snapshot:
 
     checkpoints: Collection[str] = ()
     taken_ns: int = 0
-    is_partial: bool = False  # it lacks files that its writer had not read yet
     went_back: bool = False  # see `went_back`
 
 
@@ -135,7 +134,7 @@ def choose_file(local: Local, directory: Directory, snapshot: Snapshot) -> Choic
     """Decide about anything that is not a checkpoint."""
     if local.is_listed:
         return Choice.KEEP if is_own(local, directory) or is_users(local, directory, snapshot) else Choice.SET_ASIDE
-    if is_abandoned(local, directory, snapshot) and not snapshot.is_partial:
+    if is_abandoned(local, directory, snapshot):
         return Choice.SET_ASIDE
     return Choice.KEEP
 

@@ -36,6 +36,11 @@ def newest_first(snapshots: Sequence[Record]) -> list[Record]:
     return sorted(snapshots, key=lambda index: (Summary.of(index).generation, index.order), reverse=True)
 
 
+def complete_among(snapshots: Sequence[Record]) -> list[Record]:
+    """Return the snapshots that a run may continue from. A partial one may call an item done, and lack its result."""
+    return [index for index in snapshots if not Summary.of(index).partial]
+
+
 def result_of(view: StreamView, name: str) -> Result | None:
     lease = current_lease(view.ctx, short_name(name))
     return lease.result if lease else None

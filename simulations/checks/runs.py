@@ -5,6 +5,7 @@
 - Every node chooses the snapshot that the last successful attempt ended with, or one of a later attempt.
 - The same holds for a failed attempt whose flush completed, even if a displaced writer's saves arrive late.
 - An attempt that has caught up with the cluster loses its lease only to a later one that has too.
+- No run continues from a partial snapshot, and none counts as progress.
 - A held snapshot stays whole.
 - A deleted run does not return, unless a user undoes the deletion.
 - Few checkpoints are kept besides the last saves.
@@ -75,6 +76,7 @@ class RunSnapshot:
     time_ms: int
     saves: int  # of its attempt so far
     restorable_ms: int = 0  # the skipped time during which it could be restored
+    is_partial: bool = False
 
     def lineage(self) -> Iterator[RunSnapshot]:
         each: RunSnapshot | None = self
@@ -147,7 +149,7 @@ class RunRules:
             return
         self.parts.counted_for_pruning(index)
         snapshot = self.snapshots[index.name]
-        if self._is_deleted(snapshot) or snapshot.attempt.node == self.intruder:
+        if self._is_deleted(snapshot) or snapshot.is_partial or snapshot.attempt.node == self.intruder:
             return
         if snapshot.attempt.has_caught_up and snapshot.attempt.rank >= self._floor_rank:
             self._floor, self._floor_rank = snapshot, snapshot.attempt.rank
@@ -238,6 +240,8 @@ class RunRules:
         """Check the snapshot that an up-to-date node would restore. A loss excuses only the lost ones."""
         floor, chosen = self._floor, self.snapshots[index.name] if index else None
         rank = self._floor_rank
+        if chosen is not None and chosen.is_partial:
+            self.oracle.violation(f"{node} restores {chosen}, which is partial", Failure.WRONG_CONTENT)
         if floor is not None and self._is_destroyed(floor):
             floor = next(filter(self._is_intact, floor.lineage()), None)
             rank = floor.attempt.rank if floor else 0
@@ -262,7 +266,7 @@ class RunRules:
 
     def _is_restorable(self, snapshot: RunSnapshot) -> bool:
         is_known = any(is_listed(snapshot.name, snapshot.digests, disk) for disk in self._members())
-        return is_known and all(map(self.oracle.elsewhere, snapshot.digests))
+        return is_known and not snapshot.is_partial and all(map(self.oracle.elsewhere, snapshot.digests))
 
     def _restorable(self) -> Iterator[RunSnapshot]:
         return filter(self._is_restorable, reversed(self.snapshots.values()))

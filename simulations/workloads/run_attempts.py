@@ -53,6 +53,7 @@ class Plan:
     end: End
     command: str = "train"
     pause_ms: int = POLL_MS  # after each save
+    partial_saves: int = 0  # further saves that get only partial snapshots, so that the flush fails
 
 
 class Run(Protocol):
@@ -110,6 +111,9 @@ class Attempt:
             return None
         watch = yield from self._watch(attempt)
         yield from self._train(watch)
+        if self.space.is_partial:
+            yield from watch.close()
+            return None
         final = yield from self._flush(watch)
         if self.space.lies:
             yield from self._destroy_history()
@@ -136,7 +140,7 @@ class Attempt:
     def _restore(self, attempt: TrueAttempt) -> Step[bool]:
         view, space = self.view, self.space
         for _ in range(WAIT_MS // POLL_MS):
-            snapshots = order.snapshots_of(view, self.rules.stream)
+            snapshots = order.complete_among(order.snapshots_of(view, self.rules.stream))
             absent = self.tenure.count_absent()
             chosen = next(filter(view.is_available, snapshots), None)
             if snapshots and snapshots[0] == space.head:
@@ -158,6 +162,7 @@ class Attempt:
         space.terms = Summary(attempt.token, "", generation, command, path="/out", keep_last=run.keep_last)
         space.terms = replace(space.terms, attempt_ms=self.node.clock_ms())
         space.attempt, space.ignores_checkpoint = attempt, False
+        space.is_partial = False
         space.lies = self.plan.end is End.DESTROYS_HISTORY
         watch = RunWatch(self.node, space, run.layout, self.rules, run.random)
         if space.head is not None and Summary.of(space.head).command != command:
@@ -178,9 +183,10 @@ class Attempt:
         if plan.start is Start.CLEARS_DIRECTORY:
             space.content = EMPTY
             yield from self._wait(watch, run.random.choice((0, POLL_MS)))
-        for number in range(plan.saves):
+        for number in range(plan.saves + plan.partial_saves):
             if self.tenure.taken_by():
                 return
+            space.is_partial = number >= plan.saves
             step += 0 if space.lies else STEPS_PER_SAVE
             space.content = with_save(space.content, run.layout, step, run.random)
             yield from self._wait(watch, plan.pause_ms)

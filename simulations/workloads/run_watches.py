@@ -33,6 +33,7 @@ class Workspace:
     attempt: TrueAttempt | None = None  # set while it is watched
     ignores_checkpoint: bool = False  # its command has not read the restored checkpoint, and has not saved yet
     lies: bool = False  # its agent overstates the progress
+    is_partial: bool = False  # its agent stores only partial snapshots
 
 
 class RunWatch:
@@ -108,6 +109,7 @@ class RunWatch:
         meta = (*summary.meta(), OBEYS_MARK)
         put = writer.index(index, index, INDEX_BYTES, self.node.spool(index, INDEX_BYTES), sizes, meta)
         self.rules.committing(put.name, space.attempt, content, (*sizes, index), space.head)
+        self.rules.snapshots[put.name].is_partial = space.is_partial
         record = accepted((yield [put]))[0].record
         assert record is not None
         writer.committed(record)
@@ -141,6 +143,7 @@ class RunWatch:
             command=terms.command,
             path=terms.path,
             keep_last=terms.keep_last,
+            partial=int(self.space.is_partial),
         )
         summary = replace(summary, trained=regressions.trained_after(before, summary, cause))
         summary = summary.in_attempt(terms.attempt_ms, before)

@@ -228,7 +228,7 @@ class Runs:
         for node in living:
             view = node.core.streams
             snapshots = order.snapshots_of(view, STREAM)
-            self.rules.chose(node.name, next(filter(view.is_available, snapshots), None))
+            self.rules.chose(node.name, next(filter(view.is_available, order.complete_among(snapshots)), None))
             self.rules.lists(node.name, snapshots, self.users.deleted)
 
     def judge(self, living: list[SimNode]) -> None:

@@ -99,3 +99,16 @@ def test_the_start_of_an_attempt_gives_way_only_if_space_is_short(quota_bytes):
     run.delete(run.own, *run.holders)
     run.rules.check()
     assert run.found("an attempt started from") == (quota_bytes is None)
+
+
+@pytest.mark.parametrize("broken", ["", "watch_retention.last_complete", "order.complete_among"])
+def test_a_run_continues_from_the_complete_snapshot_before_many_partial_ones(monkeypatch, broken):
+    if broken == "watch_retention.last_complete":
+        monkeypatch.setattr("protocol.retention.watch_retention.last_complete", lambda *_: [])
+    if broken == "order.complete_among":
+        monkeypatch.setattr(order, "complete_among", list)
+    world = scripted()
+    falls_behind = Plan(Start.RESUMES, 2, End.FAILS, pause_ms=1_000, partial_saves=5)
+    play(world, [falls_behind, Plan(Start.RESUMES, 1, End.SUCCEEDS)])
+    world.runs.rules.check()
+    assert bool(world.oracle.violations) == bool(broken)

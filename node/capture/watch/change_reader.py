@@ -51,7 +51,6 @@ class ChangeReader:
         self._listing = staging.listing
         self._settings = staging.settings
         self._update = staging.update
-        self._longest_read_seconds = 0.0
         self._staged_saves: list[str] = []
 
     def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
@@ -59,9 +58,6 @@ class ChangeReader:
         for folder, found in folders.items():
             if found.entry is not None and parent_of(folder) in self._listing.folders:
                 self._listing.put(found.entry)
-
-    def finish(self) -> None:
-        """Read the files that must accompany the staged ones, even after the deadline. A plain watch has none."""
 
     def _read_or_defer(self, path: str, read: Callable[[], None]) -> Deferred | None:
         """Call `read`. If it fails, report `path` as pending, so that one bad path does not hold back the others.
@@ -79,7 +75,6 @@ class ChangeReader:
         read_seconds = time.monotonic() - began
         if failure is None:
             pacing.note_read(path)
-            self._longest_read_seconds = max(self._longest_read_seconds, read_seconds)
             return None
         other_saves = self._update.checkpoints - self._update.pending.keys() - {path}
         delays_save = self._settings.urgent and bool(other_saves)  # as after a preemption notice
@@ -89,12 +84,9 @@ class ChangeReader:
         self._update.defer(path, failure.why, max(failure.seconds, pause_seconds))
         return failure
 
-    def _time_limit(self) -> float:
-        return self._deadline
-
     def _check_time(self) -> None:
         """Raise OutOfTime after the deadline or when the watch stops. The batches that were read are listed first."""
-        if self._settings.stop() or time.monotonic() > self._time_limit():
+        if self._settings.stop() or time.monotonic() > self._deadline:
             self._staging.flush()
             raise OutOfTime
 

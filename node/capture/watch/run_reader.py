@@ -61,10 +61,6 @@ class RunReader(ChangeReader):
         self._saves = saves
         self._paths_of_saves = {path for save in saves for path in save.paths}
 
-    def _time_limit(self) -> float:
-        """The longest read does not count, because the small files beside a large save belong in its snapshot."""
-        return self._deadline + self._longest_read_seconds
-
     # --- checkpoint directories ---
 
     def _read_alone(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> list[str]:
@@ -164,7 +160,7 @@ class RunReader(ChangeReader):
             changed = [path for path in found.changed if path not in of_saves]
             remaining[folder] = replace(found, changed=changed)
         removed = super().read_folders(remaining)
-        self.finish()
+        self._read_tails()
         self._staging.flush()
         return self._without_predecessors(removed)
 
@@ -267,7 +263,7 @@ class RunReader(ChangeReader):
                 until_ns[parent_of(path)] = entry.mtime_ns + PAUSE_SECONDS * 1e9
         return until_ns
 
-    def finish(self) -> None:
+    def _read_tails(self) -> None:
         """If the update has read anything, read the logs, databases and continuous files, even if they are not due."""
         capture = self._capture
         moment = capture.moment
@@ -280,13 +276,10 @@ class RunReader(ChangeReader):
         for path in capture.live:
             if (is_checkpoint and moment.is_repeated) or is_within_any(path, dropped):
                 moment.read_sizes.pop(path, None)
-        deadline = self._deadline
-        self._deadline = float("inf")
         for _ in range(TAIL_ROUNDS):
             moment.renew(capture.live, capture.lags.databases)
             sizes = moment.unread() if is_checkpoint else capture.unread_tails()
             self._read_now({path for path, size in sizes.items() if not self._may_be_state(path, size)})
-        self._deadline = deadline
 
     def _may_be_state(self, path: str, size: int) -> bool:
         """Whether a file that is not live may belong to a save, and must be read only with that."""

@@ -3,6 +3,7 @@
 An update scans, reads the checkpoints, reads the other files, applies the deletions, and rewrites some parts.
 """
 
+import math
 import os
 import stat
 import time
@@ -40,7 +41,7 @@ from storage.archive.tree import clamp_time_ns
 from storage.snapshots.index import CHECKPOINTS_MAX, UNREADABLE_MAX
 from storage.snapshots.listing import Listing
 
-UPDATE_SECONDS = 10.0  # then the files read so far become a snapshot, so that a large first scan protects them early
+UPDATE_SECONDS = 10.0  # then a plain watch commits the files read so far, so that a large scan protects them early
 SCAN_FACTOR = 10  # an update may read for this many times as long as it scanned, so that it does not mostly scan
 URGENT_REWRITE_BYTES = 1 << 20  # while somebody waits for the snapshot; about 10 ms
 
@@ -99,6 +100,7 @@ class Snapshotter:
         self._removals = Removals(listing)
         self._former = FormerCheckpoints(access.root, listing)
         self._update = Update()  # the running one, or else the last
+        self._is_partial = False  # the last update that read files was cut short
 
     def update(self, hints: Hints, settings: Settings, only_for_checkpoints: bool = False) -> Update:
         """Scan the hinted directories and read what changed. Call `Listing.seal` afterwards, unless there is trouble.
@@ -123,6 +125,7 @@ class Snapshotter:
             if isinstance(error, PermissionError):
                 update.pending[""] = unreadable(error)
         self.capture.end_update(update.pending)
+        update.partial = self._is_partial
         update.copies = self._listed(self._unfinished_copies.paths.values())
         return update
 
@@ -174,11 +177,14 @@ class Snapshotter:
         """Find the changes and enter them into the listing. Return the unclosed files as they were last read.
 
         If the time runs out or the agent's storage fails, the update is partial and all its directories stay pending.
+        A run has no time limit, because it continues only from a complete snapshot. Each scan finds a finite amount of
+        work, so the update ends even if the command writes faster than the agent reads.
         """
         update = self._update
         settings = self.capture.settings
         changes, unclosed = self._scan(hints, settings)
-        deadline = time.monotonic() + max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
+        read_seconds = math.inf if settings.is_attempt else max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
+        deadline = time.monotonic() + read_seconds
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
         update.checkpoints.update(work.checkpoints)
@@ -206,6 +212,7 @@ class Snapshotter:
             self._defer_all(work, reason_of(error) if isinstance(error, SporeError) else QUEUED)
         finally:
             self.parts.drop_pack()  # no listed entry points into a pack that was not flushed
+        self._is_partial = update.partial
         self.lost.resolve(update)  # holds the snapshot back while entries use parts that the cluster has lost
         return staging.unclosed
 
@@ -257,13 +264,8 @@ class Snapshotter:
         reader_type = RunReader if staging.settings.is_attempt else ChangeReader
         reader = reader_type(self._access, self.scanner, self.capture, staging, deadline)
         reader.list_folders(work.folders)
-        try:
-            reader.read_checkpoints(work.checkpoints, self._quiet, self.store_share)
-            removed = reader.read_folders(work.folders)
-        except OutOfTime:
-            reader.finish()
-            staging.flush()
-            raise
+        reader.read_checkpoints(work.checkpoints, self._quiet, self.store_share)
+        removed = reader.read_folders(work.folders)
         staging.flush()
         if not self.capture.moment.is_repeated:
             self._removals.apply(removed, self._update, staging.settings.urgent, is_root_replaced)

@@ -63,7 +63,6 @@ class LocalData:
         snapshot = Snapshot(
             checkpoints=tuple(listing.index.checkpoints),
             taken_ns=int(row["time"] * 1e9),
-            is_partial=row["partial"],
             went_back=local_files.went_back(row["checkpoint"], [each["checkpoint"] for each in earlier]),
         )
         return LocalData(root, listing, by_path, directory, snapshot, globs)

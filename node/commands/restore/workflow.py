@@ -256,6 +256,11 @@ def discard_staged(destination: Path, selections_too: bool = False) -> None:
                 shutil.rmtree(f"{root}/{RESTORING}/{tree}", ignore_errors=True)
 
 
+def complete_among(rows: list[Row]) -> list[Row]:
+    """Return the rows of the snapshots that a run may continue from; see `protocol.streams.order.complete_among`."""
+    return [row for row in rows if not row["partial"]]
+
+
 def matching(name: str, known: list[Row], at: float | None, node: str) -> list[Row]:
     """Return the snapshots that were taken by Unix time `at`, and on `node` if given. Raises CommandError if none."""
     rows = [row for row in known if (at is None or row["time"] <= at) and node in ("", row["node"])]
@@ -308,6 +313,10 @@ class _Job:
                 return rows
             message = f"{self.name} has no snapshot {snapshot[:40]!r}; --list --all shows all"
             raise CommandError(message, code=Code.NOT_FOUND)
+        if self.policy.keep_newer:  # a run continues from the snapshot
+            known = complete_among(known)
+            if not known:
+                raise CommandError(f"{self.name} has only partial snapshots", code=Code.UNAVAILABLE)
         rows = matching(self.name, known, self.choice.at, self.choice.node)
         if others := other_writers(rows):
             self.warn(

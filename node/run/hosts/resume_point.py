@@ -78,8 +78,8 @@ class Chooser:
         return ResumePoint(snapshot=snapshot["snapshot"])
 
     def newest_available_snapshot(self) -> Row | None:
-        """Return the first host's newest snapshot whose parts are all on reachable nodes, if there is one."""
-        return next((row for row in self.resumption.snapshots() if row["available"]), None)
+        """Return the first host's newest complete snapshot whose parts are all on reachable nodes, if any."""
+        return next((row for row in self.resumption.complete_snapshots() if row["available"]), None)
 
     def listing_of(self, snapshot: Row | None) -> Listing:
         """Read a snapshot's listing to learn its checkpoints. It is empty if there are none, or if the read fails.

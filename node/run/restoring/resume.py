@@ -14,11 +14,12 @@ from node.commands.restore import LocalPolicy, restore, set_aside_torn
 from node.commands.restore.attempt_label import AttemptLabel
 from node.commands.restore.damage import INCOMPLETE
 from node.commands.restore.retired import kept_snapshots
-from node.commands.restore.workflow import Restored
+from node.commands.restore.workflow import Restored, complete_among
 from node.run.messages import listed
 from node.run.restoring.tidying import report_set_aside, set_aside_training
 from node.saves.attempts import later_checkpoint
 from node.saves.checkpoints import checkpoints_in
+from protocol import shell
 from protocol.errors import Code
 from protocol.runs.lines import Line
 from protocol.scope import SLOW_LISTING
@@ -83,7 +84,7 @@ class Resumption:
                 has_announced_wait = True
 
     def restore(self, absent: list[str], wrote_last: bool, leave: Collection[str] = ()) -> bool:
-        """Restore the newest snapshot that can be assembled, and return whether one was restored.
+        """Restore the newest complete snapshot that can be assembled, and return whether one was restored.
 
         If the newest cannot be assembled, this retries while it may still arrive, and raises CommandError after the
         timeout. Without a restore the local files stay, but torn checkpoints are moved aside so that no trainer loads
@@ -92,7 +93,8 @@ class Resumption:
         until = time.monotonic() + self.seconds
         say_once = cache(self.say)
         self._require_no_partial_restore()
-        while snapshots := self.snapshots():
+        self._report_partial_snapshot()
+        while snapshots := self.complete_snapshots():
             newest = snapshots[0]
             if wrote_last and absent and self._is_intact_locally(newest["checkpoint"]):
                 break  # the directory is still as this node left it, so its holders are not needed
@@ -101,7 +103,7 @@ class Resumption:
             if restored is not None and not restored.fell_back:
                 return True
             restored_id = restored.snapshot if restored else ""
-            snapshots = self.snapshots() or snapshots
+            snapshots = self.complete_snapshots() or snapshots
             reason_to_wait = _reason_to_wait(snapshots, restored_id, absent, self._has_saves_of(snapshots[0]))
             reason_to_wait = reason_to_wait or self._reason_not_to_start_over(snapshots, restored, wrote_last)
             if not reason_to_wait or self.force:
@@ -112,10 +114,19 @@ class Resumption:
             if time.monotonic() > until:
                 raise self.unavailable_error(reason_to_wait)
             time.sleep(RETRY_SECONDS)
-        if self._may_have_earlier_training(snapshots, wrote_last):
+        if self._may_have_earlier_training(self.snapshots(), wrote_last):
             self.report_set_aside(set_aside_training(self.folder, self.own_paths))
         self.report_set_aside(set_aside_torn(self.folder, leave, self.globs))
         return False
+
+    def _report_partial_snapshot(self) -> None:
+        """Say that the run passes over its newest snapshot, if that is partial, and how to get its files."""
+        snapshots = self.snapshots()
+        if not (snapshots and snapshots[0]["partial"]):
+            return
+        start = "continues from a complete one" if complete_among(snapshots) else "starts with the local files"
+        remedy = shell.command("spore", "restore", self.name, "DIRECTORY", "--snapshot", snapshots[0]["snapshot"])
+        self.say(f"warning: the newest snapshot of {self.name} is partial, so the run {start}; `{remedy}` returns it")
 
     def _may_have_earlier_training(self, snapshots: list[dict[str, Any]], wrote_last: bool) -> bool:
         """Whether a directory that was not restored may have files from before `--fresh`."""
@@ -197,6 +208,10 @@ class Resumption:
         """
         rows = kept_snapshots(self.directory, self.name)
         return list(takewhile(lambda row: Line.parse(row["command"]).training >= self.training, rows))
+
+    def complete_snapshots(self) -> list[dict[str, Any]]:
+        """List the snapshots that the run may continue from, newest first."""
+        return complete_among(self.snapshots())
 
     def report_set_aside(self, paths: list[str]) -> None:
         """Move the files that a restore has set aside to the private directory, and tell the user."""

@@ -28,6 +28,7 @@ from protocol.values import Digest, NodeId, Record, size_of_all
 PAUSE_MS = (
     14_000  # between retirements for one save: the holders free the space, and are asked again within ten seconds
 )
+_REQUIRED = (Rule.CURRENT, Rule.HELD, Rule.LAST_COMPLETE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,10 +129,10 @@ def sacrifice_for(
 ) -> Sacrifice | None:
     """Return the least valuable history whose retirement frees some of the missing space, or None if there is none.
 
-    These always stay: the newest durable snapshot, a held one, and one before a regression that has more progress than
-    the save that needs the space. The others give way in this order: unprotected ones, the starts of attempts, those
-    before a regression, and a partly uploaded save after the durable one. Nothing gives way to a change of logs, or
-    to a save that would not fit without all of them.
+    These always stay: the newest durable snapshot, the last complete one, a held one, and one before a regression that
+    has more progress than the save that needs the space. The others give way in this order: unprotected ones, the
+    starts of attempts, those before a regression, and a partly uploaded save after the durable one. Nothing gives way
+    to a change of logs, or to a save that would not fit without all of them.
     """
     durable_at = first_position(history, view.was_replicated)
     if durable_at == len(history) or content_of(history[0]) == content_of(history[durable_at]):
@@ -148,7 +149,7 @@ def sacrifice_for(
             return (1, *progress_of(group[0]))
         return 0, max(starts.get(index.key, -1) for index in group)
 
-    held = {each.index.key for each in kept if each.hold or each.rule is Rule.CURRENT}
+    held = {each.index.key for each in kept if each.hold or each.rule in _REQUIRED}
     later = [i for i in history[1:durable_at] if i.key not in held and progress_of(i) <= progress_of(history[0])]
     unfinished = [i for i in later if content_of(i) != content_of(history[0]) and _lacks_copy(view, i)]
     needed = _digests_of(view, [index for index in everything if index.key in required and index not in unfinished])
@@ -217,7 +218,7 @@ def retirements_for(writer: EpochWriter, policy: KeepPolicy, sacrifice: Sacrific
 def _outranks(kept: Kept, is_ahead: bool) -> bool:
     if kept.rule is Rule.PROTECTED:
         return is_ahead and not kept.start
-    return kept.rule in (Rule.CURRENT, Rule.HELD)
+    return kept.rule in _REQUIRED
 
 
 def _frees_space(view: StreamView, leaving: Sequence[Record], staying: Sequence[Record], shortage: Shortage) -> bool:

@@ -94,7 +94,7 @@ def test_a_run_continues_on_its_own_disk_while_its_holders_are_down(tmp_path, mo
     path = f"{'t' * folder_bytes}/step-2.pt"
     write(tmp_path / "outputs" / path, saved(2))
     row = {"snapshot": "2", "save": 2, "checkpoint": shortened(path), "available": False, "was_stored": True}
-    row |= {"node": "gpu", "durable": True}
+    row |= {"node": "gpu", "durable": True, "partial": False}
     monkeypatch.setattr(Resumption, "snapshots", lambda _: [row])
     monkeypatch.setattr(Resumption, "_restore_newest_available", lambda *_: None)
     monkeypatch.setattr(Resumption, "_has_saves_of", lambda *_: True)

@@ -33,7 +33,7 @@ def saved(names, host):
 def choice_of(hosts, tmp_path):
     offers = [Note(steps=steps_of(checkpoints), step_ids=step_ids_of(checkpoints)) for checkpoints in hosts]
     error = Resumption(tmp_path, "run7", tmp_path, 0, False, print).unavailable_error
-    resumption = SimpleNamespace(force=False, seconds=0, snapshots=list, unavailable_error=error)
+    resumption = SimpleNamespace(force=False, seconds=0, complete_snapshots=list, unavailable_error=error)
     point = Chooser(resumption, SimpleNamespace(rows=list)).choose([Note.parse(offer.encode()) for offer in offers])
     return ResumePoint.parse(point.as_fields())
 

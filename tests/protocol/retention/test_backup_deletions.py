@@ -13,6 +13,7 @@ from protocol.retention.backup_retention import (
     has_missed_deletion,
     plain_tombstone,
     removed_documents,
+    surplus_documents,
 )
 from protocol.streams.pruning import EXPIRED, delete_stream
 from protocol.streams.trash import Deletion, deletion_name
@@ -70,3 +71,12 @@ def test_an_undeleted_snapshot_is_uploaded_again_while_a_member_is_down():
     alpha = holder()
     alpha.done(Declare(0, deletion_name(INDEX), Deletion(STREAM, undone=1).meta()))
     assert not has_missed_deletion(alpha.core.streams, replace(DOCUMENT, is_removed=True))
+
+
+def test_a_backup_keeps_its_last_complete_snapshot_beside_later_partial_ones():
+    documents = []
+    for number in range(4):
+        name = index_name("watch/run7", Position("0" * 16, number))
+        index = record(name, number, "alpha", NOW - 9 + number, meta=(("needs", ""), ("partial", int(number > 1))))
+        documents.append(Document(str(number), (index,), frozenset(), is_removed=True))
+    assert surplus_documents({}, Backup(tuple(reversed(documents)))) == ["2", "0"]

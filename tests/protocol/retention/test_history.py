@@ -116,6 +116,31 @@ def test_a_partial_snapshot_does_not_replace_the_last_complete_one():
     assert [summary.partial for summary in run.summaries()] == [1, 0]
 
 
+def test_a_durable_partial_snapshot_does_not_replace_the_last_durable_complete_one():
+    run = Run(keep_last=1)
+    durable = run.train(1)
+    unsent = run.train(2, durable=False)
+    for step in (3, 4, 5):
+        run.snapshot(save=step, change=step, step=step, partial=1)
+    assert order.complete_among(order.snapshots_of(run.view, STREAM)) == [unsent, durable]
+
+
+def test_the_last_complete_snapshot_does_not_give_way_to_partial_ones():
+    run = Run()
+    complete = run.train(1)
+    run.summary = replace(run.summary, partial=1)
+    run.train(2, 3)
+    newest = run.view.whole(run.train(4, durable=False))
+    shortage = making_space.Shortage(frozenset({"gamma"}), False, [[replace(newest[0], size=1_000)]])
+    policy, history = run.policy()
+    kept = policy.explain(history)
+    while sacrifice := making_space.sacrifice_for(run.view, history, kept, shortage):
+        history = [index for index in history if index not in sacrifice.snapshots]
+        kept = [each for each in kept if each.index not in sacrifice.snapshots]
+    assert [Summary.of(index).step for index in history] == [4, 3, 1]
+    assert complete in history
+
+
 def test_the_snapshot_before_the_first_save_does_not_stand_for_an_older_save():
     run = Run()
     run.snapshot()

@@ -64,7 +64,6 @@ def test_a_file_that_the_snapshot_lacks_stays_unless_the_run_has_moved_on_withou
     left, added = (Local("notes", (write,), is_listed=False) for write in (DURING, AFTER))
     assert [choose_file(left, each, SNAPSHOT) for each in (NEW, CONTINUING, SUPERSEDED)] == [KEEP, KEEP, ASIDE]
     assert choose_file(added, SUPERSEDED, SNAPSHOT) is KEEP
-    assert choose_file(left, SUPERSEDED, replace(SNAPSHOT, is_partial=True)) is KEEP
 
 
 def test_the_users_corrections_of_the_program_and_its_settings_stay() -> None:

@@ -6,7 +6,9 @@ import shutil
 import sqlite3
 import time
 from contextlib import ExitStack, closing
+from itertools import count, islice
 from string import ascii_lowercase
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +21,7 @@ from node.saves.checkpoints import checkpoints_in
 from node.saves.unclosed import PAUSE_SECONDS, Mark
 from protocol.runs.local_files import Attempt
 from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
+from storage.errors import NoSpaceError
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.disks.trees import save_checkpoint, write
 from tests.support.known_faults import known_fault
@@ -183,12 +186,12 @@ def test_any_snapshot_has_the_tail_of_a_log_that_was_opened_without_an_event(run
     results = write(run.top / "out/results.jsonl", LINE)
     run.update()
     with results.open("ab", buffering=0) as file:
-        for count in (2, 3):
+        for lines in (2, 3):
             file.write(LINE)
-            path = run.top / f"{count}{note}"
+            path = run.top / f"{lines}{note}"
             path.mkdir() if note.endswith("/") else write(path, LINE)
             run.snapshot({"": False}, settings=Settings(0, 3600, 0, is_supervised=True, is_attempt=True))
-            assert run.files()["out/results.jsonl"] == LINE * count
+            assert run.files()["out/results.jsonl"] == LINE * lines
 
 
 @pytest.mark.parametrize("has_item_files", [False, True])
@@ -264,16 +267,42 @@ def test_a_polled_log_names_no_file_that_a_directory_without_events_hides(run):
     assert "out/second.png" in run.files()
 
 
-def test_a_partial_snapshot_has_the_files_that_its_log_names(run, monkeypatch):
-    run.saved_earlier("done.log")
-    write(run.top / "out/1.png", NEW)
-    append(run.top / "done.log")
+@pytest.mark.parametrize("has_events", [False, True])
+def test_a_job_that_writes_faster_than_the_agent_reads_gets_complete_snapshots(run, monkeypatch, has_events):
+    run.snapshotter.rechecks.has_events = has_events
+    log = write(run.top / "done.log", b"")
+    capture = run.snapshotter.capture
+    read = capture.read
+    numbers = count()
+
+    def do_items():
+        for number in islice(numbers, 2):
+            write(run.top / f"out/{number}.png", NEW)
+            run.snapshotter.rechecks.note_event(f"out/{number}.png")
+            with log.open("a") as file:
+                print(f"out/{number}.png", file=file)
+
+    do_items()
     monkeypatch.setattr(snapshotter, "UPDATE_SECONDS", -1)
     monkeypatch.setattr(snapshotter, "SCAN_FACTOR", -1)
-    assert run.update().partial
-    files = run.files()
-    with known_fault("A finished item has no result"):
-        assert files["done.log"] == OLD or "out/1.png" in files
+    monkeypatch.setattr(capture, "read", lambda *arguments, **options: do_items() or read(*arguments, **options))
+    done = []
+    for _ in range(2):
+        assert not run.snapshot(settings=Settings(0, 0, 0, is_supervised=True, is_attempt=True)).partial
+        files = run.files()
+        assert len(files["done.log"].split()) > len(done)
+        done = files["done.log"].decode().split()
+        assert files.keys() >= set(done)
+
+
+def test_an_update_that_reads_nothing_does_not_complete_a_partial_snapshot(run, monkeypatch):
+    write(run.top / "out/1.png", NEW)
+    with monkeypatch.context() as patch:
+        patch.setattr(run.snapshotter.parts, "flush", Mock(side_effect=NoSpaceError("the disk is full")))
+        assert run.update().partial
+    settings = Settings(0, 0, 0, is_supervised=True, is_attempt=True)
+    assert run.snapshotter.update(run.snapshotter.rescans(), settings, only_for_checkpoints=True).partial
+    assert not run.update().partial
 
 
 @pytest.mark.costly
