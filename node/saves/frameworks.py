@@ -29,7 +29,7 @@ from node.saves.formats import (
 )
 from node.saves.names import may_be_save
 from protocol.errors import Code, SporeError
-from protocol.steps import step_of
+from protocol.steps import BRIDGE_TRACKER, step_of
 from storage.archive.tree import Tree
 from storage.portable.shares import PARTIAL
 
@@ -424,11 +424,17 @@ def megatron(checkpoint: Checkpoint) -> None:
     or the tracker file for the legacy format with one directory per rank. The torch rules cover its other formats.
 
     The format with `metadata.json` is recognized by its common state: a file, or in later releases an entry of a shard.
+    Megatron Bridge then adds two files, before its trackers (megatron/bridge/training/checkpointing.py,
+    save_checkpoint).
     """
     if any(name.startswith("mp_rank_") for name in checkpoint.names):
         tracked("latest_checkpointed_iteration.txt")(checkpoint)
     elif checkpoint.has("common.pt") or _has_common_state(checkpoint):
         checkpoint.read("metadata.json", read_json)
+    tracked_step = _number(checkpoint.read_beside("latest_checkpointed_iteration.txt"))
+    if checkpoint.has_sibling(BRIDGE_TRACKER) and tracked_step < _number(checkpoint.path.name):
+        checkpoint.size_of("train_state.pt")
+        checkpoint.size_of("run_config.yaml")
 
 
 def _has_common_state(checkpoint: Checkpoint) -> bool:

@@ -6,10 +6,12 @@ from a chosen checkpoint, the caller moves the later ones aside and rewrites the
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 
 from node.base.host.atomic_files import replace_file
-from protocol.steps import are_one_series, is_behind, step_of
+from node.saves.formats import DamagedError, read_whole
+from protocol.steps import BRIDGE_TRACKER, are_one_series, is_behind, step_of
 from storage import presence
 
 
@@ -47,6 +49,8 @@ def point_trackers(folder: Path, path: str) -> None:
     if iteration := re.fullmatch(r"(?:iter|global_step)_([0-9]+)", checkpoint.name):
         megatron_tracker = checkpoint.with_name("latest_checkpointed_iteration.txt")
         replace_file(megatron_tracker, b"%d" % int(iteration[1]), mode=0o644)
+        with suppress(DamagedError):  # only Megatron Bridge has this file, and prefers its copy to the other tracker
+            replace_file(checkpoint.with_name(BRIDGE_TRACKER), read_whole(checkpoint / "train_state.pt"), mode=0o644)
 
 
 def _repoint_symlink(link: Path, checkpoint_name: str) -> None:

@@ -442,3 +442,12 @@ def test_deepspeed_may_name_its_files_after_the_ranks_of_a_sequence(
 @pytest.mark.costly
 def test_megatrons_plain_sharded_format_has_no_marker(tmp_path: Path) -> None:
     assert lacks(write_folder(tmp_path / "iter_0000100", SHARDED)) == ""
+
+
+@pytest.mark.costly
+def test_a_save_of_megatron_bridge_ends_with_its_own_files(tmp_path: Path) -> None:
+    folder = write_checkpoint(tmp_path, "Megatron-LM")
+    write_folder(folder.parent, {"latest_train_state.pt": STATE, "latest_checkpointed_iteration.txt": b"500"})
+    assert lacks(folder) == "train_state.pt is missing"
+    write_folder(folder, {"train_state.pt": STATE, "run_config.yaml": b"model: {}"})
+    assert lacks(folder) == ""
