@@ -17,7 +17,7 @@ from node.objectstore.locations import directory_in
 from node.objectstore.volumes import Durability
 from node.run import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, EXIT_PREEMPTED, EXIT_UNSAFE
 from node.run.agent.bucket_directory import prepare_directory
-from node.run.checkpoint.resume_arguments import with_arguments
+from node.run.checkpoint.resume_arguments import require_clear_place
 from node.run.command.execution import Execution
 from node.run.command.observer import Observer
 from node.run.command.supervisor import Ending, StoppedEarly
@@ -88,7 +88,7 @@ def _check_options(options: Options) -> None:
     if options.fresh and any(map(Path.cwd().is_relative_to, options.folders)):
         message = "--fresh empties --dir, which has the working directory; move the saves away, and choose a new --name"
         raise CommandError(message, EXIT_USAGE)
-    with_arguments(options.command, options.resume.arguments)  # raises if their place in a script is not clear
+    require_clear_place(options.command, options.resume.arguments)
     options.other_watch_names()  # raises if two directories would get the same name
 
 

@@ -57,6 +57,7 @@ def _globs(_context: click.Context, _option: click.Parameter, globs: tuple[str, 
 @command(
     "spore run --name run7 --dir outputs -- python -m train",
     "spore run --name run7 --dir outputs --resume-args '--resume {path}' -- python -m train",
+    "spore run --name run7 --dir outputs --resume-args '--from {path}' -- python -m train {resume} fit",
     "spore run --name run7 --dir outputs --input code=. --input data -- python -m train",
     "spore run --name run7 --dir outputs -- torchrun --nnodes 4 --node-rank 1 -m train",
     "spore run --name run7 --dir outputs --to s3://bucket/runs -- ./train.sh",
@@ -85,7 +86,7 @@ def _globs(_context: click.Context, _option: click.Parameter, globs: tuple[str, 
     metavar="ARGS",
     default="",
     callback=_arguments,
-    help="Add these arguments if there is a checkpoint. They may have {path} and {step}.",
+    help="If there is a checkpoint, add these at the end, or for the word {resume}. They may have {path} and {step}.",
 )
 @click.option(
     "--checkpoints",

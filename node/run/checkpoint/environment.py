@@ -24,6 +24,7 @@ from node.run.checkpoint.injected.spore_auto_resume import (
     labels,
 )
 from node.run.checkpoint.inventory import Checkpoint
+from node.run.checkpoint.resume_arguments import RESUME
 from node.run.checkpoint.seeds import write_seeds
 from node.run.options import Options
 from storage.portable.descriptors import open_descriptor
@@ -45,6 +46,13 @@ if [ "${TORCHELASTIC_RESTART_COUNT:-0}" != 0 ] && true >"$here/request-$$"; then
 fi
 . "$here/current.sh"
 exec "${PYTHON_EXEC:-$(tr '\\0' '\\n' <"/proc/$PPID/cmdline" | head -n 1)}" "$@"
+"""
+# Each of these gives a worker its resume arguments, which replace `%s`.
+_APPEND = 'set -- "$@" %s\n'
+_REPLACE = f"""for word do
+    shift
+    if [ "$word" = '{RESUME}' ]; then set -- "$@" %s; else set -- "$@" "$word"; fi
+done
 """
 
 
@@ -99,6 +107,7 @@ class CommandFiles:
     def __init__(self) -> None:
         self.folder: Path | None = None
         self.variables: dict[str, str] = {}
+        self._passing = _APPEND
         self._lock = ExitStack()
         with suppress(OSError):
             _delete_abandoned()
@@ -120,8 +129,9 @@ class CommandFiles:
             restored = labels.write_index(options.folders, self.folder)
             write_seeds(restored, command, options.again, self.folder)
 
-    def wrap_workers(self) -> bool:
+    def wrap_workers(self, has_placeholder: bool) -> bool:
         """Make torchrun start its workers through a script that adds the current checkpoint. Returns if it will."""
+        self._passing = _REPLACE if has_placeholder else _APPEND
         self._write_atomically("worker", _WORKER, mode=0o700)
         if self.folder is None or not os.access(self.folder / "worker", os.X_OK):  # false on a noexec mount
             return False
@@ -145,7 +155,7 @@ class CommandFiles:
         else:
             path = str(passed.absolute) if passed else ""
             values = {RESUME_VARIABLE: path, "PYTHON_EXEC": os.getenv("PYTHON_EXEC")}  # the user's own interpreter
-            script = f'{_exports(values)}set -- "$@" {shlex.join(arguments)}\n'
+            script = _exports(values) + self._passing % shlex.join(arguments)
         self._write_atomically("current.sh", script)
 
     def requests(self) -> list[Path]:

@@ -10,7 +10,7 @@ from node.base.ipc.client import ask
 from node.base.ipc.errors import CommandError
 from node.run import EXIT_CANNOT_EXECUTE
 from node.run.checkpoint.environment import command_environment, inherited
-from node.run.checkpoint.resume_arguments import with_arguments
+from node.run.checkpoint.resume_arguments import has_placeholder, with_arguments, with_arguments_outside_torchrun
 from node.run.command import slurm
 from node.run.command.observer import Observer
 from node.run.command.output.recorder import Recorder, Target
@@ -58,7 +58,7 @@ class Execution:
         target = self._output_target(host)
         arguments = observer.selector.arguments()
         if self._wrap_restarted_workers(observer):
-            command = list(options.command)  # the wrapper adds the arguments
+            command = with_arguments_outside_torchrun(options.command, arguments)
         else:
             command = with_arguments(options.command, arguments)
         observer.files.index_labels(options, command)
@@ -133,7 +133,8 @@ class Execution:
         options = self.options
         if not restarts_workers(options.command, os.environ):
             return False
-        if options.launch.hosts == 1 and is_local(options.command, os.environ) and observer.files.wrap_workers():
+        can_wrap = options.launch.hosts == 1 and is_local(options.command, os.environ)
+        if can_wrap and observer.files.wrap_workers(has_placeholder(options.command)):
             return True
         advice = "to restore at each restart, use `torchrun --no-python ... spore run ...`"
         say(f"warning: workers that torchrun restarts get the checkpoint of their first start; {advice}")

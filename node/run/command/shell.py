@@ -27,10 +27,15 @@ _OPTIONS_WITH_VALUE = re.compile(r"[-+][A-Za-z]*[oO]|--rcfile|--init-file")
 
 @dataclass(frozen=True, slots=True)
 class SimpleCommand:
-    """A program and its arguments as they are written, with their quotes. `end` is the offset after the last word."""
+    """A program and its arguments as they are written, with their quotes. `starts` has the offset of each word."""
 
     words: tuple[str, ...]
-    end: int
+    starts: tuple[int, ...]
+
+    @property
+    def end(self) -> int:
+        """The offset after the last word."""
+        return self.starts[-1] + len(self.words[-1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,17 +95,18 @@ def parse(text: str) -> Script:
     """
     commands: list[SimpleCommand] = []
     words: list[str] = []
-    end = 0
+    starts: list[int] = []
     is_sequence = True
     for token in _TOKEN.finditer(text):
         if token.lastgroup == "word":
             words.append(token[0])
-            end = token.end()
+            starts.append(token.start())
         elif token.lastgroup in ("separator", "other"):
             is_sequence &= token.lastgroup == "separator"
-            commands.append(SimpleCommand(tuple(words), end))
+            commands.append(SimpleCommand(tuple(words), tuple(starts)))
             words = []
-    commands.append(SimpleCommand(tuple(words), end))
+            starts = []
+    commands.append(SimpleCommand(tuple(words), tuple(starts)))
     commands = [command for command in commands if command.words]
     is_sequence &= not any(command.words[0] in _KEYWORDS for command in commands)
     return Script(text, tuple(commands), is_sequence)

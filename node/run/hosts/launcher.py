@@ -23,6 +23,7 @@ ALONE = "pass --hosts 1 if this is the only host that saves"
 _TORCHRUN_MODULES = ("torch.distributed.run", "torch.distributed.launch")
 _FLAGS = ("standalone", "module", "no_python", "run_path", "virtual_local_rank", "use_env", "help")  # have no value
 _OPTIONS = ("nnodes", "nproc_per_node", "node_rank", "rdzv_backend", "local_addr", "max_restarts")
+_SCRIPT = "training_script"  # the name of torchrun's first positional argument
 _LOCAL = (*SHELLS, "torchrun", "exec", "env", "nohup", "time", "uv", "poetry", "pixi", "conda", "mamba", "micromamba")
 _NOT_LOCAL = ("ssh", "pdsh", "mpirun", "mpiexec", "echo")  # commands of a script whose arguments do not run here
 _SORTING_BACKENDS = ("c10d", "etcd-v2")  # number the hosts by address (elastic/rendezvous/dynamic_rendezvous.py)
@@ -100,6 +101,17 @@ def is_local(command: Sequence[str], env: Mapping[str, str]) -> bool:
         if not (program.startswith("python") or program in _LOCAL):
             return False
     return True
+
+
+def runs_torchrun(words: Sequence[str]) -> bool:
+    """Whether a command without a shell starts torchrun."""
+    return _torchrun_words(words) is not None
+
+
+def torchrun_scripts(command: Sequence[str]) -> list[str]:
+    """Return the first word after the options of each torchrun in a command. It names the script or the module."""
+    calls = _torchrun_calls(command, {})
+    return [_parse_torchrun_options(_torchrun_words(call) or ()).get(_SCRIPT, "") for call in calls]
 
 
 def _torchrun_calls(command: Sequence[str], env: Mapping[str, str]) -> list[Sequence[str]]:
@@ -206,11 +218,12 @@ def _torchrun_words(command: Sequence[str]) -> Sequence[str] | None:
 
 
 def _parse_torchrun_options(words: Sequence[str]) -> dict[str, str]:
-    """Parse the options before the script. Like argparse, accept the beginning of an option's name."""
+    """Parse the options up to the script. Like argparse, accept the beginning of an option's name."""
     found = {}
     rest = iter(words)
     for word in rest:
         if not word.startswith("-") or word == "--":
+            found[_SCRIPT] = word
             break
         name, has_value, value = word.lstrip("-").partition("=")
         name = name.replace("-", "_")

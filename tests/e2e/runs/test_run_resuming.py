@@ -3,6 +3,7 @@
 import json
 import shlex
 import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from node.base.ipc.client import Client
 from node.cli.demo.local_fleet import free_ports
+from node.run.checkpoint.contents import fingerprint_of
 from tests.support.clusters.rented import TRAINER_PYTHON, Machine
 from tests.support.clusters.set_ups import SetUp, set_ups
 from tests.support.servers.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
@@ -23,10 +25,27 @@ SAVE = "echo $$ >$0/ckpt-{}.pt"
 TRAIN = """
 import pathlib, sys
 print("arguments", sys.argv[2:])
-step = int(pathlib.Path(sys.argv[3]).read_text()) if sys.argv[2:] else 0
+step = int(pathlib.Path(sys.argv[3]).read_text()) if sys.argv[3:] else 0
 pathlib.Path(sys.argv[1], f"my state {step + 1}.dump").write_text(str(step + 1))
 pathlib.Path(sys.argv[1], "export.pt").write_text("weights")
 sys.exit(3)
+"""
+# Two of Lightning's callbacks save one state under two names. The file `*.other` has other tensors of the same sizes.
+LIGHTNING = """
+import lightning, sys, torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+callbacks = [
+    ModelCheckpoint(sys.argv[1], "periodic-{step}", every_n_train_steps=2),
+    ModelCheckpoint(sys.argv[1], "top-{step}", every_n_epochs=1),
+]
+quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+trainer = lightning.Trainer(max_epochs=1, limit_train_batches=2, limit_val_batches=0, callbacks=callbacks, **quiet)
+trainer.fit(BoringModel())
+state = torch.load(callbacks[0].best_model_path, weights_only=False)
+state["state_dict"]["layer.bias"] += 1
+torch.save(state, f"{sys.argv[1]}/teacher-step=2.other")
 """
 
 
@@ -57,6 +76,30 @@ def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(mac
     *events, ended = events_in(file)
     assert [(each["event"], each["step"]) for each in events] == [("started", 1), ("resumed", 1), ("saved", 2)]
     assert (events[-1]["bytes"], ended["state"], ended["exit_code"]) == (1, "failed", 3)
+
+
+@set_ups(main="to")
+def test_the_path_is_refused_until_a_glob_selects_one_file_of_the_save(machine: Machine) -> None:
+    script = "cat {resume} /dev/null; echo actor >$0/actor_$$.pt; echo critic >$0/critic_$$.pt; exit 3"
+    options = ("--resume-args", "{path}")
+    assert machine.run("parts", shell(machine, script), *options) == 3, machine.said()
+    assert "the next attempt will refuse {path}" in machine.said()
+    shutil.rmtree(machine.outputs)
+    assert machine.run("parts", shell(machine, script), *options) == 2, machine.said()
+    assert "--checkpoints 'actor_*.pt'" in machine.said()
+    assert len(list(machine.outputs.glob("*.pt"))) == 2
+    assert machine.run("parts", shell(machine, script), *options, "--checkpoints", "actor_*.pt") == 3, machine.said()
+    assert "parts resumed from actor_" in machine.said()
+    assert "warning" not in machine.said()
+
+
+@pytest.mark.slow
+def test_lightnings_saves_of_one_state_are_copies(tmp_path: Path) -> None:
+    subprocess.run([TRAINER_PYTHON, "-c", LIGHTNING, tmp_path], cwd=tmp_path, check=True)
+    periodic, top, other = (
+        tmp_path / name for name in ("periodic-step=2.ckpt", "top-step=2.ckpt", "teacher-step=2.other")
+    )
+    assert fingerprint_of(periodic) == fingerprint_of(top) != fingerprint_of(other)
 
 
 @set_ups(main="home")
@@ -102,14 +145,20 @@ def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: 
     assert "resumed from" not in machine.said()
 
 
+@pytest.mark.slow(cases=["*resume*"])
+@pytest.mark.parametrize("words", ["", "{resume} fit"])
 @set_ups(main="home")
-def test_workers_that_torchrun_restarts_get_the_current_checkpoint(machine: Machine, tmp_path: Path) -> None:
+def test_workers_that_torchrun_restarts_get_the_current_checkpoint(
+    machine: Machine, tmp_path: Path, words: str
+) -> None:
     (tmp_path / "train.py").write_text(f"import os; print('from', os.environ.get('SPORE_RESUME_FROM')){TRAIN}")
     torchrun = [TRAINER_PYTHON, "-m", "torch.distributed.run", "--max-restarts=2", "--master-addr=127.0.0.1"]
-    command = [*torchrun, f"--master-port={free_ports(1)[0]}", tmp_path / "train.py", machine.outputs]
-    assert machine.run("elastic", command, "--resume-args", "--from {path}", "--checkpoints", "*.dump") == 1
+    command = [*torchrun, f"--master-port={free_ports(1)[0]}", tmp_path / "train.py", machine.outputs, *words.split()]
+    name = "placed" if words else "elastic"
+    assert machine.run(name, command, "--resume-args", "--from {path}", "--checkpoints", "*.dump") == 1
     last = f"{machine.outputs}/my state 2.dump"
-    assert f"from {last}\narguments ['--from', '{last}']" in machine.said(), machine.said()
+    arguments = ["--from", last, *words.split()[1:]]
+    assert f"from {last}\narguments {arguments}" in machine.said(), machine.said()
 
 
 @set_ups(main="home")

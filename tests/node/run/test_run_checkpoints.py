@@ -4,7 +4,7 @@ import os
 import shlex
 import subprocess
 import zipfile
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -13,8 +13,14 @@ from hypothesis import strategies as st
 
 from node.base.ipc.errors import CommandError
 from node.run.checkpoint import ranking
+from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.inventory import Inventory
-from node.run.checkpoint.resume_arguments import filled, with_arguments
+from node.run.checkpoint.resume_arguments import (
+    filled,
+    require_clear_place,
+    with_arguments,
+    with_arguments_outside_torchrun,
+)
 from node.run.command import shell
 from node.run.hosts.launcher import Launch, detect, is_local, restarts_workers
 from node.run.preparation import warn_of_former_name
@@ -190,6 +196,7 @@ def test_several_hosts_refuse_a_directory_that_they_would_not_protect(tmp_path: 
         "cd / && X=1 printf '[%s]' \\\n a 2>&1 # it's done\n",
         "set -e; exec printf '[%s]' \"a\"; echo 'x; y'",
         "printf '[%s]' a \"$@\" | cat",
+        "resume=; true | printf '[%s]' a ${resume} {resume} 2>&1 | cat # {resume}",
     ],
 )
 @settings(max_examples=15, derandomize=True, deadline=None)
@@ -203,6 +210,60 @@ def test_a_path_reaches_the_program_of_a_script_as_one_argument(script: str, nam
 def test_a_script_without_a_clear_place_for_the_arguments_is_refused(script: str) -> None:
     with pytest.raises(CommandError, match="where the arguments belong"):
         with_arguments(["sh", "-c", script], ["--resume"])
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("python a.py {resume} fit", "python a.py ARGS fit"),
+        ("torchrun --nnodes 2 -m a {resume} fit", "torchrun --nnodes 2 -m a ARGS fit"),
+        ("sh -c 'a {resume} fit | tee log; b {resume};c'", "sh -c 'a ARGS fit | tee log; b ARGS;c'"),
+        ("""sh -c 'a "$@"' sh {resume} fit""", """sh -c 'a "$@"' sh ARGS fit"""),
+        ("""python -c 'print(f"{resume}")' """, """python -c 'print(f"{resume}")' ARGS"""),
+    ],
+)
+@pytest.mark.parametrize("arguments", ["--from x", ""])
+def test_the_arguments_replace_the_placeholder(line: str, expected: str, arguments: str) -> None:
+    require_clear_place(shlex.split(line), ["{path}"])
+    assert with_arguments(shlex.split(line), arguments.split()) == shlex.split(expected.replace("ARGS", arguments))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "line", "why"),
+    [
+        ("", "true {resume} fit", "no --resume-args"),
+        ("", "sh -c 'a {resume}'", "no --resume-args"),
+        ("--from {resume}", "true", "--resume-args has"),
+        ("{path}", "true --from={resume}", "longer word"),
+        ("{path}", "env ssh b 'a {resume} fit'", "longer word"),
+        ("{path}", """sh -c 'a "{resume}" fit'""", "longer word"),
+        ("{path}", "sh -c 'a fit' sh {resume}", "after its script"),
+        ("{path}", """sh -c 'a "$@"' {resume}""", "after its script"),
+        ("{path}", "env torchrun --standalone {resume} a.py", "torchrun would"),
+        ("{path}", "sh -c 'torchrun {resume} --nnodes 2 a.py'", "torchrun would"),
+    ],
+)
+def test_a_misplaced_placeholder_is_refused_before_the_restore(
+    tmp_path: Path, arguments: str, line: str, why: str
+) -> None:
+    options = ("--dir", tmp_path / "out", "--data-dir", tmp_path, "--resume-args", arguments)
+    result = spore("run", "--name", "r", *options, "--", *shlex.split(line))
+    assert (result.exit_code, why in " ".join(result.stderr.split())) == (2, True), result.stderr
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("arguments", "printed"), [(["-r", "it's 5%"], "[a b][-r][it's 5%][fit]"), ([], "[a b][fit]")])
+def test_each_worker_of_torchrun_replaces_the_placeholder(
+    monkeypatch: pytest.MonkeyPatch, arguments: list[str], printed: str
+) -> None:
+    command = with_arguments_outside_torchrun(["sh", "-c", "a {resume}; torchrun b.py {resume} fit"], arguments)
+    assert command[-1] == f"a {shlex.join(arguments)}; torchrun b.py {{resume}} fit"
+    monkeypatch.setenv("PYTHON_EXEC", "printf")
+    with closing(CommandFiles()) as files:
+        assert files.wrap_workers(has_placeholder=True)
+        files.publish([], None, arguments, "")
+        worker = [files.variables["PYTHON_EXEC"], "[%s]", "a b", "{resume}", "fit"]
+        assert subprocess.check_output(worker, text=True) == printed
 
 
 @pytest.mark.costly

@@ -251,7 +251,7 @@ def test_a_worker_that_torchrun_restarts_gets_no_guess(
     monkeypatch.setenv("PYTHON_EXEC", "sh")
     with closing(Observer(options_for(tmp_path, arguments), True, [].append, Events(None))) as observer:
         observer.choose(None)
-        assert observer.files.wrap_workers()
+        assert observer.files.wrap_workers(has_placeholder=False)
         observer.start()
         save(tmp_path, ["actor_9.pt", "critic_9.pt"])
         observer.finish()
