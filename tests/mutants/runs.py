@@ -8,6 +8,14 @@ RESUMING = "-x tests/e2e/runs/test_run_resuming.py -k "
 RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
+        "passes the file of a save that was written last",
+        "node/run/checkpoint/one_save.py",
+        "    return parts[:PARTS_MAX]",
+        "    return []",
+        "-x tests/node/run/test_run_one_save.py -k decides_nothing",
+    ),
+    Mutant(
+        LOSING,
         "takes an unreachable cluster for a new run",
         "node/run/restoring/resume.py",
         'if response["caught_up"]:',

@@ -23,7 +23,6 @@ from protocol.steps import suitability_of
 COMPARED_MAX = 8  # parts whose contents are compared, which takes a few reads each
 NAMED_MAX = 3  # paths in one message
 
-_EXPANSION = re.compile(rf"\$\{{?{RESUME_VARIABLE}\b(?!:?\+)")  # `${NAME:+word}` does not yield the path
 _NUMBER = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 
 
@@ -125,8 +124,8 @@ class Selector:
     @property
     def refusal(self) -> str:
         """Why a command that started now could not get the path that it needs, or ""."""
-        if self.choice.rivals and self._path_in_line:
-            return self._describe_rivals(f"spore cannot choose {self._path_in_line}")
+        if self.choice.rivals and needs_path(self._options.resume.arguments):
+            return self._describe_rivals("spore cannot choose {path}")
         return ""
 
     def require_usable(self) -> None:
@@ -152,17 +151,10 @@ class Selector:
         if self._has_warned:
             return
         self._has_warned = True
-        if self._path_in_line:
-            self._say("warning: " + self._describe_rivals(f"the next attempt will refuse {self._path_in_line}"))
+        if needs_path(self._options.resume.arguments):
+            self._say("warning: " + self._describe_rivals("the next attempt will refuse {path}"))
         elif any(map(_mentions_variable, self._options.command)):
             self._say("warning: " + self._describe_rivals(f"spore leaves ${RESUME_VARIABLE} unset"))
-
-    @property
-    def _path_in_line(self) -> str:
-        """The placeholder or variable with which the user's line passes the checkpoint's path, or ""."""
-        if needs_path(self._options.resume.arguments):
-            return "{path}"
-        return f"${RESUME_VARIABLE}" if any(map(_EXPANSION.search, self._options.command)) else ""
 
     def _describe_rivals(self, consequence: str) -> str:
         """Name the files and the remedy. The example must select later saves too, and none of the other files."""

@@ -190,7 +190,7 @@ def test_a_trainer_that_takes_a_step_gets_a_numbered_checkpoint(tmp_path: Path) 
     ("arguments", "command", "is_warned", "is_refused"),
     [
         (PATH, ["a"], True, True),
-        ([], ["sh", "-c", 'a ${SPORE_RESUME_FROM:+--from "$SPORE_RESUME_FROM"}'], True, True),
+        ([], ["sh", "-c", 'a ${SPORE_RESUME_FROM:+--from "$SPORE_RESUME_FROM"}'], True, False),
         ([], ["python", "reads.py"], True, False),
         ([], ["python", "finds.py"], False, False),
         (["--resume"], ["python", "finds.py"], False, False),
