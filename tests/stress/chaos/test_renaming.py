@@ -19,6 +19,8 @@ def fleet() -> Iterator[LocalFleet]:
     """Two members with the default intervals."""
     with running({"a": {"provider": "one"}, "b": {"provider": "two"}}, **dict.fromkeys(ROUTING)) as started:
         yield started
+        for node in started.nodes:
+            started.kill(node)  # a clean stop would wait for the other node
 
 
 @pytest.mark.parametrize("ending", EXIT_CODES)
@@ -28,7 +30,7 @@ def test_a_program_has_the_required_outcome_under_any_names(
 ) -> None:
     """The six cases run at the same time, because each waits more than it computes."""
     forms = (False, True)
-    cases = [Case(KINDS[kind], ending, words, starts_over) for starts_over in forms for words in VOCABULARIES]
+    cases = [Case(kind, ending, words, starts_over) for starts_over in forms for words in VOCABULARIES]
     with ThreadPoolExecutor(len(cases)) as pool:
         played = [pool.submit(play, case, fleet, tmp_path / str(number)) for number, case in enumerate(cases)]
     reports = [each.result() for each in played]

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from node.cli.demo.local_fleet import FOREIGN, LocalFleet
 from tests.stress.renaming import programs
-from tests.stress.renaming.kinds import EXIT_CODES, PAUSE_SECONDS, VOCABULARIES, Kind, Verdict
+from tests.stress.renaming.kinds import EXIT_CODES, KINDS, PAUSE_SECONDS, VOCABULARIES, Kind, Verdict
 from tests.support.clusters.agents import GENEROUS_SECONDS
 from tests.support.clusters.forkserver import SPORE
 
@@ -31,10 +31,14 @@ Files = Mapping[str, str]  # a description of each file's content, by its relati
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    kind: Kind
+    name: str  # of its kind
     ending: str
     vocabulary: str
     starts_over: bool
+
+    @property
+    def kind(self) -> Kind:
+        return KINDS[self.name]
 
     @property
     def outputs(self) -> str:
@@ -42,7 +46,7 @@ class Case:
 
     def __str__(self) -> str:
         form = "starting over" if self.starts_over else "correct"
-        return f"{self.kind.program.__name__} ({form}), {self.ending}, {self.vocabulary} words"
+        return f"{self.name} ({form}), {self.ending}, {self.vocabulary} words"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,13 +76,17 @@ class Report:
 
 
 def attempts_of(case: Case) -> list[Attempt]:
-    """Return an interrupted attempt, then perhaps one that starts over, and then a correct one that finishes."""
+    """Return an interrupted attempt, then perhaps one that starts over, and then a correct one that finishes.
+
+    The last one follows a restart only with one ending, because each attempt costs almost a second of CPU time.
+    """
     kind = case.kind
     attempts = [Attempt(1, resumes=True, steps=kind.first_steps, permitted=[Verdict.COUNTED])]
     if case.starts_over:
         attempts.append(Attempt(2, resumes=False, steps=kind.restart_steps, permitted=[kind.restart]))
-    permitted = list(Verdict) if kind.looks_like_restart else [Verdict.COUNTED]
-    attempts.append(Attempt(3, resumes=True, steps=None, permitted=permitted))
+    if not case.starts_over or case.ending == "preempted":
+        permitted = list(Verdict) if kind.looks_like_restart else [Verdict.COUNTED]
+        attempts.append(Attempt(3, resumes=True, steps=None, permitted=permitted))
     return attempts
 
 
@@ -249,7 +257,7 @@ def description_of(path: Path) -> str:
             return f"a damaged database: {error}"
     content = path.read_bytes()
     if path.suffix not in programs.EXTENSIONS:
-        return content[:1000].decode(errors="replace")
+        return content.decode() if content.isascii() else f"{len(content)} bytes"
     history = programs.decode(content)
     is_whole = content == programs.encode(history, path.suffix)
     return history if is_whole else f"a damaged save of {len(content)} bytes"
