@@ -195,7 +195,9 @@ class Observer:
         # The cost excludes the verification, which may wait for the agent without slowing the trainer.
         blocked_seconds = min(BLOCKED_SECONDS_MAX, time.monotonic() - began)
         self._verify(scan, saves, is_last)
-        if set(scan.checkpoints) != known:
+        # After the last scan only a warning needs the order, which takes seconds for a batch job's results.
+        is_order_needed = not is_last or len(scan.checkpoints) <= ranking.CANDIDATES_MAX
+        if is_order_needed and set(scan.checkpoints) != known:
             self._order = self._ranked(scan)
             self.selector.update(self._order)
             self._publish(self.selector.choice.checkpoint)
