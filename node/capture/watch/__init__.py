@@ -9,7 +9,7 @@
      `moment` says up to which size the appended files are read.
   3. `capture` decides about each file. `file_store`, `databases`, `continuous` and `parts` store the content.
      `crash_damage` keeps the listed version of a file that a power cut has emptied.
-  4. `staging` enters the batches into the listing. `removals` and `lost_parts` remove entries from it.
+  4. `staging` enters the batches into the listing. `removals`, `run_removals` and `lost_parts` remove entries.
   5. `unfinished` stores the files that stay pending as `NAME~incomplete`, periodically and in a flush.
 - `node.base.files.exclusions` and `access` decide which files are read, and `withholding` which of them guests get.
   `protocol.streams` decides which snapshots are kept.

@@ -117,7 +117,11 @@ class ChangeReader:
         """Read the changed checkpoint directories, newest first, because the update may run out of time."""
         quiet.keep_only(frameworks)
         for path in sorted(self._read_alone(frameworks, quiet, store_share), key=self._mtime_ns, reverse=True):
-            self._read_or_defer(path, partial(self._read_checkpoint, path, frameworks[path], quiet, store_share))
+            self.read_checkpoint(path, frameworks[path], quiet, store_share)
+
+    def read_checkpoint(self, path: str, framework: Framework, quiet: QuietTimes, store_share: StoreShare) -> None:
+        """Read one checkpoint directory, or report it as pending."""
+        self._read_or_defer(path, partial(self._read_checkpoint, path, framework, quiet, store_share))
 
     def _read_alone(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> list[str]:
         """Return the checkpoints that do not depend on files outside them. In a plain watch, none does."""

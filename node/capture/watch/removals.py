@@ -1,4 +1,4 @@
-"""Removes deleted files from the listing, but keeps a deleted checkpoint while its successor may be on the way.
+"""Removes deleted files from a plain watch's listing, but keeps a deleted checkpoint while its successor may come.
 
 Some trainers delete their last checkpoint before they write the next one. A snapshot from between the two would have
 nothing to resume from.

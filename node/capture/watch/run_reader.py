@@ -8,22 +8,24 @@ import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 
-from node.base.files.paths import is_within, is_within_any, name_of, parent_of, with_parents
+from node.base.files.paths import is_within_any, name_of, parent_of, with_parents
+from node.base.files.stability import statuses_of
 from node.capture.watch.capture import Captured
 from node.capture.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader, StoreShare
 from node.capture.watch.deferral import CHANGING, OPEN, Deferred, failure_of
 from node.capture.watch.mixed_saves import MixedSaves
+from node.capture.watch.run_removals import lacks_state
 from node.capture.watch.save_gate import was_written_last
 from node.capture.watch.saves import COUNTER_BYTES_MAX, Save, SaveFinder
 from node.capture.watch.scan import Changes, FolderChanges
 from node.capture.watch.staging import Batch
 from node.ingest.files.readiness import QuietTimes
-from node.saves.checkpoints import NEVER_FINISHED, Inspection
+from node.saves.checkpoints import Inspection
 from node.saves.formats import DamagedError, read_whole
 from node.saves.frameworks import Framework
 from node.saves.names import is_log, is_log_in_checkpoint
@@ -31,18 +33,39 @@ from node.saves.save_names import (
     POINTER_BYTES_MAX,
     is_report,
     numbers_in,
-    pattern_of,
     resembles_pointer,
-    resembles_save,
 )
 from node.saves.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
 from protocol.errors import Code, Reason
 
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
+PARTLY_DELETED = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: a part of it was deleted before it was read")
 SMALL_BYTES_MAX = 64 << 10  # of a file that is read into memory as soon as its save is found
 SMALL_FILES_MAX = 256  # per update
 REOPENED_WAITS = 10  # each lasts NOTICE_SECONDS; a busy `spore run` surveys the open files less often
 TAIL_ROUNDS = 4  # a database or a rewritten log can outdate the moment again, and a read can fail
+
+
+@dataclass(slots=True)
+class _Targets:
+    """The pending saves, indexed so that the cost of a pointer does not depend on their number."""
+
+    examined: set[str] = field(default_factory=set)  # all pending paths
+    _keys: set[tuple[str, str | tuple[int, ...]]] = field(default_factory=set)  # a directory above, and name or numbers
+    _name_lengths: set[int] = field(default_factory=set)
+
+    def add(self, path: str) -> None:
+        name = name_of(path)
+        numbers = numbers_in(os.path.splitext(name)[0])
+        self._name_lengths.add(len(name))
+        for folder in ("", *with_parents(path)):
+            self._keys.add((folder, name))
+            self._keys.add((folder, numbers or name))
+
+    def is_named_in(self, text: str, folder: str) -> bool:
+        """Whether a text contains the name of a save below a directory, or has the same numbers."""
+        pieces = (text[at : at + length] for length in self._name_lengths for at in range(len(text) - length + 1))
+        return (folder, numbers_in(text)) in self._keys or any((folder, piece) in self._keys for piece in pieces)
 
 
 class RunReader(ChangeReader):
@@ -56,6 +79,10 @@ class RunReader(ChangeReader):
     @cached_property
     def _finder(self) -> SaveFinder:
         return SaveFinder(self._access.root, self._listing, self._capture.continuous)
+
+    @cached_property
+    def _targets(self) -> _Targets:
+        return _Targets()
 
     def _set_saves(self, saves: Sequence[Save]) -> None:
         self._saves = saves
@@ -103,8 +130,27 @@ class RunReader(ChangeReader):
         if state.is_unconfirmed:
             state = self._without_framework(save, state)
         state = super()._require_ready(path, state, changes, quiet_seconds)
+        if self._may_be_partly_deleted(save):
+            state = replace(state, is_results=True)
         gate.note_stored(save)
         return state
+
+    def _may_be_partly_deleted(self, save: Save) -> bool:
+        """Whether a new directory lacks state that its predecessors have, and its last change may be a deletion.
+
+        Raises Deferred if the times prove such a deletion, and the next save may still come.
+        """
+        if not (save.is_new_directory and save.files and save.folders):
+            return False
+        folders = statuses_of(self._access.root, (entry.path for entry in save.folders)).values()
+        moved = [status for status in folders if status.st_ctime_ns > status.st_mtime_ns]
+        written_ns = max(status.st_ctime_ns for status in (*save.files.values(), *moved))
+        changed_ns = max(entry.mtime_ns for entry in save.folders)
+        if changed_ns < written_ns or not lacks_state(save, self._finder.predecessors(save.folder), self._listing):
+            return False
+        if changed_ns > written_ns and time.time() - changed_ns / 1e9 < self._settings.incomplete_seconds:
+            raise Deferred(PARTLY_DELETED, 2.0)
+        return True
 
     def _without_framework(self, save: Save, state: Inspection) -> Inspection:
         """Accept a directory that only lacks a framework's last files. A first one is stored, but is not a checkpoint.
@@ -147,7 +193,7 @@ class RunReader(ChangeReader):
         return is_overwritten and status.st_size <= SMALL_BYTES_MAX
 
     def read_folders(self, folders: Mapping[str, FolderChanges]) -> list[str]:
-        """Read the saves before the other files, and withhold the deletions that a pending save depends on."""
+        """Read the saves before the other files, and the appended files last."""
         for save in self._saves:
             self._check_time()
             first, *others = save.paths
@@ -162,7 +208,7 @@ class RunReader(ChangeReader):
         removed = super().read_folders(remaining)
         self._read_tails()
         self._staging.flush()
-        return self._without_predecessors(removed)
+        return removed
 
     def _read_save(self, save: Save) -> None:
         """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""
@@ -174,6 +220,7 @@ class RunReader(ChangeReader):
         intact = {path: status for path, status in save.files.items() if path not in cut}
         if intact or not cut:  # a file that stays cut off would otherwise delay each later save beside it
             gate.require_undoubted(replace(save, files=intact), self._finder, self._staging.unclosed, self._settings)
+        self._may_be_partly_deleted(save)
         members = save.members or [save]
         checkpoints = [member for member in members if member.folder in self._checkpoint_reads]
         plain = [member for member in members if member.folder not in self._checkpoint_reads]
@@ -218,8 +265,10 @@ class RunReader(ChangeReader):
 
     def _pending_saves(self) -> list[str]:
         """Return the files and directories of the saves that the snapshot will lack."""
-        pending = self._update.pending
-        return [path for path in pending if path in self._update.checkpoints or path in self._paths_of_saves]
+        return list(filter(self._is_of_save, self._update.pending))
+
+    def _is_of_save(self, path: str) -> bool:
+        return path in self._update.checkpoints or path in self._paths_of_saves
 
     def _require_no_pending_target(self, captured: Captured) -> None:
         """Compare a symlink or a file such as `latest` with the names and numbers of the pending saves."""
@@ -229,39 +278,17 @@ class RunReader(ChangeReader):
             with suppress(DamagedError, UnicodeError):
                 data = self._small_files.get(entry.path)
                 text = (data or read_whole(Path(self._access.root, entry.path), POINTER_BYTES_MAX)).decode()
-        for path in self._pending_saves() if text else ():
-            name = name_of(path)
-            is_named = name in text or numbers_in(text) == (numbers_in(os.path.splitext(name)[0]) or None)
-            if is_named and path not in self._listing and is_within(path, parent_of(entry.path)):
-                raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
+        if text and self._pending_targets().is_named_in(text, parent_of(entry.path)):
+            raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
 
-    def _without_predecessors(self, removed: list[str]) -> list[str]:
-        """Return the deletions to apply. A program may delete its last save before the next one is finished."""
-        pending = self._pending_saves()
-        awaited = [save.missing_half for save in self._saves if save.paths[0] in self._update.pending]
-        patterns = {*map(pattern_of, pending), *(above for half in awaited for above in with_parents(half))}
-        folders = {parent_of(path) for path in pending if resembles_save(path)}
-        finder = SaveFinder(self._access.root, self._listing, ())  # with the saves that this update has listed
-        pointed_until_ns = self._changing_pointers()
-        applied = []
-        for path in removed:
-            may_be_needed = pattern_of(path) in patterns or (parent_of(path) in folders and resembles_save(path))
-            newest = finder.last_in_series(path)[:1] if may_be_needed else []
-            entry = self._listing.get(path) if numbers_in(name_of(path)) else None
-            may_be_named = entry is not None and entry.mtime_ns < pointed_until_ns.get(parent_of(path), 0)
-            is_needed = may_be_named or (newest and newest[0].path == path)
-            if not is_needed or path.endswith(NEVER_FINISHED):
-                applied.append(path)
-        return applied
-
-    def _changing_pointers(self) -> dict[str, float]:
-        """Return, by directory, the time of the last save that the listed text of a pending `latest` may name."""
-        until_ns = {}
-        for path, why in self._update.pending.items():
-            entry = self._listing.get(path) if why is CHANGING and resembles_pointer(path) else None
-            if entry is not None and entry.type != "d" and entry.size <= POINTER_BYTES_MAX:
-                until_ns[parent_of(path)] = entry.mtime_ns + PAUSE_SECONDS * 1e9
-        return until_ns
+    def _pending_targets(self) -> _Targets:
+        """Add the new saves that have become pending since the last call. Those are the last keys of `pending`."""
+        targets = self._targets
+        for path in takewhile(lambda path: path not in targets.examined, reversed(self._update.pending)):
+            targets.examined.add(path)
+            if self._is_of_save(path) and path not in self._listing:
+                targets.add(path)
+        return targets
 
     def _read_tails(self) -> None:
         """If the update has read anything, read the logs, databases and continuous files, even if they are not due."""

@@ -31,6 +31,11 @@ class Settings:
     unstored: Collection[str] = ()  # a flush has found these paths in no snapshot, so `unfinished` copies the rest
     guarded: Mapping[str, int] = field(default_factory=dict)  # see `ReadProbe.guarded_files`
 
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the writer has finished by itself, so that no further save will come."""
+        return not self.incomplete_seconds
+
     def names_save(self, path: str) -> bool:
         """Whether a path is named like a save, or `--checkpoints` selects it."""
         return resembles_save(path) or matches(self.checkpoint_globs, path)

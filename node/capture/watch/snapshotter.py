@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import cache, partial
 from typing import NamedTuple
 
-from node.base.files.paths import is_within_any, name_of, parent_of, with_parents
+from node.base.files.paths import is_within_any, name_of, parent_of, with_all_parents, with_parents
+from node.base.files.stability import statuses_of
 from node.capture.watch.access import Access
 from node.capture.watch.capture import Capture
 from node.capture.watch.change_reader import ChangeReader, OutOfTime, StoreShare
@@ -23,6 +24,7 @@ from node.capture.watch.rechecks import Rechecks
 from node.capture.watch.removals import Removals
 from node.capture.watch.root import Root
 from node.capture.watch.run_reader import RunReader
+from node.capture.watch.run_removals import RunRemovals
 from node.capture.watch.scan import NO_STAMP, Changes, FolderChanges, Hints, Scanner, changed_in, unreadable
 from node.capture.watch.settings import Settings
 from node.capture.watch.staging import OutsideLinks, Staging, UnfinishedCopies
@@ -32,10 +34,11 @@ from node.ingest.files.readiness import QuietTimes
 from node.saves.checkpoint_globs import matches
 from node.saves.checkpoints import framework_at
 from node.saves.frameworks import Framework
-from node.saves.names import may_be_save
-from node.saves.save_names import resembles_save
+from node.saves.names import may_be_save, stays_open
+from node.saves.save_names import is_report, resembles_save
 from node.saves.unclosed import UnclosedFiles
 from protocol.errors import Code, Reason, SporeError, reason_of
+from protocol.multimap import grouped
 from protocol.steps import newest_of, step_of
 from storage.archive.tree import clamp_time_ns
 from storage.snapshots.index import CHECKPOINTS_MAX, UNREADABLE_MAX
@@ -51,6 +54,7 @@ class _Work(NamedTuple):
 
     checkpoints: dict[str, Framework]  # the outermost checkpoint directories that have changes
     folders: dict[str, FolderChanges]  # the changes outside them
+    shrunk: dict[str, Framework]  # a run's whole checkpoints that have only lost files; `folders` has their changes
 
     def may_have_save(self, settings: Settings) -> bool:
         """Whether a checkpoint directory has changed, or a file that is named like a save.
@@ -98,6 +102,7 @@ class Snapshotter:
         self._unfinished = UnfinishedReader(access, self.scanner, self.capture, listing)
         self._quiet = QuietTimes()
         self._removals = Removals(listing)
+        self._run_removals = RunRemovals(access.root, listing)
         self._former = FormerCheckpoints(access.root, listing)
         self._update = Update()  # the running one, or else the last
         self._is_partial = False  # the last update that read files was cut short
@@ -132,14 +137,14 @@ class Snapshotter:
     def rescans(self) -> dict[str, bool]:
         """Return the hints that the next update needs even without an event.
 
-        They cover the pending paths, the polled files, and a deleted checkpoint that is still listed. A pending
+        They cover the pending paths, the polled files, and the deleted saves that are still listed. A pending
         directory is scanned with its subdirectories, unless it is a plain one that only waited for its turn.
         """
         update = self._update
         paths = [*update.pending, *self.capture.pacing.next_copy_at]
         if self._removals.missing is not None:
             paths.append(self._removals.missing.path)
-        hints = {parent_of(path): False for path in paths}
+        hints = dict.fromkeys((*map(parent_of, paths), *self._run_removals.folders), False)
         for path, why in update.pending.items():
             if path in self.listing.folders:
                 hints[path] = why is not QUEUED or path in update.checkpoints
@@ -187,6 +192,8 @@ class Snapshotter:
         deadline = time.monotonic() + read_seconds
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
+        if settings.is_attempt:
+            self._separate_shrunk(work, changes)
         update.checkpoints.update(work.checkpoints)
         is_needed_now = settings.urgent or self.lost.numbers or self.capture.moment.is_repeated
         wait_seconds = 0.0 if is_needed_now else self.capture.pacing.align(self.capture.unread_tails())
@@ -245,7 +252,7 @@ class Snapshotter:
     def _split(self, changes: Changes) -> _Work:
         """Assign each changed directory to the outermost checkpoint that contains it, because that is read as one."""
         framework_of = cache(partial(framework_at, self._access.root, globs=self.capture.settings.checkpoint_globs))
-        work = _Work(checkpoints={}, folders={})
+        work = _Work(checkpoints={}, folders={}, shrunk={})
         for folder, found in changes.folders.items():
             for candidate in ("", *with_parents(folder)):
                 framework = framework_of(candidate)
@@ -255,6 +262,50 @@ class Snapshotter:
             else:
                 work.folders[folder] = found
         return work
+
+    def _separate_shrunk(self, work: _Work, changes: Changes) -> None:
+        """Treat the changes in a checkpoint as plain ones if it has lost files, and is not being saved again.
+
+        Its deletions then wait for the next save, while its logs and new reports are stored.
+        """
+        inside = (folder for folder in changes.folders if folder not in work.folders)
+        by_checkpoint = grouped(inside, lambda folder: _outermost(folder, work.checkpoints))
+        for path in by_checkpoint.keys() & work.checkpoints.keys() & self.listing.index.checkpoints.keys():
+            tree = {folder: changes.folders[folder] for folder in by_checkpoint[path]}
+            if not any(found.removed for found in tree.values()):
+                continue
+            written = self._written_among(changed_in(tree))
+            if all(map(self._is_beside_save, written)):
+                for found in tree.values():
+                    found.changed = [each for each in found.changed if each in written]
+                work.folders.update(tree)
+                work.shrunk[path] = work.checkpoints.pop(path)
+
+    def _written_among(self, paths: Iterable[str]) -> set[str]:
+        """Leave out the files that have only a new stamp, as after the agent has dropped its hard link."""
+        written = set()
+        for path, status in statuses_of(self._access.root, paths).items():
+            entry = self.listing.get(path)
+            is_as_listed = entry is not None and (entry.size, entry.mtime_ns) == (status.st_size, status.st_mtime_ns)
+            if path in self.capture.live or not is_as_listed:
+                written.add(path)
+        return written
+
+    def _is_beside_save(self, path: str) -> bool:
+        """Whether a program may write a file into a checkpoint without saving again."""
+        return path in self.capture.live or stays_open(path) or (is_report(path) and path not in self.listing)
+
+    def _remove_from_run(self, removed: list[str], work: _Work, reader: ChangeReader) -> None:
+        """Apply the deletions that no save waits for. A checkpoint is read again, because it may now be incomplete."""
+        kept = self._run_removals.kept_among(removed, self._update, self.capture.settings, self.capture.live)
+        for path in removed:
+            if path not in kept and not is_within_any(path, work.shrunk):
+                self.listing.remove(path)
+        waiting = with_all_parents(kept)
+        for path, framework in work.shrunk.items():
+            if path not in waiting:
+                self._update.checkpoints.add(path)
+                reader.read_checkpoint(path, framework, self._quiet, self.store_share)
 
     def _read(self, work: _Work, staging: Staging, deadline: float, is_root_replaced: bool) -> None:
         """Enter the changes into the listing: directories, checkpoints, other files, and only then deletions.
@@ -267,8 +318,11 @@ class Snapshotter:
         reader.read_checkpoints(work.checkpoints, self._quiet, self.store_share)
         removed = reader.read_folders(work.folders)
         staging.flush()
-        if not self.capture.moment.is_repeated:
+        if not staging.settings.is_attempt:
             self._removals.apply(removed, self._update, staging.settings.urgent, is_root_replaced)
+        elif not self.capture.moment.is_repeated:
+            self._remove_from_run(removed, work, reader)
+            staging.flush()
         self.outside_links.forget_unlisted(self.listing)
         # Stores the files in lost, wasteful or mixed parts again.
         reader.relocate(self._parts_to_replace(staging.settings.urgent) | self.capture.withholding.mixed_packs)
@@ -353,6 +407,10 @@ class Snapshotter:
     def _listed(self, paths: Iterable[str]) -> list[str]:
         """Return those of the paths that are in the listing. The watched directory itself always is."""
         return [path for path in paths if not path or path in self.listing]
+
+
+def _outermost(folder: str, tops: Container[str]) -> str | None:
+    return next((top for top in ("", *with_parents(folder)) if top in tops), None)
 
 
 def _most_recent(saved_ns: dict[str, int], folders: Container[str]) -> dict[str, int]:

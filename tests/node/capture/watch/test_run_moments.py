@@ -24,7 +24,6 @@ from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
 from storage.errors import NoSpaceError
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.disks.trees import save_checkpoint, write
-from tests.support.known_faults import known_fault
 from tests.support.programs.checkpoints import saved
 
 LINE = b"x" * 50 + b"\n"
@@ -534,5 +533,4 @@ def test_a_checkpoint_that_is_first_seen_partly_deleted_is_not_whole(run):
     write(save_checkpoint(run.top, 2) / "optimizer.pt", saved(1)).unlink()
     run.update(ended=True)
     assert "checkpoint-1/optimizer.pt" in run.files()
-    with known_fault("A checkpoint lacks its optimizer state"):
-        assert "checkpoint-2" not in run.listing.index.checkpoints
+    assert "checkpoint-2" not in run.listing.index.checkpoints
