@@ -93,6 +93,7 @@ _ZIP64_LOCATOR = struct.Struct("<4s4xQ4x")  # signature, offset of the zip64 end
 _ZIP64_END_BYTES = 56
 _ZIP_COMMENT_MAX = 0xFFFF
 ZIP_HEAD_BYTES = 1 << 20  # searched for the end of an archive that other data follows; about a millisecond
+ZIP_TAIL_BYTES = 16 << 20  # likewise, but only in a file that would otherwise count as cut off
 
 
 def _check_zip(file: File, size: int) -> State:
@@ -105,7 +106,9 @@ def _check_zip(file: File, size: int) -> State:
         start = _last_archive(file, size, max(0, size - _ZIP_END.size - comment_bytes), size)
         if start is not None:
             return State.WHOLE if start == 0 else State.UNKNOWN
-    has_trailing_data = _last_archive(file, size, 0, min(size, ZIP_HEAD_BYTES)) is not None
+    head = (0, min(size, ZIP_HEAD_BYTES))
+    tail = (max(0, size - ZIP_TAIL_BYTES), size)
+    has_trailing_data = any(_last_archive(file, size, low, high) is not None for low, high in (head, tail))
     return State.UNKNOWN if has_trailing_data else State.CUT
 
 
