@@ -28,7 +28,7 @@ from node.saves.frameworks import (
     will_be_renamed,
 )
 from node.saves.inspection import examine, has_writer
-from node.saves.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save, mentions_log
+from node.saves.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save
 from node.saves.namesakes import Objection, weigh_objection
 from node.saves.unclosed import UnclosedFiles
 from protocol.names import INCOMPLETE
@@ -105,8 +105,7 @@ def is_usable_without_close(root: str, path: str) -> bool:
             start = file.read(TEXT_BYTES_MAX)
     except DamagedError:
         return True  # it was deleted or renamed
-    is_text_log = mentions_log(name) and b"\0" not in start
-    if is_text_log or _is_json(start):
+    if _is_json(start):
         return True
     first_line, newline, _ = start.partition(b"\n")
     is_text = b"\0" not in start  # binary weights may follow a line of hyperparameters

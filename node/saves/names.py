@@ -12,6 +12,7 @@ LOG_ENDINGS = (".csv", ".tsv", ".out", ".err", ".txt", ".stdout", ".stderr", ".w
 _ARRAY_ENDINGS = (".npy", ".npz")  # mostly data, often numbered by step
 _GENERAL_ENDINGS = (*_ARRAY_ENDINGS, ".zip", ".pkl", ".pickle", ".joblib", ".h5", ".hdf5")
 _OTHER_ENDINGS = (".bin", ".tar", ".dat", ".model", ".weights", ".state", ".chkpt", ".pdparams", ".p", ".sav")
+STATE_OR_DATA_ENDINGS = (*_GENERAL_ENDINGS, *_OTHER_ENDINGS)
 
 # Each pattern matches a word of a name.
 _MODEL = re.compile(r"(?<![a-z])(?:(?:model|weight|param|checkpoint|ckpt|chkpt)s?|state)(?![a-z])")

@@ -1,23 +1,18 @@
-"""Says from a path which saves of a run it belongs with. A name alone never keeps a file out of a snapshot."""
+"""Says from a path which saves of a run it belongs with. Only extensions and numbers may hold a file back."""
 
 import re
 
 from node.base.files.paths import name_of
 from node.saves.growth import DOCUMENT_ENDINGS
-from node.saves.names import is_log, may_be_save, mentions_data, mentions_state
+from node.saves.names import SAVE_ENDINGS, STATE_OR_DATA_ENDINGS, is_log, may_be_save, mentions_data, mentions_state
 from node.saves.namesakes import MEDIA
-from protocol.steps import is_called_latest, is_setting
 
-_STATE_ENDINGS = (".chk", ".cpt", ".ckp", ".rst", ".restart", ".msgpack", ".eqx", ".distcp")
+_STATE_ENDINGS = (*SAVE_ENDINGS, ".chk", ".cpt", ".ckp", ".rst", ".restart", ".msgpack", ".eqx", ".distcp")
 _TEMPORARY = re.compile(
     r"[-_.](?:tmp|temp|partial|new)(?:[-_.][0-9a-z]{6,16}|[-_.]?[0-9]+)?(?![a-z0-9])|\.part$|(?<![^/])\.?tmp[-_.]",
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"[0-9]+")
-_HALF = re.compile(
-    r"(?<![a-z])(?:states?|opt|optim|optimizer|sched|scheduler|scaler|rng|trainer)(?![a-z])", re.IGNORECASE
-)
-_OCCASIONAL = re.compile(r"best|final|~", re.IGNORECASE)  # `~` marks a copy that spore has kept
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _POINTER = re.compile(r"last|latest|current|checkpoint|ckpt", re.IGNORECASE)
 
@@ -46,26 +41,24 @@ def is_report(path: str) -> bool:
     return is_log(path) or path.lower().endswith((*DOCUMENT_ENDINGS, *MEDIA, ".md"))
 
 
+def has_state_ending(path: str) -> bool:
+    """Whether a file has an extension that programs use only for their state."""
+    return final_path(path).endswith(_STATE_ENDINGS)
+
+
+def may_have_state(path: str) -> bool:
+    """Whether a file has an extension that programs use for their state, and perhaps also for data."""
+    return final_path(path).endswith((*_STATE_ENDINGS, *STATE_OR_DATA_ENDINGS))
+
+
 def resembles_save(path: str) -> bool:
-    """Whether a file or directory is named like a program's state, in any format."""
+    """Whether a file or directory is named like a program's state. That may hasten its snapshot, or keep it longer."""
     path = final_path(path)
     if may_be_save(path):
         return True
     if is_report(path) or mentions_data(path):
         return False
     return path.endswith(_STATE_ENDINGS) or mentions_state(path)
-
-
-def names_a_half(path: str) -> bool:
-    """Whether a file is named like the state that accompanies a model's weights."""
-    return _HALF.search(name_of(path)) is not None
-
-
-def may_be_half(path: str) -> bool:
-    """Whether a file may belong to a save of numbered and overwritten files. `best.pt` and `last.pt` are whole."""
-    if _OCCASIONAL.search(name_of(path)) or mentions_data(path) or is_setting(path) or is_log(path):
-        return False
-    return names_a_half(path) or (resembles_save(path) and not is_called_latest(path))
 
 
 def resembles_pointer(path: str) -> bool:

@@ -37,6 +37,7 @@ from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.containers import State
 from node.saves.growth import GrowingLogs, stays_empty
 from node.saves.names import SAVE_ENDINGS, is_log, may_be_save
+from node.saves.save_names import may_have_state
 from node.sqlite.snapshot import SnapshotError
 from protocol.clock import SECOND_NS
 from protocol.errors import Code, Reason, reason_of
@@ -311,14 +312,16 @@ class Capture:
         """Return whether a closed file is a save, and whether it is whole. Most other files are not checked.
 
         A file that is cut off raises Deferred while it may yet be finished, and for as long as it would replace a
-        whole save. Otherwise it counts as abandoned.
+        whole save. Otherwise it counts as abandoned. In a run it keeps its name and is only no checkpoint, because
+        `spore run` has recorded the files whose writes may have been cut.
         """
         fd, path, status, _ = file
         was_save = path in self._listing.index.checkpoints
         is_selected = selects(self.settings.checkpoint_globs, path)
         has_save_name = is_selected or may_be_save(path)
         replaces_finished = self._is_finished_version(self._listing.get(path))
-        if not (has_save_name or replaces_finished or path.endswith(".bin")):
+        is_of_run = self.settings.is_attempt and may_have_state(path)
+        if not (has_save_name or replaces_finished or is_of_run or path.endswith(".bin")):
             return False, State.UNKNOWN
         was_emptied = was_save and status.st_size == 0
         state = State.EMPTY if was_emptied else format_state(fd, status.st_size, path)
@@ -328,9 +331,13 @@ class Capture:
         quiet_seconds = max(0.0, time.time() - status.st_mtime)
         may_be_finished = quiet_seconds < self.settings.incomplete_seconds
         replaces_whole_save = was_save or (is_save and replaces_finished)
+        if self.settings.is_attempt:
+            may_be_finished &= self.settings.is_supervised or not self.settings.unstored  # else it is the last flush
+            replaces_whole_save = was_save or (replaces_finished and status.st_size < self._listing.size_of(path))
+            is_save = False
         if may_be_finished or replaces_whole_save:
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {state.damage}"), 2.0)
-        return is_save, state
+        return is_save, State.UNKNOWN if self.settings.is_attempt else state
 
     def _is_finished_version(self, old: Entry | None) -> bool:
         """Whether a listed entry has content that its program closed, which an unfinished file must not displace."""

@@ -5,8 +5,8 @@
 
 The steps are beside the state, in its *home* directory, or in the only subdirectory that has steps. Several such
 subdirectories are independent trainings. *Listed* files are those of the last snapshot. They show whether the program
-writes both halves at each save, and in which order. If spore wrongly awaits a half, the snapshot has the save before,
-and the new files as `NAME~incomplete`.
+writes the halves together, and in which order. If spore wrongly awaits a half, such as an occasional best model, the
+snapshot has the save before, and the new files as `NAME~incomplete`.
 """
 
 import math
@@ -18,9 +18,10 @@ from itertools import islice
 from operator import attrgetter
 
 from node.base.files.paths import name_of, parent_of
-from node.capture.watch.saves import FILES_MAX, INTERVAL_FACTOR, Save, SaveFinder, is_near, number_of
+from node.capture.watch.saves import ALIKE_MAX, FILES_MAX, INTERVAL_FACTOR, Save, SaveFinder, is_near, number_of
 from node.saves.checkpoints import NEVER_FINISHED
-from node.saves.save_names import final_name, is_report, may_be_half, names_a_half, pattern_of
+from node.saves.growth import DOCUMENT_ENDINGS
+from node.saves.save_names import final_name, is_report, may_have_state, numbers_in, pattern_of
 from node.saves.unclosed import PAUSE_SECONDS
 from protocol.steps import step_of
 from storage.snapshots.entries import Entry
@@ -35,7 +36,6 @@ class _LastPair:
 
     step: Entry
     state: Entry
-    needs_both: bool  # False for two whole models, such as `checkpoint.pth` and its copy of every tenth epoch
 
     @property
     def state_delay_ns(self) -> int:
@@ -63,7 +63,7 @@ class MixedSaves:
     def offer(self, save: Save) -> None:
         """Consider a save as a numbered half. `joined` returns a checkpoint directory only if it is one."""
         is_numbered = save.number or (save.is_new_directory and self._is_stateless_step(save.folder, save.files))
-        if is_numbered and any(map(may_be_half, save.files)):
+        if is_numbered and any(map(may_have_state, save.files)):
             insort(self._numbered[parent_of(save.paths[0])], save, key=attrgetter("mtime", "number", "folder"))
 
     def joined(self) -> list[Save]:
@@ -90,13 +90,13 @@ class MixedSaves:
         return Save(folder) if save is None or save.is_new_directory else save
 
     def _is_stateless_step(self, folder: str, files: Iterable[str] = ()) -> bool:
-        """Whether a directory has one step, and no optimizer or other state of its own that would make it whole."""
-        if step_of(final_name(folder)) is None:
+        """Whether a directory has one step, and only one kind of state file. With a second kind it is whole."""
+        if not numbers_in(final_name(folder)):
             return False
         paths = [*files]
         for earlier in self._finder.predecessors(folder)[:1]:  # its files show what this directory will get
             paths += [entry.path for entry in islice(self._listing.below(earlier.path), FILES_MAX)]
-        return not any(map(names_a_half, paths))
+        return len({pattern_of(path) for path in paths if may_have_state(path)}) <= 1
 
     def _series_folder(self, home: str) -> str:
         """Return the directory whose numbered saves may belong to the overwritten files of `home`."""
@@ -104,6 +104,8 @@ class MixedSaves:
             return home
         children = {joined(home, name) for name in self._listing.folders.get(home, ())}
         listed = children & self._listing.folders.keys()
+        if len(listed) > ALIKE_MAX:
+            return home
         new = {folder for folder in self._numbered if parent_of(folder) == home}
         found = list(islice(filter(self._has_series, listed | new), 2))
         if len(found) == 1 and not self._has_state(found[0]):
@@ -111,10 +113,10 @@ class MixedSaves:
         return home
 
     def _has_state(self, folder: str) -> bool:
-        """Whether a directory has a file such as `optimizer.pt`. No other name is matched across directories."""
-        named = filter(names_a_half, (*self._overwritten_in(folder).files, *self._finder.one_per_series(folder)))
-        files = (path for path in named if path not in self._listing.folders)
-        return any(may_be_half(path) and step_of(name_of(path)) is None for path in files)
+        """Whether a directory has a state file without a step. No document is matched across directories."""
+        paths = (*self._overwritten_in(folder).files, *self._finder.one_per_series(folder))
+        files = (path for path in paths if path not in self._listing.folders)
+        return any(may_have_state(path) and step_of(name_of(path)) is None for path in files)
 
     def _has_series(self, folder: str) -> bool:
         if folder in self._numbered:
@@ -135,7 +137,8 @@ class MixedSaves:
             return []
         last = self._last_pair(folder, overwritten, has_state, next_save=steps[0] if steps else overwritten)
         if last is None:
-            return steps if states else []
+            is_first = states and steps and not any(map(self._finder.predecessors, (*states, *steps[-1].paths)))
+            return steps[-1:] if is_first else []
 
         state_at = max((overwritten.files[path].st_mtime for path in states), default=-math.inf)
         matched = [step for step in steps if step.mtime <= state_at]
@@ -143,10 +146,10 @@ class MixedSaves:
         if states and _is_state_ahead(last, state_at, matched):
             if later:
                 matched.append(later.pop(0))
-            elif last.needs_both and not all(map(is_report, states)):  # a document may change at every step
+            elif not all(map(is_report, states)):  # a document may change at every step
                 overwritten.missing_half = pattern_of(last.step.path)
         # The program has yet to write this step's state. With a delay of 0, either half may come first.
-        if later and last.needs_both and last.state_delay_ns >= 0:
+        if later and last.state_delay_ns >= 0:
             newest = later[-1]
             newest.missing_half = last.state.path
             self._saves[newest.folder, newest.number] = newest
@@ -160,9 +163,7 @@ class MixedSaves:
         state = max(states, key=_BY_TIME, default=None)
         if not (step and state and _were_one_save(step, state, next_save)):
             return None
-        named = [entry for entry in (*steps, *states) if names_a_half(entry.path)]
-        needs_both = any(_were_one_save(entry, step, next_save) for entry in named)
-        return _LastPair(step, state, needs_both)
+        return _LastPair(step, state)
 
     def _new_steps(self, folder: str, overwritten: Save, has_state: bool) -> list[Save]:
         """Return the new numbered saves, without torn ones that the command has left behind."""
@@ -172,15 +173,15 @@ class MixedSaves:
         return [save for save in numbered if save in current or self._torn.isdisjoint(save.files)]
 
     def _is_overwritten_half(self, path: str) -> bool:
-        """Whether a file without a number may complete a numbered save. A new one may be an export instead."""
-        return may_be_half(path) and (names_a_half(path) or bool(self._finder.predecessors(path)))
+        """Whether a file without a number may complete a numbered save."""
+        return may_have_state(path) or (_may_be_half(path) and bool(self._finder.predecessors(path)))
 
     def _listed_steps(self, folder: str, overwritten: Save, has_state: bool) -> list[Entry]:
-        """Return the listed files of the last numbered saves. Directories count only beside a named state."""
+        """Return the listed files of the last numbered saves. Directories count only beside a state file."""
         entries: list[Entry] = []
         for path in self._finder.one_per_series(folder):
             if path not in self._listing.folders:
-                if may_be_half(path) and _is_numbered(path, overwritten):
+                if may_have_state(path) and _is_numbered(path, overwritten):
                     entries += self._finder.last_in_series(path)
             elif has_state:
                 last = self._finder.last_in_series(path)[0].path
@@ -196,7 +197,11 @@ class MixedSaves:
         return entries
 
     def _is_listed_half(self, entry: Entry) -> bool:
-        return may_be_half(entry.path) and self._finder.may_be_saved(entry) and NEVER_FINISHED not in entry.path
+        return _may_be_half(entry.path) and self._finder.may_be_saved(entry) and NEVER_FINISHED not in entry.path
+
+
+def _may_be_half(path: str) -> bool:
+    return may_have_state(path) or path.endswith(DOCUMENT_ENDINGS)
 
 
 def _is_state_ahead(last: _LastPair, state_at: float, matched: Sequence[Save]) -> bool:

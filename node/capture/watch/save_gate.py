@@ -1,8 +1,9 @@
 """Decides whether a save of a run is finished, may still be in progress, or was interrupted.
 
 An open file shows that a save is in progress, and a file that a kill has closed shows that it was interrupted. A save
-that has less than its predecessor is only in doubt. It waits for PAUSE_SECONDS, and then counts as finished, unless the
-command was aborted meanwhile. The flush then stores it as `NAME~incomplete`, so a wrong doubt destroys nothing.
+that has less than its predecessor is only in doubt. It waits for PAUSE_SECONDS, or longer if its predecessor had longer
+pauses. It then counts as finished, unless the command was aborted meanwhile. The flush stores such a save as
+`NAME~incomplete`, so a wrong doubt destroys nothing.
 """
 
 import time
@@ -14,14 +15,15 @@ from node.capture.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred
 from node.capture.watch.saves import Save, SaveFinder
 from node.capture.watch.settings import Settings
 from node.ingest.files.pacing import BUSY_SECONDS, INCOMPLETE_SECONDS
-from node.saves.checkpoints import is_usable_without_close
+from node.saves.checkpoints import is_cut_off, is_usable_without_close
 from node.saves.inspection import has_writer
-from node.saves.save_names import final_name, resembles_save
+from node.saves.save_names import final_name, has_state_ending, may_have_state
 from node.saves.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles
 from protocol.errors import Code, Reason
 from storage.blobstore.mappings import COARSE_TICK_NS
 
 FIRST_SAVE_SECONDS = 1.0  # without a predecessor, only a pause suggests that no further file follows
+PAUSE_FACTOR = 2  # a pause within a save may be this many times as long as the longest one in the save before
 
 
 @dataclass(slots=True)
@@ -60,7 +62,7 @@ class SaveGate:
         is_left_behind = save.files[path].st_mtime < save.mtime - PAUSE_SECONDS
         if is_left_behind and not save.is_in_new_directory(path):
             return False
-        limit_seconds = INCOMPLETE_SECONDS if resembles_save(path) else BUSY_SECONDS
+        limit_seconds = INCOMPLETE_SECONDS if may_have_state(path) else BUSY_SECONDS
         return time.monotonic() < self._wait_of(save).since + limit_seconds
 
     def require_closed(self, save: Save, record: UnclosedFiles) -> None:
@@ -69,7 +71,8 @@ class SaveGate:
         if any(save.files[path].st_mtime > save.mtime - PAUSE_SECONDS for path in torn):
             raise Deferred(UNCLOSED, 10.0)
         for path in save.files:
-            if has_writer(Path(self._root, path)) and self.may_wait_for(save, path):
+            is_needed = has_state_ending(path) and save.is_in_new_directory(path)
+            if has_writer(Path(self._root, path)) and (is_needed or self.may_wait_for(save, path)):
                 raise Deferred(OPEN, 1.0)
 
     def require_undoubted(self, save: Save, finder: SaveFinder, record: UnclosedFiles, settings: Settings) -> None:
@@ -77,23 +80,24 @@ class SaveGate:
         for path, status in save.files.items():
             check = finder.compare_size(path, status.st_size)
             if check.is_shorter and not is_usable_without_close(self._root, path):
-                was_aborted = record.marks.get(path) is Mark.UNWOUND
-                self.doubt(save, f"{name_of(path)!a} is shorter than in the save before", was_aborted, settings)
-        was_aborted = was_written_last(save, record)
+                is_cut = record.marks.get(path) is Mark.UNWOUND or is_cut_off(Path(self._root, path))
+                self.doubt(save, f"{name_of(path)!a} is shorter than in the save before", is_cut, settings)
         if missing := finder.missing_file(save):
-            self.doubt(save, f"the save before it also had {name_of(missing)!a}", was_aborted, settings)
+            seconds = PAUSE_FACTOR * finder.longest_pause_seconds(save)
+            was_aborted = record.was_aborted_after(save.last_written, seconds)
+            self.doubt(save, f"the save before it also had {name_of(missing)!a}", was_aborted, settings, seconds)
         is_temporary = any(final_name(path) != name_of(path) for path in save.paths)
-        is_first = not any(map(finder.predecessors, save.paths)) and any(map(resembles_save, save.files))
+        is_first = not any(map(finder.predecessors, save.paths)) and any(map(finder.may_begin_series, save.files))
         if is_temporary or is_first:
             self._pause(save, min(FIRST_SAVE_SECONDS, settings.settle_seconds), settings)
         if save.has_coarse_times:  # the next save must get another time, or its files would look unchanged
             self._pause(save, COARSE_TICK_NS / 1e9, settings)
 
-    def doubt(self, save: Save, why: str, was_aborted: bool, settings: Settings) -> None:
+    def doubt(self, save: Save, why: str, was_aborted: bool, settings: Settings, seconds: float = 0.0) -> None:
         """Raise Deferred if the command was aborted just after a doubtful save, and while it still may be."""
         if was_aborted:
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"seems incomplete: {why}"), 10.0)
-        self._pause(save, PAUSE_SECONDS, settings)
+        self._pause(save, max(PAUSE_SECONDS, seconds), settings)
 
     def _pause(self, save: Save, seconds: float, settings: Settings) -> None:
         """Raise Deferred until a running command has added no file to a save for `seconds`."""
@@ -111,4 +115,4 @@ class SaveGate:
 
 def was_written_last(save: Save, record: UnclosedFiles) -> bool:
     """Whether the command was aborted just after its last write to a save."""
-    return record.marks.get(save.last_written) in (Mark.LAST, Mark.UNWOUND)
+    return record.was_aborted_after(save.last_written)

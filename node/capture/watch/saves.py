@@ -1,10 +1,10 @@
 """Groups the changed files of a run into saves, and compares each save with its predecessor in the listing.
 
-No format has to be known for this. A save is one of:
+Numbers, extensions and times decide this, and no format has to be known. A save is one of:
 
-- a new directory that is numbered like an earlier one, or is named like a save;
+- a new numbered directory, unless it has a series of its own;
 - the files of one directory that have the same number in their names;
-- the files of one directory that are overwritten;
+- the files of one directory that are overwritten, with those in its unnumbered subdirectories;
 - overwritten files and one of the first two, such as `optimizer.pt` and `model-4.pt` (see `mixed_saves`).
 
 The listing describes the run's directory as it was last read. A path's predecessors are its listed version, or else its
@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cache, reduce
-from itertools import islice
+from itertools import islice, pairwise
 from operator import and_
 from pathlib import Path
 from typing import NamedTuple
@@ -34,17 +34,19 @@ from node.capture.watch import content, file_sets
 from node.capture.watch.scan import OUTDATED, FolderChanges, changed_in
 from node.saves.checkpoints import NEVER_FINISHED
 from node.saves.formats import DamagedError, opened
-from node.saves.names import is_log, is_log_in_checkpoint, mentions_data
+from node.saves.inspection import has_writer
+from node.saves.names import ROW_ENDINGS, is_log
 from node.saves.namesakes import MEDIA
 from node.saves.save_names import (
     final_name,
     final_path,
+    has_state_ending,
     is_report,
+    may_have_state,
     numbers_in,
     pattern_of,
-    resembles_save,
 )
-from node.saves.unclosed import SIZE_RATIO_MIN
+from node.saves.unclosed import PAUSE_SECONDS, SIZE_RATIO_MIN
 from protocol.steps import step_of
 from storage.blobstore.mappings import TICK_NS, tick_of
 from storage.errors import FileChangingError
@@ -57,24 +59,21 @@ COMPARED_BYTES_MIN = 1024  # the size of a smaller file varies with the digits i
 INTERVAL_FACTOR = 4  # the files of one save are at least this much closer in time than two saves are
 COUNTER_BYTES_MAX = 32  # a text file of this size has a step or a score, and is no log
 UNNUMBERED = ()  # the number of the files that each save overwrites
-BEST = (-1,)  # the number of the files that have a best model, which is saved apart from the last one
+ALIKE_MAX = 16  # a directory with more entries of one extension is a collection of items
+LARGE_SHARE = 0.25  # of a save's largest file; a program pauses for long only to gather that much data
 
 _RANK = re.compile(r"(?:rank|shard|part)[-_]?[0-9]+")
-_REUSED_DIRECTORY = re.compile(r"(?:(?:last|latest|best)[-_.]?)?(?:state|model|checkpoint|ckpt|snapshot)?")
+_SEPARATE_NUMBER = re.compile(r"(?<![a-z0-9])[0-9]+(?![a-z0-9])", re.IGNORECASE)  # unlike that of `resnet50`
 
 
 class NewDirectory(Enum):
     """Whether a new directory is one save, and why. The files of any other directory are grouped one by one."""
 
-    DATA = False, "it is named like a directory of data"
     HAS_DATABASE = False, "it has a database that is in use"
     HAS_LOG = False, "it has a log or another continuously written file, as a whole training does"
-    HAS_OWN_SAVES = False, "it has numbered saves of its own, as a whole training does"
-    TOO_MANY_FILES = False, "it has more files than most saves, and does not continue a series of saves"
+    HAS_OWN_SERIES = False, "it has numbered saves or items of its own, as a whole training or a batch job does"
     CONTINUES_SERIES = True, "it has a predecessor"
-    EMPTY = False, "it has neither files nor a predecessor"
-    NUMBERED_SAVE = True, "it has a number, and it or one of its files is named like a save"
-    REUSED_NAME = True, "it is named like a directory that each save overwrites"
+    NUMBERED_SAVE = True, "it has a number, and a file that may have a program's state"
     UNRECOGNIZED = False, "nothing suggests a save"
 
     def __init__(self, is_save: bool, reason: str) -> None:
@@ -85,13 +84,11 @@ class NewDirectory(Enum):
 class FileRole(Enum):
     """Which save a written file belongs to, and why."""
 
-    LOG = "none, because it is named like a log and is too large for a counter"
-    DATA = "none, because it is new and is named like data"
-    BEST_MODEL = "that of its directory's best model, because its name says so"
+    LOG = "none, because it is named like a log, and is or was too large for a counter"
     NUMBERED = "that of the files beside it with its number, because it has a step, or is new and has a number"
-    UNRECOGNIZED = "none, because it is new, has no number and is not named like a save"
-    PART_OF_PARENT = "that of the directory above, which each save overwrites, as for `last/actor/model.pt`"
-    UNNUMBERED = "that of its directory's unnumbered files, because it is overwritten or is named like a save"
+    UNRECOGNIZED = "none, because it is new, has no number and is an item or has no extension of a save"
+    PART_OF_PARENT = "that of the directory above, because it is overwritten, like `last/actor/model.pt`"
+    UNNUMBERED = "that of its directory's unnumbered files, because it is overwritten or may have a state"
 
 
 class SizeCheck(Enum):
@@ -100,7 +97,7 @@ class SizeCheck(Enum):
     NO_PREDECESSOR = False, "there is nothing to compare it with"
     TOO_SMALL_TO_COMPARE = False, "a predecessor is so small that its size varies with the digits in it"
     REPORT = False, "a log, a document or an image may have any size"
-    VARYING_RESULT = False, "its predecessors vary in size, and it is not named like a save"
+    VARYING_RESULT = False, "its predecessors vary in size, as results do"
     BELOW_CONSTANT_SIZE = True, "it is shorter than its predecessors, which all have the same size"
     FAR_BELOW_SMALLEST = True, "it is much shorter than its smallest predecessor"
     USUAL = False, "it is about as long as its predecessors, or longer"
@@ -182,6 +179,8 @@ class SaveFinder:
         self._names_by_pattern = cache(self._group_names)
         self._names_by_number = cache(self._group_by_number)
         self._last_with_pattern = cache(self._find_last)
+        self._parts_of = cache(self._find_parts)
+        self._endings_in = cache(self._count_endings)
 
     # --- grouping ---
 
@@ -214,38 +213,53 @@ class SaveFinder:
         save = Save(top, is_new_directory=top not in self._listing.folders)
         for found in tree.values():
             paths = (path for path in found.changed if path not in found.databases)
-            save.files |= self._rewritten(path for path in paths if not is_log_in_checkpoint(name_of(path)))
+            save.files |= self._rewritten(filter(self._belongs_to_directory, paths))
             if found.entry is not None:
                 save.folders.append(found.entry)
         return save
 
+    def _belongs_to_directory(self, path: str) -> bool:
+        """Whether a file is saved with its directory. A table or text is a log only while it is open."""
+        return not is_log(path) or not (_is_only_log(path) or has_writer(Path(self._root, path)))
+
     def _classify_directory(self, top: str, tree: Mapping[str, FolderChanges]) -> NewDirectory:
         """Decide whether a new directory is one save. The first rule that matches wins."""
-        name = name_of(top)
         paths = changed_in(tree)
-        if mentions_data(top):
-            return NewDirectory.DATA
+        earlier = self.predecessors(top)
+        if not (earlier or numbers_in(name_of(top))):
+            return NewDirectory.UNRECOGNIZED
         if any(found.databases for found in tree.values()):
             return NewDirectory.HAS_DATABASE
-        for path in paths:
-            inner = path.removeprefix(f"{top}/")
-            if path in self._continuous or is_log_in_checkpoint(inner):
-                return NewDirectory.HAS_LOG
-            has_other_step = step_of(inner) not in (None, *numbers_in(name))
-            if has_other_step and resembles_save(inner):
-                return NewDirectory.HAS_OWN_SAVES
-        is_named_like_save = any(map(resembles_save, (top, *paths)))
-        if len(paths) > FILES_MAX and not (is_named_like_save and self.predecessors(top)):
-            return NewDirectory.TOO_MANY_FILES
-        if self.predecessors(top):
+        if any(path in self._continuous or _is_only_log(path) for path in paths):
+            return NewDirectory.HAS_LOG
+        if self._has_own_series(top, [path for path in paths if not is_report(path)], earlier[:1]):
+            return NewDirectory.HAS_OWN_SERIES
+        if earlier:
             return NewDirectory.CONTINUES_SERIES
-        if not paths:
-            return NewDirectory.EMPTY
-        if numbers_in(name) and is_named_like_save:
-            return NewDirectory.NUMBERED_SAVE
-        if _is_reused(name):
-            return NewDirectory.REUSED_NAME
-        return NewDirectory.UNRECOGNIZED
+        has_state = len(paths) <= FILES_MAX and any(map(may_have_state, paths))
+        return NewDirectory.NUMBERED_SAVE if has_state else NewDirectory.UNRECOGNIZED
+
+    def _has_own_series(self, top: str, paths: Collection[str], earlier: Collection[Entry]) -> bool:
+        """Whether the numbered files of a new directory are steps or items, and not the parts of one save.
+
+        Parts count from 0 or 1, and are written at once: the program pauses much longer before the next directory.
+        """
+        lowest: dict[str, int] = {}
+        for path in paths:
+            numbers = {int(digits) for digits in _SEPARATE_NUMBER.findall(path.removeprefix(top))}
+            if numbers and numbers.isdisjoint(numbers_in(name_of(top))):
+                lowest[pattern_of(path)] = min(*numbers, lowest.get(pattern_of(path), max(numbers)))
+            else:
+                lowest[pattern_of(path)] = 0
+        if max(lowest.values(), default=0) > 1:
+            return True
+        times = {path: status.st_mtime for path, status in statuses_of(self._root, paths).items()}
+        if not (earlier and times):
+            return _longest_series_seconds(times) > PAUSE_SECONDS
+        files = [entry for each in earlier for entry in self._listing.below(each.path) if entry.type == "f"]
+        earlier_times = {entry.path: entry.mtime_ns / 1e9 for entry in files if not is_report(entry.path)}
+        pause_seconds = min(times.values()) - max(earlier_times.values(), default=0)
+        return 2 * _longest_series_seconds(earlier_times) > max(0.0, pause_seconds)
 
     def _saves_of_files(self, folders: Mapping[str, FolderChanges]) -> Iterable[Save]:
         """Group the changed files that belong to no database."""
@@ -254,7 +268,7 @@ class SaveFinder:
             _, singles = file_sets.split(folder, found, self._listing)
             paths = [path for path in singles.changed if path not in found.databases]
             if len(paths) > FILES_MAX:
-                paths = list(filter(resembles_save, paths))
+                paths = list(filter(has_state_ending, paths))
             changed += paths
         return self.saves_among(changed)
 
@@ -262,6 +276,9 @@ class SaveFinder:
         """Group those of some files that differ from the listing, by their directories and numbers."""
         saves: dict[SaveKey, Save] = {}
         written = self._rewritten(filter(_may_be_state, paths))
+        for path in written:
+            if path not in self._listing:
+                self._endings_in(parent_of(path))[_ending_of(path)] += 1
         for path, status in written.items():
             key = _key_of(path, self._classify_file(path, status.st_size))
             if key is not None:
@@ -271,22 +288,41 @@ class SaveFinder:
 
     def _classify_file(self, path: str, size: int) -> FileRole:
         """Decide which save a written file belongs to. The first rule that matches wins."""
-        if is_log(path) and size > COUNTER_BYTES_MAX:
+        if is_log(path) and max(size, self._listing.size_of(path)) > COUNTER_BYTES_MAX:
             return FileRole.LOG
         folder = parent_of(path)
         name = final_name(path)
         is_overwritten = name in self._listing.folders.get(folder, ())
-        if mentions_data(name) and not (is_overwritten or resembles_save(path)):
-            return FileRole.DATA
-        if "best" in name.lower():
-            return FileRole.BEST_MODEL
         if step_of(name) is not None or (number_of(name) and not is_overwritten):
             return FileRole.NUMBERED
-        if not (is_overwritten or resembles_save(path)):
+        if not is_overwritten and (not may_have_state(path) or self._is_crowded(path)):
             return FileRole.UNRECOGNIZED
-        if _is_reused(name_of(parent_of(folder))) and not numbers_in(name_of(folder)):
-            return FileRole.PART_OF_PARENT
-        return FileRole.UNNUMBERED
+        is_part = is_overwritten and folder in self._parts_of(parent_of(folder))
+        return FileRole.PART_OF_PARENT if is_part else FileRole.UNNUMBERED
+
+    def _find_parts(self, folder: str) -> list[str]:
+        """Return the subdirectories that one save may overwrite together: a few, and without numbered saves."""
+        names = self._listing.folders.get(folder, {})
+        if not folder or len(names) > ALIKE_MAX:
+            return []
+        unnumbered = (joined(folder, name) for name in names if not numbers_in(name))
+        subfolders = (path for path in unnumbered if path in self._listing.folders)
+        return [path for path in subfolders if not any(map(number_of, self._listing.folders[path]))]
+
+    def _is_crowded(self, path: str) -> bool:
+        """Whether a file is among many of its kind, as the items of a batch job are."""
+        return self._endings_in(parent_of(path))[_ending_of(path)] > ALIKE_MAX
+
+    def may_begin_series(self, path: str) -> bool:
+        """Whether a file without a predecessor may be part of a first save. An item may have its own directory."""
+        if has_state_ending(path):
+            return True
+        folder = parent_of(path)
+        is_item = self._is_crowded(path) or (folder and self._is_crowded(folder))
+        return may_have_state(path) and not is_item
+
+    def _count_endings(self, folder: str) -> Counter[str]:
+        return Counter(map(_ending_of, self._listing.folders.get(folder, ())))
 
     def _rewritten(self, paths: Iterable[str]) -> dict[str, os.stat_result]:
         """Return the status of the files that were written. After a restore, a scan reports all others too."""
@@ -368,7 +404,8 @@ class SaveFinder:
         has_several = len(sizes) > 1
         if has_several and smallest == max(sizes):
             return SizeCheck.BELOW_CONSTANT_SIZE if size < smallest else SizeCheck.USUAL
-        if has_several and not resembles_save(path):
+        is_steady = smallest > max(sizes) * SIZE_RATIO_MIN or sizes == sorted(sizes, reverse=True)  # or it grows
+        if has_several and not (has_state_ending(path) or (is_steady and may_have_state(path))):
             return SizeCheck.VARYING_RESULT
         return SizeCheck.FAR_BELOW_SMALLEST if size < smallest * SIZE_RATIO_MIN else SizeCheck.USUAL
 
@@ -385,12 +422,30 @@ class SaveFinder:
         present = Counter(map(pattern_of, save.files))
         return min(expected - present, default="")
 
+    def longest_pause_seconds(self, save: Save) -> float:
+        """Return the longest pause within the last save, if this one still lacks a large file of that, or else 0.
+
+        Only a shared number or directory shows that a late file is part of a save, and no result of an evaluation.
+        """
+        recent = self._recent_saves(save) if (save.number or save.is_new_directory) and not save.halves else []
+        if not (recent and recent[0]):
+            return 0.0
+        first = min(recent[0], key=lambda entry: entry.mtime_ns)
+        ending = _ending_of(save.last_written)
+        files = [entry for entry in recent[0] if _ending_of(entry.path) == ending and is_near(entry, first, save.mtime)]
+        large_bytes = LARGE_SHARE * max(entry.size for entry in recent[0])
+        large = Counter(pattern_of(entry.path) for entry in files if entry.size >= large_bytes)
+        if large <= Counter(map(pattern_of, save.files)):
+            return 0.0
+        times_ns = sorted(entry.mtime_ns for entry in (first, *files))
+        return max(later - earlier for earlier, later in pairwise(times_ns)) / 1e9
+
     def _recent_saves(self, save: Save) -> list[list[Entry]]:
         """Return the listed files of each of the last saves that this one should resemble."""
         if save.is_new_directory:
             return [self._files_in(previous, save) for previous in self.predecessors(save.folder)]
         state_files = [path for path in save.files if not is_report(path)]
-        if save.number == BEST or not state_files:
+        if not state_files:
             return []
         first_written = min(state_files, key=lambda path: save.files[path].st_mtime)
         return [self._files_after(previous, save) for previous in self.predecessors(first_written)]
@@ -400,36 +455,34 @@ class SaveFinder:
         files = list(filter(self.may_be_saved, self._listing.below(previous.path)))
         largest = max(files, key=lambda entry: entry.size, default=previous)
         saved_at = save.mtime
-        return [entry for entry in files if resembles_save(entry.path) or is_near(entry, largest, saved_at)]
+        return [entry for entry in files if may_have_state(entry.path) or is_near(entry, largest, saved_at)]
 
     def _files_after(self, first: Entry, save: Save) -> list[Entry]:
         """Return a listed file, and the files with its number that were written just after it."""
         folder = parent_of(first.path)
-        if _is_reused(name_of(save.folder)) and save.number == UNNUMBERED:  # the save includes the subdirectories
-            entries = [each for each in self._listing.below(save.folder) if step_of(name_of(each.path)) is None]
-        else:
-            ending = os.path.splitext(first.path)[1]
-            names = self._names_by_number(folder)[number_of(name_of(first.path))]
-            alike = (name for name in names if resembles_save(name) or (ending and name.endswith(ending)))
-            entries = list(filter(None, (self._listing.get(joined(folder, name)) for name in alike)))
+        folders = {folder}
+        if save.number == UNNUMBERED:
+            folders |= {save.folder, *self._parts_of(save.folder)}
+        ending = _ending_of(first.path)
+        number = number_of(name_of(first.path))
+        paths = (joined(each, name) for each in folders for name in self._names_by_number(each)[number])
+        alike = (path for path in paths if may_have_state(path) or (ending and path.endswith(ending)))
+        entries = list(filter(None, map(self._listing.get, alike)))
         later = [entry for entry in entries if entry.mtime_ns >= first.mtime_ns and not is_report(entry.path)]
         saved_at = save.mtime
         return [entry for entry in later if self.may_be_saved(entry) and is_near(entry, first, saved_at)]
 
     def may_be_saved(self, entry: Entry) -> bool:
-        """Whether a listed file may be written with every save. A best model and results are not."""
+        """Whether a listed file may be written with every save."""
         name = name_of(entry.path)
-        is_occasional = "best" in name.lower() or mentions_data(name) or not _may_be_state(name)
-        is_copy = NEVER_FINISHED in name
-        return entry.type == "f" and entry.path not in self._continuous and not (is_occasional or is_copy)
+        is_state = _may_be_state(name) and NEVER_FINISHED not in name
+        return entry.type == "f" and is_state and entry.path not in self._continuous
 
 
 def _key_of(path: str, role: FileRole) -> SaveKey | None:
     """Return the key of a file's save, or None if the file belongs to no save."""
     folder = parent_of(path)
     match role:
-        case FileRole.BEST_MODEL:
-            return SaveKey(folder, BEST)
         case FileRole.NUMBERED:
             return SaveKey(folder, number_of(final_name(path)))
         case FileRole.PART_OF_PARENT:
@@ -441,7 +494,24 @@ def _key_of(path: str, role: FileRole) -> SaveKey | None:
 
 def _may_be_state(path: str) -> bool:
     """Whether a program may load a file when it resumes. It does not load logs or images."""
-    return not (is_log_in_checkpoint(name_of(path)) or path.lower().endswith(MEDIA))
+    return not (_is_only_log(path) or path.lower().endswith(MEDIA))
+
+
+def _is_only_log(path: str) -> bool:
+    """Whether a file has the extension of a log, and not that of a table or a text, which may be state."""
+    return is_log(path) and not path.endswith((*ROW_ENDINGS, ".txt"))
+
+
+def _ending_of(path: str) -> str:
+    return os.path.splitext(path)[1]
+
+
+def _longest_series_seconds(times: Mapping[str, float]) -> float:
+    """Return the longest time between two files of one pattern, given the time of each file."""
+    series = defaultdict(list)
+    for path, written_at in times.items():
+        series[pattern_of(path)].append(written_at)
+    return max((max(each) - min(each) for each in series.values()), default=0.0)
 
 
 def is_near(entry: Entry, other: Entry, next_save_at: float) -> bool:
@@ -451,11 +521,6 @@ def is_near(entry: Entry, other: Entry, next_save_at: float) -> bool:
         gap_ns -= 10**9
     interval_ns = next_save_at * 1e9 - other.mtime_ns
     return INTERVAL_FACTOR * gap_ns < interval_ns
-
-
-def _is_reused(name: str) -> bool:
-    """Whether a directory is named like one that each save overwrites."""
-    return bool(name) and _REUSED_DIRECTORY.fullmatch(final_path(name)) is not None
 
 
 def number_of(name: str) -> tuple[int, ...]:

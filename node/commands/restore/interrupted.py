@@ -13,7 +13,7 @@ from node.capture.watch.save_gate import was_written_last
 from node.capture.watch.saves import SaveFinder
 from node.saves.attempts import write_of
 from node.saves.checkpoints import is_cut_off, is_usable_without_close
-from node.saves.save_names import final_path, numbers_in, resembles_save
+from node.saves.save_names import final_path, may_have_state, numbers_in
 from node.saves.unclosed import PAUSE_SECONDS, UnclosedFiles
 from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS, Attempt
 from storage.snapshots.listing import Listing
@@ -32,7 +32,7 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None, attem
     comparable = [path for path in files if final_path(name_of(path)) == name_of(path) and finder.predecessors(path)]
     saves = list(finder.saves_among(comparable))
     for each in saves:
-        each.is_new_directory = not each.number and each.folder not in listing.folders and resembles_save(each.folder)
+        each.is_new_directory = not each.number and each.folder not in listing.folders
     save = max(
         MixedSaves(finder, listing, saves, record.mtimes_ns).joined(),
         key=lambda each: (each.mtime, each.number, numbers_in(each.folder)),
@@ -57,7 +57,7 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None, attem
 
 def _is_later_edit(root: str, path: str, listing: Listing, attempt: Attempt) -> bool:
     """Whether a file was edited after the attempt. It must neither hide the last save nor be set aside with it."""
-    is_editable = path.endswith(SOURCE_ENDINGS + SETTINGS_ENDINGS) or not resembles_save(path)
+    is_editable = path.endswith(SOURCE_ENDINGS + SETTINGS_ENDINGS) or not may_have_state(path)
     listed = listing.get(path)
     if listed is None or not is_editable:
         return False

@@ -5,7 +5,8 @@ each close whether the file's writer is dying from a signal. The check follows t
 file that was closed just before a kill may count as unclosed too. That errs toward the previous version. If the
 kernel no longer knows how the writer has exited, `lost_writers` applies.
 
-It also records the continuous files (see `written_files`), and the last writes of a command that was aborted.
+It also records the continuous files (see `written_files`), and the last writes before an abort. A script may hide the
+abort of its trainer, as `python train.py; echo done` does, so the exit of each process counts.
 """
 
 import math
@@ -13,13 +14,14 @@ import os
 import select
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGSEGV
 
 from node.base.host.process_status import LOST, exit_status, open_pidfd, shows_signals
 from node.run.command.lost_writers import LostWriters
-from node.run.command.processes import FileUse, ProcessTree, files_written_by
+from node.run.command.processes import FileUse, ProcessTree, files_written_by, shell_exit_code
 from node.run.command.save_activity import SaveActivity
 from node.run.command.writes import Event, WriteEvents
 from node.run.command.written_files import Write, WrittenFiles
@@ -37,6 +39,7 @@ PAUSE_SECONDS_MAX = 0.05  # a killed writer's status may be gone after a pause
 IDLE_FACTOR = 20  # either reading takes at most a twentieth of one core
 SURVEY_SECONDS_MAX = 10.0  # a file can be opened and mapped without any event
 EXCEPTION_CODES = (1, 101)  # most languages exit with 1 after an uncaught exception, and Rust with 101
+FULL_DISK_BYTES = 1 << 20  # a file system may refuse a write while this much is still free
 NO_STATE = (*SIDECARS, ".lock", ".pid")  # endings of files that stay open by design
 
 
@@ -46,6 +49,7 @@ class _CommandProcess:
 
     pidfd: int  # -1 if the kernel has none
     is_child: bool  # of `spore run`
+    is_job: bool = False  # its parent is a shell, which may ignore its exit code
     handled: int = 0  # bit N-1 is set if it has ever been seen to catch signal N
     status: int | None = None  # its wait status or LOST, once it is exiting
 
@@ -74,7 +78,8 @@ class KillMonitor:
         self._has_unsurveyed_close = False
         self._continuous: set[str] = set()  # as recorded
         record_unclosed(self._root, UnclosedFiles.read(self._root).continuous(), Mark.ORDINARY)
-        self._killed_saves: set[str] = set()  # the saves whose writers were all seen, and all died of an ABRUPT signal
+        self._cut_writes: set[str] = set()  # their marks outlast a success, because their own writers were aborted
+        self._followed_by_exit: Write | None = None  # a job has exited since this write, so its writer may be gone
 
     @property
     def changed_at(self) -> float:
@@ -143,47 +148,85 @@ class KillMonitor:
     def finish(self, succeeded: bool, code: int) -> None:
         """Complete the record of unclosed files once the command has ended.
 
-        After a failure, files whose format shows that they are cut off are added. After a success the record is
-        deleted, because the command has dealt with its killed processes. It stays while a killed writer's save is still
-        unfinished, because a script such as `python train.py | tee log` succeeds whatever happens to the trainer.
+        After a success, only the marks of the writes that an aborted process has left remain. The other marks are
+        about files that a killed process had only inherited.
         """
         self._record_killed_writes(list(self._processes))
         self._events.close()
-        has_crashed = code in EXCEPTION_CODES or code > 128
-        if not has_crashed:
+        if not _is_crash(code):
             self._lost_writers.revoke()
         if not succeeded:
-            self._record_last_writes(code, has_crashed)
-        elif self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
+            self._record_last_writes(code)
+            return
+        record = UnclosedFiles.read(self._root)
+        marked = {*record.mtimes_ns, *record.marks}
+        if marked.isdisjoint(self._cut_writes):
             delete_record(self._root)
+        else:
+            record_unclosed(self._root, marked - self._cut_writes - record.continuous(), Mark.ORDINARY)
 
-    def _record_last_writes(self, code: int, has_crashed: bool) -> None:
-        """Record the files that are cut off, and those that an abort may have separated from the rest of their save.
+    def _record_aborts(self, exited: Collection[int]) -> None:
+        """Record the last writes if a process that may have made them has crashed.
 
-        A command was not aborted if it chose its own exit code, or if it saved and exited after a request to stop.
+        That is a known writer of the last file, or else the first job to exit after it. The exit of a later job says
+        nothing about the trainer: the script may have terminated a helper, or run a program that fails.
         """
-        since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
-        recorded = UnclosedFiles.read(self._root).mtimes_ns.keys() | self._continuous
-        was_stopped = self._stopped_at < math.inf
-        was_killed = code - 128 in ABRUPT
-        has_died_of_signal = code > 128 and self._saw_kill and code - 128 != SIGINT  # Python unwinds after Ctrl-C
-        may_have_raised = not (was_stopped or has_died_of_signal)
+        last = self._files.last_state
+        if last is None:
+            return
+        jobs = [pid for pid in exited if self._processes[pid].is_job and last is not self._followed_by_exit]
+        if jobs:
+            self._followed_by_exit = last
+        codes = {pid: shell_exit_code(self._exit_status(pid)) for pid in exited}
+        crashes = [codes[pid] for pid in jobs if _is_crash(codes[pid])]
+        for pid, code in codes.items():  # a trainer terminates its idle workers, so SIGTERM does not count here
+            has_failed = code in EXCEPTION_CODES or code - 128 in ABRUPT
+            if has_failed and last.writers == {pid} and not self._processes[pid].is_child:
+                crashes.append(code)
+        if crashes:
+            self._record_last_writes(max(crashes))
+
+    def _record_last_writes(self, code: int) -> None:
+        """Record the last files that are cut off, and those that an abort may have separated from the rest of a save.
+
+        A process was not aborted if it chose its own exit code, or if it saved and exited after a request to stop.
+        """
         for path in self._events.missed_since(time.time() - PAUSE_SECONDS):
             if path not in self._files.closed and not _is_ignored(path):
                 self._files.record_arrival(path, is_renamed=False)
+        record = UnclosedFiles.read(self._root)
+        in_effect = {path for path, mark in record.marks.items() if mark is not Mark.ORDINARY}
+        recorded = {*record.mtimes_ns, *self._continuous, *(in_effect & self._cut_writes)}
+        aborted_at = min(self._stopped_at, time.monotonic())
+        was_aborted = self._stopped_at < math.inf or _is_crash(code)
         written_last = self._files.written_last()
+        last = self._files.last_state
+        since = min(aborted_at, last.closed_at if last else math.inf) - PAUSE_SECONDS
         for path, write in self._files.closed.items():
-            if path in recorded:
+            if path in recorded or write.closed_at <= since:
                 continue
-            is_deliberate = write.opened_at > self._stopped_at and not was_killed
+            is_deliberate = write.opened_at > self._stopped_at and code - 128 not in ABRUPT
+            mark: Mark | None = None
             if is_cut_off(Path(self._root, path)):
-                record_unclosed(self._root, [path])
-            elif (was_stopped or has_crashed) and write.closed_at > since and not is_deliberate:
-                is_unwound = path in written_last and (may_have_raised or write.was_signalled)
-                mark = Mark.UNWOUND if is_unwound or write.has_lost_writer else Mark.LAST
-                if write.has_lost_writer and is_unwound and not write.has_usual_size:
-                    mark = Mark.SUSPECT
-                record_unclosed(self._root, [path], mark)
+                mark = Mark.UNCLOSED
+            elif was_aborted and not is_deliberate:
+                mark = self._mark_before_abort(write, code, aborted_at, is_last=path in written_last)
+            if mark is not None:
+                self._cut_writes.add(path)
+                record_unclosed(self._root, [path], mark, aborted_at - write.closed_at)
+
+    def _mark_before_abort(self, write: Write, code: int, aborted_at: float, is_last: bool) -> Mark | None:
+        """Return the mark of a file that was closed before an abort, or None if it is a save that lacks nothing."""
+        has_died_of_signal = code > 128 and self._saw_kill and code - 128 != SIGINT  # Python unwinds after Ctrl-C
+        may_have_raised = not (self._stopped_at < math.inf or has_died_of_signal)
+        is_unwound = is_last and (may_have_raised or write.was_signalled)
+        if write.closed_at <= aborted_at - PAUSE_SECONDS:
+            return None if write.is_whole_save else Mark.PAUSED
+        if write.has_lost_writer:
+            return Mark.SUSPECT if is_unwound and not write.has_usual_size else Mark.UNWOUND
+        if write.is_whole_save and (write.is_full_size or not is_unwound):
+            return None
+        return Mark.UNWOUND if is_unwound else Mark.LAST
 
     # --- processes ---
 
@@ -207,9 +250,12 @@ class KillMonitor:
         running = ProcessTree().descendants(os.getpid(), self._agents)
         written = {process.pid: self._files_of(process.pid) for process in running}
         writers_first = sorted(running, key=lambda process: not written[process.pid])
+        parents = {process.parent for process in running}
+        shells = {process.pid for process in running if process.pid in parents and process.is_shell}
         for process in writers_first[:PROCESSES_MAX]:
             tracked = self._track_process(process.pid, is_child=False)
             tracked.is_child |= process.parent == os.getpid()
+            tracked.is_job |= process.parent in shells
             tracked.handled |= process.handled
             self._note_writer(process.pid, written[process.pid])
         self._untrack_idle({process.pid for process in writers_first[PROCESSES_MAX:]})
@@ -291,9 +337,8 @@ class KillMonitor:
                 unclosed.append(write)
             elif any(self._processes[pid].is_lost for pid in possible_writers):
                 self._record_lost_writer(write)
-            crashed = {pid for pid in killed if os.WTERMSIG(self._exit_status(pid)) in ABRUPT}
-            if crashed and crashed == write.writers and self.activity.checkpoint_of(path):
-                self._killed_saves.add(path)
+            if killed and write.writers <= killed:
+                self._cut_writes.add(path)
         for pid in self._files.writers() & self._processes.keys():
             self._exit_status(pid)  # a dying process shows it while its memory is freed, before its files close
         for pid in exited:
@@ -302,11 +347,22 @@ class KillMonitor:
             reports_a_kill = os.WEXITSTATUS(status) - 128 in ABRUPT  # as a shell does for its command
             if reports_a_kill and not self._saw_kill:  # that command was never seen
                 unclosed += self._files.closed_just_now()
-            self._untrack(pid)
         for write in unclosed:
             write.was_killed = not is_usable_without_close(self._root, write.path)
         self._record_continuous([*closes.values(), *self._files.open.values()])
         record_unclosed(self._root, {write.path for write in unclosed if write.was_killed} - self._continuous)
+        self._record_full_disk([path for path, write in closes.items() if not write.was_killed])
+        self._record_aborts(exited)
+        for pid in exited:
+            self._untrack(pid)
+
+    def _record_full_disk(self, closed: Collection[str]) -> None:
+        """Record the files that were closed on a full disk, because their program may go on after the error."""
+        if not closed or not _is_full(self._root):
+            return
+        for path in set(closed) - self._continuous:
+            self._cut_writes.add(path)
+            record_unclosed(self._root, [path], Mark.UNCLOSED if is_cut_off(Path(self._root, path)) else Mark.UNWOUND)
 
     def _record_lost_writer(self, write: Write) -> None:
         """Record a file that a kill may have closed. A save after a request to stop is expected to end its writer."""
@@ -317,7 +373,7 @@ class KillMonitor:
             return
         write.has_lost_writer = True
         if is_save and write.writers and is_cut_off(Path(self._root, path)):  # the format proves it
-            self._killed_saves.add(path)
+            self._cut_writes.add(path)
             record_unclosed(self._root, [path], Mark.SUSPECT)
             return
         is_exit_unexpected = bool(is_save and write.writers) and write.opened_at < self._stopped_at
@@ -345,6 +401,8 @@ class KillMonitor:
         """
         suspects: dict[str, Write] = {}
         for path, event in self._read_events():
+            if event is Event.LOGGED:
+                self._files.record_report()
             if _is_ignored(path):
                 continue
             if event in (Event.ARRIVED, Event.RENAMED):
@@ -376,6 +434,20 @@ class KillMonitor:
         for path in polled - still_open:
             yield path, Event.MODIFIED
             yield path, Event.CLOSED
+
+
+def _is_crash(code: int) -> bool:
+    """Whether an exit code is that of an uncaught exception or of a signal."""
+    return code in EXCEPTION_CODES or code > 128
+
+
+def _is_full(folder: str) -> bool:
+    """Whether a directory's file system is known to be full. Some FUSE file systems report no size."""
+    with suppress(OSError):
+        space = os.statvfs(folder)
+        free_blocks = space.f_bavail if os.geteuid() else space.f_bfree
+        return space.f_blocks > 0 and free_blocks * space.f_frsize < FULL_DISK_BYTES
+    return False
 
 
 def _is_ignored(path: str) -> bool:

@@ -10,7 +10,7 @@ from node.base.files.paths import name_of, with_parents
 from node.saves.checkpoint_globs import matches
 from node.saves.checkpoints import framework_at, inspect
 from node.saves.frameworks import framework_of, will_be_renamed
-from node.saves.save_names import final_path, resembles_save
+from node.saves.save_names import final_path, may_have_state
 from protocol.links.tables import forget_oldest
 from protocol.steps import series_key
 
@@ -96,7 +96,7 @@ class SaveActivity:
             if is_checkpoint or matches(self._globs, folder):
                 return folder
         final = final_path(path)
-        is_save = resembles_save(path) or matches(self._globs, final)
+        is_save = may_have_state(path) or matches(self._globs, final)
         return path if is_save else ""
 
     def _is_incomplete(self) -> bool:

@@ -33,6 +33,7 @@ class Event(Enum):
     CLOSED = auto()
     ARRIVED = auto()  # a new directory, or a file that it had before it was watched
     RENAMED = auto()  # a file has got this path
+    LOGGED = auto()  # a log was extended
 
 
 _EVENTS = {
@@ -83,7 +84,7 @@ class WriteEvents:
             self._inotify.close()
 
     def read(self) -> Iterator[tuple[str, Event]]:
-        """Yield the queued events with their paths, apart from those that only extend a log.
+        """Yield the queued events with their paths.
 
         The kill monitor uses the order to tell a file that its writer closed from one that a kill closed. New
         directories are watched here, because a save often creates its own.
@@ -104,6 +105,7 @@ class WriteEvents:
                 continue
             path = joined(self._folders[watch], name)
             if _is_logging(path, mask):
+                yield path, Event.LOGGED
                 continue
             self._changed_at = time.monotonic()
             if mask & REMOVALS:

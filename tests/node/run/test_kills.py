@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.base.host.process_status import keeps_exit_status
-from node.run.command.kills import PROCESSES_MAX
+from node.run.command.kills import PROCESSES_MAX, KillMonitor
 from node.run.command.writes import FOLDERS_MAX
 from node.run.command.written_files import FILES_MAX, WrittenFiles
 from node.saves.unclosed import Mark, UnclosedFiles
@@ -79,9 +79,9 @@ CASES = {
         ),
         {"half"},
     ),
-    "succeeded after a worker's death": (
-        ["sh", "-c", '"$@"; sleep 0.1', "sh", *python("f = begin('a'); time.sleep(0.3); die()")],
-        set(),
+    "killed in a script that succeeds": (
+        ["sh", "-c", '"$@"; sleep 0.1', "sh", *python(f"f = begin('a', {half_save()!r}); time.sleep(1); die()")],
+        {"a"},
     ),
     "a save killed in a pipeline that succeeds": (
         ["sh", "-c", '"$@" | cat', "sh", *python(f"f = begin('model.ckpt', {half_save()!r}); time.sleep(1); die()")],
@@ -97,9 +97,9 @@ CASES = {
     "a save whose writer the command terminated afterwards": (
         python(
             "worker = os.fork() or (begin('model.ckpt'), time.sleep(60))\n"
-            "time.sleep(0.5); os.kill(worker, 15); time.sleep(0.3)"
+            "time.sleep(1); os.kill(worker, 15); time.sleep(0.3)"
         ),
-        set(),
+        {"model.ckpt"},
     ),
     "binary after a line of JSON": (python("f = begin('a', b'{}\\n\\0\\1'); die()"), {"a"}),
     "open across a save": (python("f = begin('step5.xtc'); begin('md.cpt').close(); time.sleep(0.3); stop()"), set()),
@@ -218,11 +218,79 @@ def test_only_the_last_file_before_an_exception_may_be_cut_off(tmp_path: Path, e
     assert record_of(tmp_path, python(f"begin('a').close(); time.sleep(0.3); {ending}")).marks == marks
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
-    ("name", "open_seconds", "is_continuous"),
-    [("frames.nc", 60, True), ("model_run.nc", 60, False), ("model_run.nc", 3600, True), ("model.pt", 3600, False)],
+    ("script", "ending", "marks"),
+    [
+        ('"$@"; echo done', "die()", {"a": Mark.LAST}),
+        ('"$@" | cat; exit 3', "sys.exit(1)", {"a": Mark.UNWOUND}),
+        ('sleep 60 & "$@"; sleep 0.5; kill -9 $!; sleep 0.2', "sys.exit(0)", {}),
+    ],
 )
-def test_a_file_that_stays_open_becomes_continuous(tmp_path: Path, name: str, open_seconds: int, is_continuous: bool):
+def test_a_script_does_not_hide_the_abort_of_its_trainer(tmp_path: Path, script: str, ending: str, marks: dict) -> None:
+    trainer = python(f"begin('a').close(); time.sleep(1); {ending}")
+    expected = marks if half_save() == b"half" else {}  # otherwise the kernel may lose the trainer's status
+    found = record_of(tmp_path, ["sh", "-c", script, "sh", *trainer]).marks
+    assert expected.items() <= found.items() <= marks.items()
+
+
+def marks_after(folder: Path, names: list[str], code: int, quiet_seconds: float = 0.0) -> dict[str, Mark]:
+    """Write files in this process, and end the monitor as if its command had done so."""
+    monitor = KillMonitor(folder, ())
+    for name in names:
+        (folder / name).write_bytes(b"state")
+        monitor._record_killed_writes(())
+    for write in monitor._files.closed.values():
+        write.closed_at -= quiet_seconds
+    monitor.finish(code == 0, code)
+    return UnclosedFiles.read(str(folder)).marks
+
+
+@pytest.mark.parametrize(("one", "other"), [("last.pkl", "best.pkl"), ("dqn_{}.bin", "xqzvkwp.json")])
+@pytest.mark.parametrize(("order", "is_marked"), [("12112", False), ("12121", True), ("112121212121", True)])
+def test_a_file_that_was_recently_saved_alone_awaits_no_other(tmp_path, one, other, order, is_marked) -> None:
+    names = [one.format(step) if kind == "1" else other for step, kind in enumerate(order.removesuffix("2"))]
+    assert (names[-1] in marks_after(tmp_path, names, 1)) == is_marked
+
+
+def test_the_time_between_the_last_write_and_an_abort_is_recorded(tmp_path: Path) -> None:
+    assert marks_after(tmp_path, ["a.bin"], 137, quiet_seconds=60) == {"a.bin": Mark.PAUSED}
+    record = UnclosedFiles.read(str(tmp_path))
+    assert [record.was_aborted_after("a.bin", seconds) for seconds in (30, 600)] == [False, True]
+
+
+def test_a_write_on_a_full_disk_is_in_doubt_after_a_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.run.command.kills.FULL_DISK_BYTES", 1 << 80)
+    assert marks_after(tmp_path, ["a.bin"], 0) == {"a.bin": Mark.UNWOUND}
+
+
+@pytest.mark.parametrize("name", ["model.bin", "results.bin"])
+@pytest.mark.parametrize(
+    ("content", "is_logging", "is_continuous"), [(b"\0", False, False), (b"\0", True, True), (b"0.5\n", False, True)]
+)
+def test_a_slowly_growing_file_is_continuous_if_the_program_is_at_work(
+    tmp_path: Path, name: str, content: bytes, is_logging: bool, is_continuous: bool
+) -> None:
+    files = WrittenFiles(str(tmp_path), ())
+    (tmp_path / name).write_bytes(content)
+    for _ in range(5):
+        files.record_write(name, is_creation=False, suspects={})
+        if is_logging:
+            files.record_report()
+    files.open[name].opened_at -= 5
+    files.record_write(name, is_creation=False, suspects={})
+    assert files.is_continuous(files.open[name]) == is_continuous
+
+
+@pytest.mark.parametrize("word", ["frames", "model"])
+@pytest.mark.parametrize(
+    ("ending", "open_seconds", "is_continuous"),
+    [(".nc", 60, True), (".pkl", 60, False), (".pkl", 3600, True), (".pt", 3600, False)],
+)
+def test_a_file_that_stays_open_becomes_continuous(
+    tmp_path: Path, word: str, ending: str, open_seconds: int, is_continuous: bool
+) -> None:
+    name = word + ending
     files = WrittenFiles(str(tmp_path), ())
     files.record_write(name, is_creation=False, suspects={})
     files.open[name].opened_at -= open_seconds

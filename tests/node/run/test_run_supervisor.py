@@ -167,7 +167,7 @@ time.sleep(60)
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "saves", "saved"),
-    [("ckpt.pt.tmp", 1, ["saved"]), ("step-{}.pt", 50, ["saved"]), ("samples.bin", 1, [])],
+    [("ckpt.pt.tmp", 1, ["saved"]), ("step-{}.pt", 50, ["saved"]), ("model.png", 1, [])],
     ids=["a save", "but not the next ones", "and no other file"],
 )
 def test_the_notice_signal_waits_for(tmp_path: Path, name: str, saves: int, saved: list[str]) -> None:

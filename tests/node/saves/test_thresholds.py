@@ -106,6 +106,13 @@ def test_more_data_than_a_comment_may_follow_a_zip(archives: int) -> None:
     assert state(STATE * archives + bytes(2 * containers.ZIP_HEAD_BYTES)) is State.UNKNOWN
 
 
+def test_more_data_than_a_comment_may_follow_a_large_zip() -> None:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        archive.writestr("data", bytes(2 * containers.ZIP_HEAD_BYTES))
+    assert state(buffer.getvalue() + bytes(2 * containers.ZIP_HEAD_BYTES)) is State.UNKNOWN
+
+
 def test_an_npy_file_with_a_long_header_is_not_called_cut_off() -> None:
     rows = np.zeros(2, [(f"column_{number:0200}", "f4") for number in range(400)])
     buffer = io.BytesIO()
@@ -268,14 +275,16 @@ def test_a_long_file_of_a_killed_writer_is_judged_by_its_start(
 
 
 @pytest.mark.costly
-def test_the_newest_lines_of_a_long_record_of_unclosed_files_count(tmp_path: Path) -> None:
+def test_the_oldest_and_newest_lines_of_a_long_record_of_unclosed_files_count(tmp_path: Path) -> None:
     long_path = "/".join(["d" * 250] * 8)
-    write_folder(tmp_path, {long_path: b"x", "model.bin": b"half"})
-    for _ in range(unclosed.READ_BYTES_MAX // len(long_path) + 1):
+    write_folder(tmp_path, {long_path: b"x", "old.bin": b"half", "model.bin": b"half"})
+    unclosed.record_unclosed(str(tmp_path), ["old.bin"])
+    for _ in range(unclosed.COMPACT_BYTES_MIN // len(long_path) + 1):
         unclosed.record_unclosed(str(tmp_path), [long_path], unclosed.Mark.LAST)
     unclosed.record_unclosed(str(tmp_path), ["model.bin"])
     found = unclosed.UnclosedFiles.read(str(tmp_path))
-    assert (list(found.mtimes_ns), found.marks) == (["model.bin"], {long_path: unclosed.Mark.LAST})
+    assert (list(found.mtimes_ns), found.marks) == (["old.bin", "model.bin"], {long_path: unclosed.Mark.LAST})
+    assert unclosed._record_of(str(tmp_path)).stat().st_size < unclosed.COMPACT_BYTES_MIN / 2
 
 
 def test_only_the_oldest_records_of_attempts_are_deleted(tmp_path: Path) -> None:

@@ -83,9 +83,13 @@ def test_a_save_that_lacks_its_last_shard_does_not_get_its_own_name(run, name):
 
 
 @pytest.mark.costly
-def test_the_finished_items_of_a_large_round_keep_their_names_after_an_abort(run):
-    run.saved_earlier(*(f"round1/item{item}.bin" for item in range(RANKS + 50)))
-    finished = [f"round2/item{item}.bin" for item in range(RANKS)]
+@pytest.mark.parametrize("name", ["round{}/item{}.bin", "round{}/model_rank_{}.chk"])
+def test_the_finished_items_of_a_large_round_keep_their_names_after_an_abort(run, name):
+    began = time.time() - 2 * RANKS
+    for item in range(RANKS + 50):
+        os.utime(write(run.top / name.format(1, item), OLD), (0, began + 1.5 * item))
+    assert not run.update(ended=True).pending
+    finished = [name.format(2, item) for item in range(RANKS)]
     write_all(run, dict.fromkeys(finished, NEW))
     record_unclosed(str(run.top), finished[-5:], Mark.LAST)
     run.update(ended=True)
@@ -144,7 +148,7 @@ def skip(monkeypatch):
     [
         ("step_{}/model_{}.chk", 12, 0.8 * PAUSE_SECONDS, False),
         ("step_{}/model_{}.chk", 2, 2 * PAUSE_SECONDS, True),
-        ("step_{}/{}.dat", 8, 0.8 * PAUSE_SECONDS, True),  # longer than BUSY_SECONDS
+        ("step_{}/{}.dat", 8, 0.8 * PAUSE_SECONDS, False),  # longer than BUSY_SECONDS
     ],
 )
 def test_a_slow_save_gets_its_own_name_only_with_its_last_file(run, skip, name, ranks, gap_seconds, is_faulty):
@@ -162,6 +166,28 @@ def test_a_slow_save_gets_its_own_name_only_with_its_last_file(run, skip, name, 
     write(run.top / last, NEW)
     assert not run.update(ended=True).pending
     assert run.files() == old | new
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+@pytest.mark.parametrize("names", [("step_{}/model.chk", "step_{}/optimizer.chk"), ("dqn_{}.bin", "xqzv_{}.bin")])
+def test_a_save_may_pause_as_long_as_the_save_before_it_did(run, names, is_aborted):
+    gap_seconds = 6 * PAUSE_SECONDS
+    old = {name.format(1): OLD for name in names}
+    for position, path in enumerate(old):
+        os.utime(write(run.top / path, OLD), (0, time.time() - 3600 + position * gap_seconds))
+    run.update()
+    first = names[0].format(2)
+    write(run.top / first, NEW)
+    run.update()
+    os.utime(run.top / first, (0, time.time() - gap_seconds))
+    if is_aborted:
+        record_unclosed(str(run.top), [first], Mark.PAUSED, gap_seconds)
+    run.update(ended=is_aborted)
+    assert under_own_names(run) == old
+    os.utime(run.top / first, (0, time.time() - 3 * gap_seconds))
+    record_unclosed(str(run.top), [first], Mark.PAUSED, 3 * gap_seconds)
+    run.update(ended=is_aborted)
+    assert under_own_names(run) == old | {first: NEW}
 
 
 def test_a_framework_may_pause_for_minutes_within_a_save(run, skip):
@@ -194,7 +220,7 @@ def test_a_rank_that_stalls_for_minutes_holds_back_its_directory(run, skip, stal
         skip(run.top / name.format(2), stalled_seconds)
         write(run.top / fast, NEW)
         run.update()
-        is_faulty = stalled_seconds > INCOMPLETE_SECONDS and name != "step_{}"
+        is_faulty = stalled_seconds > INCOMPLETE_SECONDS and name == "last"
         with known_fault("A slow save is restored in part") if is_faulty else nullcontext():
             assert under_own_names(run) == old
         file.write(NEW[100:])

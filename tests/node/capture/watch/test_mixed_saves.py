@@ -97,13 +97,13 @@ def test_a_save_that_was_not_read_in_time_counts_only_with_its_state(run, names,
     assert run.files() == whole(3, names) | expected
 
 
-@pytest.mark.parametrize("other", ["best.msgpack", "last.msgpack", "final.msgpack", "samples.msgpack", "heartbeat"])
+@pytest.mark.parametrize("other", ["best.msgpack", "samples.npz", "xqzvkwp.bin", "heartbeat"])
 @pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED)])
-def test_an_independent_file_does_not_cost_a_numbered_save(run, other, count, mark):
+def test_the_extension_of_a_file_that_accompanies_the_steps_decides_whether_it_is_a_half(run, other, count, mark):
     save(run, 3, (MODEL, other))
     run.mark(save(run, 4, (MODEL, other)[:count])[-1], mark)
     run.update(ended=True)
-    assert run.files()[MODEL.format(4)] == NEW
+    assert (MODEL.format(4) in run.files()) == (other == "heartbeat")
 
 
 @both_orders
@@ -115,8 +115,9 @@ def test_files_that_are_saved_at_different_times_do_not_wait_for_each_other(run,
 
 @pytest.mark.parametrize("names", [("epoch-{}.chk", "model.chk"), ("checkpoint.chk", "checkpoint{:04}.chk")])
 def test_a_model_is_whole_without_its_occasional_copy(run, names):
+    """`spore run` marks no file that it has seen to be a save by itself; see `tests/node/run/test_kills.py`."""
     save(run, 3, names)
-    run.mark(save(run, 4, names[:1])[0], Mark.LAST)
+    save(run, 4, names[:1])
     assert not interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63))
     assert not run.update(ended=True).pending
 

@@ -47,9 +47,9 @@ def test_the_files_of_an_overwritten_save_change_together(run):
     assert run.files() == {"actor.xyz": NEW, "critic.xyz": NEW, "game-1.sgf": b"unrelated"}
 
 
-@pytest.mark.parametrize("torn", ["game_7.sgf", "curve.png", "best.chk"])
+@pytest.mark.parametrize("torn", ["game_7.sgf", "curve.png", "other/best.chk"])
 def test_a_torn_file_does_not_undo_an_unrelated_save(run, torn):
-    run.saved_earlier("state.chk", "curve.png", "best.chk")
+    run.saved_earlier("state.chk", "curve.png", "other/best.chk")
     write(run.top / "state.chk", NEW)
     write(run.top / torn, b"half")
     run.mark(torn, Mark.UNCLOSED)

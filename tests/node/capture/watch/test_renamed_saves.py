@@ -1,0 +1,92 @@
+"""Tests that the words in a program's names do not decide which of its files a run holds back."""
+
+import os
+import pickle
+import time
+
+import pytest
+
+from node.saves.unclosed import Mark
+from tests.support.components.run_snapshots import NEW, OLD, Run
+from tests.support.disks.trees import write
+
+VOCABULARIES = {
+    "common": {"one": "model", "two": "optimizer", "top": "last", "ending": ".pkl"},
+    "data": {"one": "samples", "two": "best", "top": "results", "ending": ".npz"},
+    "random": {"one": "xqzvkwp", "two": "hjtrbnc", "top": "mgdlfsy", "ending": ".bin"},
+}
+LAYOUTS = {
+    "overwritten": ("{one}{ending}", "{two}{ending}"),
+    "numbered": ("{one}_{step}{ending}", "{two}_{step}{ending}"),
+    "mixed": ("{one}_{step}{ending}", "{two}{ending}"),
+    "mixed, two levels down": ("{top}/{top}/{one}_{step}{ending}", "{top}/{top}/{two}{ending}"),
+    "numbered directory": ("{top}_{step}/{one}{ending}", "{top}_{step}/{two}{ending}"),
+    "overwritten directories": ("{top}/{one}/a{ending}", "{top}/{two}/a{ending}"),
+}
+pytestmark = pytest.mark.parametrize("words", VOCABULARIES.values(), ids=VOCABULARIES)
+
+
+@pytest.fixture
+def run(tmp_path):
+    return Run(tmp_path)
+
+
+def written(run, paths, content, began, gap_seconds=0.1):
+    for position, path in enumerate(paths):
+        os.utime(write(run.top / path, content), (0, began + position * gap_seconds))
+    return dict.fromkeys(paths, content)
+
+
+def under_own_names(run):
+    run.update(ended=True)
+    return {path: content for path, content in run.files().items() if "~incomplete" not in path}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+@pytest.mark.parametrize(("count", "mark"), [(1, Mark.LAST), (2, Mark.UNCLOSED), (2, Mark.LAST), (1, None)])
+def test_a_save_is_held_back_whole_and_only_if_it_was_interrupted(run, words, layout, count, mark):
+    old = written(run, [name.format(step=100, **words) for name in layout], OLD, 1000.5)
+    assert under_own_names(run) == old
+    paths = [name.format(step=200, **words) for name in layout[:count]]
+    new = written(run, paths, NEW, 2000.5)
+    if mark is not None:
+        run.mark(paths[-1], mark)
+    is_interrupted = mark is Mark.UNCLOSED or (count, mark) == (1, Mark.LAST)
+    assert under_own_names(run) == (old if is_interrupted else old | new)
+
+
+@pytest.mark.parametrize("steps", [(1, 2, 3), (100, 200, 300)])
+def test_the_saves_of_a_second_fold_keep_their_names(run, words, steps):
+    name = "{top}_{fold}/{one}_{step}{ending}"
+    old = written(run, [name.format(fold=1, step=step, **words) for step in steps], OLD, 1000.5, gap_seconds=60)
+    assert under_own_names(run) == old
+    path = name.format(fold=2, step=steps[0], **words)
+    new = written(run, [path], NEW, 1200.5)
+    run.mark(path, Mark.LAST)
+    assert under_own_names(run) == old | new
+
+
+def test_a_torn_item_does_not_hold_back_the_finished_ones(run, words):
+    paths = [f"{words['top']}/{words['one']}{'a' * item}{words['ending']}" for item in range(20)]
+    items = written(run, paths, NEW, time.time() - 5)
+    run.mark(paths[-1], Mark.UNCLOSED)
+    del items[paths[-1]]
+    assert under_own_names(run) == items
+
+
+def test_a_closed_file_that_only_its_format_calls_cut_off_keeps_its_name_and_is_no_checkpoint(run, words):
+    path = "{one}{ending}".format(**words)
+    content = pickle.dumps(list(range(3000)))[:-9]
+    write(run.top / path, content)
+    assert set(run.update().pending) == {path}
+    assert under_own_names(run) == {path: content}
+    assert path not in {*run.listing.index.checkpoints, *run.listing.index.incomplete}
+
+
+@pytest.mark.parametrize("name", ["{one}{ending}", "{one}_{step}{ending}"])
+def test_a_save_that_a_quota_has_cut_off_is_held_back_although_the_command_went_on(run, words, name):
+    content = pickle.dumps(list(range(3000)))
+    old = written(run, [name.format(step=100, **words)], content, 1000.5)
+    assert under_own_names(run) == old
+    written(run, [name.format(step=200, **words)], content[:4096], 2000.5)
+    assert under_own_names(run) == old
