@@ -2,7 +2,7 @@
 
 Numbers, extensions and times decide this, and no format has to be known. A save is one of:
 
-- a new numbered directory, unless it has a series of its own;
+- a new directory, unless it has a series of its own;
 - the files of one directory that have the same number in their names;
 - the files of one directory that are overwritten, with those in its unnumbered subdirectories;
 - overwritten files and one of the first two, such as `optimizer.pt` and `model-4.pt` (see `mixed_saves`).
@@ -73,7 +73,7 @@ class NewDirectory(Enum):
     HAS_LOG = False, "it has a log or another continuously written file, as a whole training does"
     HAS_OWN_SERIES = False, "it has numbered saves or items of its own, as a whole training or a batch job does"
     CONTINUES_SERIES = True, "it has a predecessor"
-    NUMBERED_SAVE = True, "it has a number, and a file that may have a program's state"
+    FIRST_SAVE = True, "it has a file that may have a program's state, and it has a number or only a few files"
     UNRECOGNIZED = False, "nothing suggests a save"
 
     def __init__(self, is_save: bool, reason: str) -> None:
@@ -226,7 +226,8 @@ class SaveFinder:
         """Decide whether a new directory is one save. The first rule that matches wins."""
         paths = changed_in(tree)
         earlier = self.predecessors(top)
-        if not (earlier or numbers_in(name_of(top))):
+        is_small = len(paths) <= ALIKE_MAX and not any(number_of(path.removeprefix(top)) for path in paths)
+        if not (earlier or numbers_in(name_of(top)) or is_small):
             return NewDirectory.UNRECOGNIZED
         if any(found.databases for found in tree.values()):
             return NewDirectory.HAS_DATABASE
@@ -237,7 +238,7 @@ class SaveFinder:
         if earlier:
             return NewDirectory.CONTINUES_SERIES
         has_state = len(paths) <= FILES_MAX and any(map(may_have_state, paths))
-        return NewDirectory.NUMBERED_SAVE if has_state else NewDirectory.UNRECOGNIZED
+        return NewDirectory.FIRST_SAVE if has_state else NewDirectory.UNRECOGNIZED
 
     def _has_own_series(self, top: str, paths: Collection[str], earlier: Collection[Entry]) -> bool:
         """Whether the numbered files of a new directory are steps or items, and not the parts of one save.

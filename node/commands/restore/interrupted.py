@@ -29,10 +29,12 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None, attem
     edited = [path for path in files if _is_later_edit(root, path, listing, attempt)]
     finder = SaveFinder(root, listing, {*record.continuous(), *listing.index.continuous, *edited})
     # A temporary file is no part of the save that it was going to replace.
-    comparable = [path for path in files if final_path(name_of(path)) == name_of(path) and finder.predecessors(path)]
+    final = [path for path in files if final_path(name_of(path)) == name_of(path)]
+    comparable = [path for path in final if finder.predecessors(path) or (killed_at and _is_cut_state(root, path))]
     saves = list(finder.saves_among(comparable))
     for each in saves:
-        each.is_new_directory = not each.number and each.folder not in listing.folders
+        is_new = not each.number and each.folder not in listing.folders
+        each.is_new_directory = is_new and bool(finder.predecessors(each.folder))
     save = max(
         MixedSaves(finder, listing, saves, record.mtimes_ns).joined(),
         key=lambda each: (each.mtime, each.number, numbers_in(each.folder)),
@@ -53,6 +55,10 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None, attem
             latest = half.files = {path: Path(root, path).lstat() for path in files if is_within(path, half.folder)}
     may_lack_files = was_aborted or (killed_at and killed_at < save.mtime + PAUSE_SECONDS)
     return save.paths if may_lack_files and finder.missing_file(replace(save, files=latest)) else []
+
+
+def _is_cut_state(root: str, path: str) -> bool:
+    return may_have_state(path) and is_cut_off(Path(root, path))
 
 
 def _is_later_edit(root: str, path: str, listing: Listing, attempt: Attempt) -> bool:

@@ -31,7 +31,7 @@ def group_of(finder, path, size):
 
 
 def classify_directory(finder, top, tree):
-    return answer(finder._root, f"save {top}", [NewDirectory.UNRECOGNIZED, NewDirectory.NUMBERED_SAVE])
+    return answer(finder._root, f"save {top}", [NewDirectory.UNRECOGNIZED, NewDirectory.FIRST_SAVE])
 
 
 def doubt(gate, save, *_):

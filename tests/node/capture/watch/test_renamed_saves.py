@@ -6,7 +6,9 @@ import time
 
 import pytest
 
+from node.commands.restore.interrupted import interrupted_save
 from node.saves.unclosed import Mark
+from protocol.runs.local_files import Attempt
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.disks.trees import write
 
@@ -55,6 +57,20 @@ def test_a_save_is_held_back_whole_and_only_if_it_was_interrupted(run, words, la
     assert under_own_names(run) == (old if is_interrupted else old | new)
 
 
+@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+def test_a_killed_first_save_leaves_no_part(run, words, layout):
+    paths = [name.format(step=100, **words) for name in layout]
+    written(run, paths, NEW, 1000.5)
+    run.mark(paths[-1], Mark.UNCLOSED)
+    assert not under_own_names(run)
+
+
+def test_a_first_save_that_is_cut_off_is_interrupted_if_spore_run_was_killed_too(run, words):
+    path = "{top}/{one}{ending}".format(**words)
+    write(run.top / path, pickle.dumps(list(range(3000)))[:-9])
+    assert interrupted_save(str(run.top), run.listing, time.time(), Attempt(0, 2**63)) == [path]
+
+
 @pytest.mark.parametrize("steps", [(1, 2, 3), (100, 200, 300)])
 def test_the_saves_of_a_second_fold_keep_their_names(run, words, steps):
     name = "{top}_{fold}/{one}_{step}{ending}"
@@ -81,6 +97,7 @@ def test_a_closed_file_that_only_its_format_calls_cut_off_keeps_its_name_and_is_
     assert set(run.update().pending) == {path}
     assert under_own_names(run) == {path: content}
     assert path not in {*run.listing.index.checkpoints, *run.listing.index.incomplete}
+    assert not run.restore(run.top, keep_newer=True).set_aside
 
 
 @pytest.mark.parametrize("name", ["{one}{ending}", "{one}_{step}{ending}"])
