@@ -18,6 +18,14 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
+        "drops a part of a run's last save before the next save is whole",
+        "node/capture/watch/run_removals.py",
+        "                kept.update(saves[key])\n",
+        "                pass\n",
+        "tests/node/capture/watch/test_run_removals.py -k rotation_leaves",
+    ),
+    Mutant(
+        LOSING,
         "takes an unmounted directory for one whose files were deleted",
         "node/capture/watch/root.py",
         "            is_other = self.identity != (status.st_dev, status.st_ino)\n",

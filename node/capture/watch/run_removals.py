@@ -26,10 +26,9 @@ from node.capture.watch.update import Update
 from node.ingest.files.pacing import INCOMPLETE_SECONDS
 from node.saves.checkpoint_globs import matches
 from node.saves.checkpoints import NEVER_FINISHED
-from node.saves.containers import ENDINGS
 from node.saves.names import is_log, stays_open
 from node.saves.namesakes import MEDIA
-from node.saves.save_names import POINTER_BYTES_MAX, final_name, numbers_in, pattern_of
+from node.saves.save_names import POINTER_BYTES_MAX, final_name, may_have_state, numbers_in, pattern_of
 from node.saves.unclosed import PAUSE_SECONDS
 from protocol.clock import SECOND_NS
 from protocol.multimap import grouped
@@ -193,7 +192,7 @@ class _Deletions:
             return True
         if path in self._live or is_log(path) or path.lower().endswith((*MEDIA, *SOURCE_ENDINGS, *SETTINGS_ENDINGS)):
             return False
-        return entry.size > POINTER_BYTES_MAX or (entry.size > 0 and (may_be_small or path.endswith(ENDINGS)))
+        return entry.size > POINTER_BYTES_MAX or (entry.size > 0 and (may_be_small or may_have_state(path)))
 
     def _state_in(self, top: str) -> list[Entry]:
         """A numbered directory that is deleted as a whole may be a save, however small its files are."""
@@ -315,7 +314,7 @@ def lacks_state(save: Save, earlier: Sequence[Entry], listing: Listing) -> bool:
         if saved_ns > written_ns:
             return False
         of_save = (entry.path for entry in files if entry.mtime_ns < saved_ns + PAUSE_SECONDS * SECOND_NS)
-        expected.append({pattern_of(path) for path in of_save if path.endswith((*ENDINGS, ".bin"))})
+        expected.append({pattern_of(path) for path in of_save if may_have_state(path)})
     return bool(expected) and not set.intersection(*expected) <= present
 
 

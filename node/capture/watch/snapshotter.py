@@ -38,7 +38,6 @@ from node.saves.names import may_be_save, stays_open
 from node.saves.save_names import is_report, resembles_save
 from node.saves.unclosed import UnclosedFiles
 from protocol.errors import Code, Reason, SporeError, reason_of
-from protocol.multimap import grouped
 from protocol.steps import newest_of, step_of
 from storage.archive.tree import clamp_time_ns
 from storage.snapshots.index import CHECKPOINTS_MAX, UNREADABLE_MAX
@@ -54,6 +53,7 @@ class _Work(NamedTuple):
 
     checkpoints: dict[str, Framework]  # the outermost checkpoint directories that have changes
     folders: dict[str, FolderChanges]  # the changes outside them
+    inside: dict[str, dict[str, FolderChanges]]  # the changes in each of them
     shrunk: dict[str, Framework]  # a run's whole checkpoints that have only lost files; `folders` has their changes
 
     def may_have_save(self, settings: Settings) -> bool:
@@ -193,7 +193,7 @@ class Snapshotter:
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
         if settings.is_attempt:
-            self._separate_shrunk(work, changes)
+            self._separate_shrunk(work)
         update.checkpoints.update(work.checkpoints)
         is_needed_now = settings.urgent or self.lost.numbers or self.capture.moment.is_repeated
         wait_seconds = 0.0 if is_needed_now else self.capture.pacing.align(self.capture.unread_tails())
@@ -252,26 +252,25 @@ class Snapshotter:
     def _split(self, changes: Changes) -> _Work:
         """Assign each changed directory to the outermost checkpoint that contains it, because that is read as one."""
         framework_of = cache(partial(framework_at, self._access.root, globs=self.capture.settings.checkpoint_globs))
-        work = _Work(checkpoints={}, folders={}, shrunk={})
+        work = _Work(checkpoints={}, folders={}, inside={}, shrunk={})
         for folder, found in changes.folders.items():
             for candidate in ("", *with_parents(folder)):
                 framework = framework_of(candidate)
                 if framework is not None:
                     work.checkpoints[candidate] = framework
+                    work.inside.setdefault(candidate, {})[folder] = found
                     break
             else:
                 work.folders[folder] = found
         return work
 
-    def _separate_shrunk(self, work: _Work, changes: Changes) -> None:
+    def _separate_shrunk(self, work: _Work) -> None:
         """Treat the changes in a checkpoint as plain ones if it has lost files, and is not being saved again.
 
         Its deletions then wait for the next save, while its logs and new reports are stored.
         """
-        inside = (folder for folder in changes.folders if folder not in work.folders)
-        by_checkpoint = grouped(inside, lambda folder: _outermost(folder, work.checkpoints))
-        for path in by_checkpoint.keys() & work.checkpoints.keys() & self.listing.index.checkpoints.keys():
-            tree = {folder: changes.folders[folder] for folder in by_checkpoint[path]}
+        for path in work.checkpoints.keys() & self.listing.index.checkpoints.keys():
+            tree = work.inside[path]
             if not any(found.removed for found in tree.values()):
                 continue
             written = self._written_among(changed_in(tree))
@@ -407,10 +406,6 @@ class Snapshotter:
     def _listed(self, paths: Iterable[str]) -> list[str]:
         """Return those of the paths that are in the listing. The watched directory itself always is."""
         return [path for path in paths if not path or path in self.listing]
-
-
-def _outermost(folder: str, tops: Container[str]) -> str | None:
-    return next((top for top in ("", *with_parents(folder)) if top in tops), None)
 
 
 def _most_recent(saved_ns: dict[str, int], folders: Container[str]) -> dict[str, int]:
