@@ -29,6 +29,7 @@ class Cause(StrEnum):
     STEP_FELL = "step_fell"
     NOT_RESUMED = "not_resumed"
     NEWEST_DELETED = "newest_deleted"
+    DOUBTED = "doubted"
     SHRANK = "shrank"
     MOUNT_CHANGED = "mount_changed"
     STARTED_AGAIN = "started_again"
@@ -39,13 +40,14 @@ class Cause(StrEnum):
 
 
 # Correct runs cause these too, so the snapshot is protected without a warning. Only 0.4.0 wrote the last two.
-PRECAUTIONS = (Cause.NEWEST_DELETED, "unobserved", "name_taken")
+PRECAUTIONS = (Cause.NEWEST_DELETED, Cause.DOUBTED, "unobserved", "name_taken")
 
 _EXPLANATIONS: dict[str, str] = {
     Cause.STEP_FELL: "the step fell",
     Cause.NOT_RESUMED: "the command saved without reading the restored checkpoint",
     "unobserved": "the agent could not see whether the command read the restored checkpoint",
     Cause.NEWEST_DELETED: "the command deleted its newest checkpoint",
+    Cause.DOUBTED: "the command skips finished work, or has started over",
     Cause.SHRANK: "half of the data or all checkpoints disappeared",
     Cause.MOUNT_CHANGED: "the directory or a mount in it was replaced",
     Cause.STARTED_AGAIN: "the finished run started again",

@@ -25,6 +25,7 @@ from storage.portable.walk import files_below, ignore_error
 
 FOLDER = "attempts"
 UNCONFIRMED = "unconfirmed"  # a label: the start of a command that may have started over, in nanoseconds
+STOPPED = b" stopped"  # follows that time once spore has stopped the command
 TOUCH_SECONDS = 1.0  # besides the supervisor's calls, which follow the command's writes
 END_SECONDS = 5.0  # a hung mount must not delay the attempt's end for longer
 RECORDS_MAX = 256  # as many as the registry has inactive directories
@@ -96,15 +97,18 @@ def last_attempt(directory: Path, name: str, folder: Path | str) -> Attempt | No
     """Return the last attempt in a directory, or None if it has no readable record."""
     record = _record_of(directory, name, folder)
     try:
-        return Attempt(int(record.read_bytes()), confirmed_end_ns(Path(folder), directory, record.stat().st_mtime_ns))
+        return confirmed_attempt(Path(folder), directory, int(record.read_bytes()), record.stat().st_mtime_ns)
     except OSError, ValueError:
         return None
 
 
-def confirmed_end_ns(folder: Path, directory: Path, ended_ns: int) -> int:
-    """Return until when an attempt's writes continue the run. Those of a command that may have started over do not."""
-    started_ns = read_label(folder, directory, UNCONFIRMED)
-    return min(ended_ns, int(started_ns)) if started_ns.isdigit() else ended_ns
+def confirmed_attempt(folder: Path, directory: Path, began_ns: int, ended_ns: int) -> Attempt:
+    """Return when an attempt's writes continue the run. Those of a command that may have started over do not."""
+    label = read_label(folder, directory, UNCONFIRMED)
+    started_ns = label.removesuffix(STOPPED)
+    if not started_ns.isdigit():
+        return Attempt(began_ns, ended_ns)
+    return Attempt(began_ns, min(ended_ns, int(started_ns)), stopped_ns=ended_ns if label.endswith(STOPPED) else 0)
 
 
 def is_live(directory: Path, name: str, folder: Path | str) -> bool:

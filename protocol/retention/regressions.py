@@ -3,21 +3,16 @@
 Only the writer sees the others (`protocol.holds.Cause`), and it records their protections itself.
 """
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from protocol.holds import Cause
-from protocol.steps import folder_of, is_behind, is_setting, lowercase_name, series_key, step_of
+from protocol.steps import folder_of, is_behind, series_key, step_of
 from protocol.streams.summary import Summary
 from protocol.values import Record
 
 LOST_FILES_MIN = 2  # one file may be a lock or a marker
 SCRATCH_FILES_MAX = 20  # a run's command may delete this many beside its checkpoints, as after each evaluation
-ONE_SAVE_NS = 600 * 10**9  # the files of one save are written within this time
-
-RESUMABLE = re.compile(r"last|latest|best|resume|^(?:checkpoint|ckpt)(?:\.|$)")
-_INPUT = re.compile(r"(?<![a-z])(?:base(?![a-z])|pretrain|teacher|init|vocab|data|cache)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,28 +71,6 @@ def saved_lower_step(earlier: Mapping[str, int], now: Mapping[str, int]) -> bool
         series = folder_of(path), series_key(path)
         are_behind[series] = are_behind.get(series, True) and is_behind(path, previous.get(series, path))
     return any(are_behind.values())
-
-
-def is_input(path: str) -> bool:
-    """Whether a file in a checkpoint's format is named like a base model or like data."""
-    return _INPUT.search(lowercase_name(path)) is not None
-
-
-def saved_with(newest: str, checkpoints: Mapping[str, int]) -> list[str]:
-    """Return the checkpoints that a trainer may read to resume from `newest`: its step's, and some without a step.
-
-    A trainer that starts from nothing reads its base model or its data too, so those must not count.
-    """
-
-    def is_included(path: str) -> bool:
-        name = lowercase_name(path)
-        if step_of(path) is not None:
-            return step_of(path) == step_of(newest)
-        if path == newest or RESUMABLE.search(name):
-            return True
-        return checkpoints[path] >= checkpoints[newest] - ONE_SAVE_NS and not (is_input(path) or is_setting(path))
-
-    return list(filter(is_included, checkpoints))
 
 
 def trained_after(before: Summary, after: Summary, cause: Cause | None, is_renumbered: bool = False) -> int:

@@ -26,6 +26,7 @@ UPLOAD_MS_MAX = 3_600_000  # no change should wait longer, however rarely the ru
 STALL_MS_MIN, STALL_INTERVALS = 600_000, 3  # an evaluation may delay a save
 RECENT_MS = 24 * 3600 * 1000  # an ended run counts in `status` for this long
 STARTED_OVER = "its training started over; `spore logs` has the reason"
+REPEATS_WORK = "two attempts in a row read no save and got no further; make the command load its checkpoint"
 UNSEEDED = (
     "will start over in a later attempt, unless its model and data have a fixed seed; "
     "set a seed at the start of the script (`spore logs` has the reason)"
@@ -127,7 +128,7 @@ def health_of(view: StreamView, run: str, state: str = "", is_durable: IsDurable
         behind_ms=verdict.behind_ms,
         why=verdict.why,
         stopped_saving=state == RUNNING and report is not None and _has_stopped_saving(report, view.ctx.now_ms),
-        went_backwards=_regression(view, run, current, report),
+        went_backwards=_regression(view, run, current, report) or _repetition(reports, state, view.ctx.now_ms),
         interval_ms=report.interval_ms if report is not None else 0,
         hosts=progress.hosts,
         attempts=_attempts(reports, lease, state, durable),
@@ -287,6 +288,16 @@ def _regression(view: StreamView, run: str, current: Checkpoint | None, report: 
     has_caught_up = current is not None and (current.step or 0) > (report.resumed_step or 0)
     is_old = view.ctx.now_ms - report.started_ms >= PROTECTED_MS
     return "" if has_caught_up or is_old else STARTED_OVER
+
+
+def _repetition(reports: list[Report], state: str, now_ms: int) -> str:
+    """Describe a run whose last two ended attempts have only repeated work, until a later one gets further."""
+    ended = reports[:-1] if state == RUNNING else reports
+    if state == FINISHED or [report.repeats_work for report in ended[-2:]] != [True, True]:
+        return ""
+    last = reports[-1]
+    has_got_further = bool(last.points) and not last.repeats_work
+    return "" if has_got_further or now_ms - last.seen_ms >= PROTECTED_MS else REPEATS_WORK
 
 
 def _has_climbed_to(report: Report, step: int) -> bool:

@@ -35,10 +35,15 @@ class Attempt:
 
     began_ns: int
     ended_ns: int
+    stopped_ns: int = 0  # from `ended_ns` until then, a command ran that spore has stopped
 
     def covers(self, write: Write) -> bool:
         """Whether a file was last written before the attempt ended. A hard link or `chown` changes only its ctime."""
         return write.changed_ns <= self.ended_ns or self.began_ns <= write.modified_ns <= self.ended_ns
+
+    def has_discarded(self, write: Write) -> bool:
+        """Whether a file was last written by a command that spore has stopped."""
+        return self.ended_ns < write.modified_ns <= self.stopped_ns
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +118,12 @@ def is_own(local: Local, directory: Directory) -> bool:
 
 def is_abandoned(local: Local, directory: Directory, snapshot: Snapshot) -> bool:
     """Whether something is left from before the run moved on without it."""
+    attempt = directory.attempt
+    if attempt is not None and local.writes and all(map(attempt.has_discarded, local.writes)):
+        return True
     if not directory.is_superseded:
         return False
-    if directory.attempt is not None and all(map(directory.attempt.covers, local.writes)):
+    if attempt is not None and all(map(attempt.covers, local.writes)):
         return True
     return all(write.changed_ns <= snapshot.taken_ns for write in local.writes)
 

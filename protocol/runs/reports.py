@@ -57,6 +57,7 @@ class Report:
     why: Reason = NO_REASON
     edited: str = ""  # the source files that had changed since the checkpoint that spore passed to the command
     started_over: bool = False  # the command repeats the work of a checkpoint that it did not get or read
+    repeats_work: bool = False  # it has read no save, and has saved only steps that the run had reached
     unseeded: bool = False  # the next attempt will not get the random numbers that this one drew before it trained
 
     def point(self, mark: str) -> Point | None:
@@ -86,6 +87,7 @@ class Report:
             "code": str(self.why.code) if self.why else "",
             "edited": clipped(self.edited, EDITED_BYTES_MAX),
             "over": 1 if self.started_over else None,
+            "repeats": 1 if self.repeats_work else None,
             "unseeded": 1 if self.unseeded else None,
         }
         stated = [(key, value) for key, value in fields.items() if value is not None and value != ""]
@@ -153,6 +155,7 @@ def report_of(record: Record | None) -> Report | None:
         why=Reason(_CODES.get(text_in(meta, "code"), Code.UNSPECIFIED), why) if why else NO_REASON,
         edited=clipped(text_in(meta, "edited"), EDITED_BYTES_MAX),
         started_over=_number(meta, "over") == 1,
+        repeats_work=_number(meta, "repeats") == 1,
         unseeded=_number(meta, "unseeded") == 1,
     )
 

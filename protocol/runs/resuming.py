@@ -1,163 +1,202 @@
-"""Decides whether a command has resumed, and which of its saves descend from the checkpoint that it loaded.
+"""Decides from the order of a command's reads and writes whether it continues a run, or undoes the run's progress.
 
-Each checkpoint has a *depth*. A command that has loaded the newest checkpoint saves at a greater depth than all before
-it. `newest_of` compares depths first, because a trainer may count from 1 at each start, and clocks may differ.
+A command that starts over repeats the run's saves in their first order. A command that skips finished work, such as
+the first folds, leaves the earlier saves alone. No word in a name matters: paths are only compared with each other.
 """
 
 import re
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterable
+from enum import StrEnum, auto
 from typing import NamedTuple
 
-from protocol.retention.regressions import RESUMABLE, is_input
-from protocol.steps import (
-    are_one_series,
-    counts_in,
-    heads_of,
-    is_behind,
-    is_called_latest,
-    is_setting,
-    lowercase_name,
-    series_key,
-    step_of,
-)
-
-ANY_SERIES = "/"  # no series has this key
-ROUNDING_NS = 2 * 10**9  # a restore to another file system may round a time down by this much
-
-# A batch job numbers its results too, and may finish them in any order. These words are a trainer's.
-_UNFINISHED = re.compile(r"last|latest|checkpoint|ckpt")
-_TRAINED = re.compile(r"step|epoch|iter|model|weights|state|snapshot|save|policy|agent|net|checkpoint|ckpt|\.pth")
-_RESULT = re.compile(r"(?:feat|feature|embedding|activation|latent|logit|pred|prediction|result|hidden_state)s[^/]*$")
-_PART = re.compile(r"(?:fold|(?<![a-z])(?:cv|split|seed|trial|task|shard|part|chunk))s?[-_=/]?([0-9]+)")
-_DIRECTORY_NUMBER = re.compile(r"[-_]?#(?=/)")  # in a series key; Ultralytics writes to `train`, and then to `train2`
+_NUMBER = re.compile(r"[0-9]+")
 
 
-class Saved(NamedTuple):
-    """The save time and the depth of one checkpoint."""
-
-    saved_ns: int
-    depth: int
-
-
-@dataclass(frozen=True, slots=True)
-class Descent:
-    """A command's saves in these `series` descend from a checkpoint that it loaded, and get this `depth`."""
-
-    depth: int = 0
-    series: Sequence[str] = ()
-
-    def includes(self, path: str) -> bool:
-        return ANY_SERIES in self.series or series_key(path) in self.series
+class Role(StrEnum):
+    SAVE = auto()
+    DATABASE = auto()  # a read shows a resume, and a write stops nothing
+    UNKNOWN = auto()  # a format that spore does not know; it can show a resume if the run has kept writing it
 
 
-def is_same_training(save: str, chosen: str) -> bool:
-    """Whether a new save belongs to the training that wrote `chosen`. Only such a save can show a restart from zero.
+class File(NamedTuple):
+    """A file that a run has, or has had. Logs, settings and images are no evidence, and are left out."""
 
-    Before it resumes, a command may write a cache or its initial model, or export a model that it has finished before.
+    path: str
+    role: Role
+    first_ns: int  # when the run first wrote this path
+    last_ns: int | None  # the file's modification time, or None if the run has deleted it
+    is_rewritten: bool = False  # one attempt has written it several times
+
+
+class Offence(NamedTuple):
+    """The write or deletion with which a command undoes the run's progress."""
+
+    path: str
+    is_deletion: bool = False
+
+
+def pattern_of(path: str) -> str:
+    """Return a path without its numbers. The saves of one numbered series have the same pattern."""
+    return _NUMBER.sub("#", path)
+
+
+def kind_of(path: str) -> str:
+    """Return what a save has in common with its counterparts in other steps, folds and directories."""
+    return pattern_of(path.rpartition("/")[2])
+
+
+def is_initial(path: str) -> bool:
+    """Whether a path's last number is 0. A correct command may save its step 0 before it resumes."""
+    return numbers_in(path)[-1:] == (0,)
+
+
+def numbers_in(path: str) -> tuple[int, ...]:
+    return tuple(map(int, _NUMBER.findall(path)))
+
+
+def in_first_order(files: Iterable[File]) -> list[File]:
+    """Sort files by their first writes, and drop each deleted one that no save has succeeded, as a scratch file."""
+    ordered = sorted(files, key=lambda file: (file.first_ns, numbers_in(file.path), file.path))
+    patterns = {pattern_of(file.path) for file in ordered if file.role is Role.SAVE and file.last_ns is not None}
+    return [file for file in ordered if file.last_ns is not None or pattern_of(file.path) in patterns]
+
+
+def _progress_ns(file: File) -> int:
+    """Return when a save last advanced the run. A file that each attempt writes once at its start never does again."""
+    return file.last_ns if file.is_rewritten and file.last_ns is not None else file.first_ns
+
+
+class History:
+    """Divides a run's files into its progress and those that it wrote once at start-up. It needs an existing save.
+
+    Start-up ends with the first save that the run has repeated: rewritten, or followed by another of its pattern.
     """
-    if is_setting(save) or is_setting(chosen):
-        return False
-    if are_one_series(save, chosen):
-        return True
-    is_export = step_of(chosen) is not None and step_of(save) is None and not is_called_latest(save)
-    return not (is_export or is_input(save) or is_input(chosen))
+
+    def __init__(self, files: Iterable[File]) -> None:
+        ordered = in_first_order(files)
+        saves = [file for file in ordered if file.role is Role.SAVE]
+        existing = [file for file in saves if file.last_ns is not None]
+        self.position = {file.path: number for number, file in enumerate(ordered)}
+        self.newest = max(reversed(existing), key=_progress_ns).path
+
+        members = Counter(pattern_of(file.path) for file in saves)
+        repeated = [file for file in saves if file.is_rewritten or members[pattern_of(file.path)] > 1]
+        start_up_end = self.position[repeated[0].path] if repeated else 0
+        newest_kind = kind_of(self.newest)
+        progress = [
+            file for number, file in enumerate(ordered) if number >= start_up_end or kind_of(file.path) == newest_kind
+        ]
+        self.saves = {file.path for file in progress if file.role is Role.SAVE}
+        self.existing = [file.path for file in existing if file.path in self.saves]
+        # No correct command writes one of these again before it resumes.
+        self.counterparts = {
+            file.path
+            for file in repeated
+            if kind_of(file.path) == newest_kind and (file.is_rewritten or not is_initial(file.path))
+        }
+
+        last_by_pattern = {pattern_of(file.path): file.path for file in progress if file.last_ns is not None}
+        live = (file.path for file in ordered if file.is_rewritten or file.role is Role.DATABASE)
+        self.current = {self.newest, *last_by_pattern.values(), *live}  # a command that reads one has resumed
 
 
-def adds_progress(save: str, chosen: str, earlier: Collection[str]) -> bool:
-    """Whether a save is a further checkpoint. A command that has yet to resume may rewrite one, or save its step 0."""
-    return save not in earlier and step_of(save) != 0 and is_same_training(save, chosen)
+class Judge:
+    """Follows one command. Report its reads of restored files, and its writes and deletions of saves, in their order.
 
-
-def replaces_progress(save: str, chosen: str, earlier: Collection[str], loaded: Collection[str]) -> bool:
-    """Whether a save would set the run back, if its command has not resumed from `chosen` or an alternative to it.
-
-    It would if it overwrites `chosen`, or has no higher a step in that series. A command that has `loaded` nothing must
-    not overwrite any of the `earlier` checkpoints that it could resume from, such as the best model.
-    Step 0 is excused, because a command may save its initial model before it resumes.
+    A *suspicion* is a write or deletion that a correct command may also make, as when its ranks store their settings
+    before they resume. The command's next steps refute or confirm it.
     """
-    step = step_of(save)
-    was_resumable = save in earlier and is_alternative(save, chosen)
-    if save == chosen or (was_resumable and step != 0 and not loaded):
-        return not is_setting(save)
-    series = {_DIRECTORY_NUMBER.sub("", series_key(path)) for path in (save, chosen)}
-    has_same_counts = len(series) == 1 and counts_in(save) == counts_in(chosen)
-    if step == 0 or not (has_same_counts or is_behind(save, chosen)):
-        return False
-    is_trainers = step is not None or _UNFINISHED.search(lowercase_name(save)) is not None
-    return save in earlier or (is_trainers and not is_further_work(save, chosen))
 
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._loaded: dict[str, str] = {}  # the restored saves that it has read, by pattern
+        self._changed: set[str] = set()  # the restored saves that it has written or deleted
+        self._first_unchanged = 0  # in `History.existing`
+        self._has_skipped = False
+        self._has_replaced_newest = False
+        self.resumed_from: str | None = None
+        self.suspicion: Offence | None = None
+        self.offence: Offence | None = None
+        self.has_replaced = False  # it has written or deleted a part of the run's progress
 
-def needs_guard(path: str, chosen: str, observed: Collection[str]) -> bool:
-    """Whether a restored save may be a model that `replaces_progress` does not protect, such as `model.pt`.
+    @property
+    def is_decided(self) -> bool:
+        return self.resumed_from is not None or self.offence is not None
 
-    Its name does not tell it from a side file that a command rewrites before it resumes, so it cannot stop the command.
-    """
-    stops_command = path in observed and is_alternative(path, chosen)
-    return not (stops_command or is_setting(path) or is_input(path))
+    def read(self, path: str) -> None:
+        """Note a read. Once the command has replaced the newest save, a read of an older one is too late."""
+        if self.is_decided or self._has_replaced_newest:
+            return
+        self._loaded[pattern_of(path)] = path
+        if path in self._history.current:
+            self._resume(path)
 
+    def write(self, path: str) -> None:
+        """Note that the command has begun to write a save, which may have a new path."""
+        history = self._history
+        if self.is_decided:
+            return
+        loaded = self._loaded.get(pattern_of(path))
+        position = history.position.get(path, len(history.position))
+        if loaded is not None and history.position[loaded] <= position:  # it continues from an older save
+            self._resume(loaded)
+        elif path in history.saves:
+            self._write_again(path)
+        elif path not in history.position:
+            self._write_new(path)
 
-def is_further_work(save: str, chosen: str) -> bool:
-    """Whether a new file is another fold's save or a batch job's result. Its command has no need to read `chosen`."""
-    path = save.lower()
-    is_result = _RESULT.search(path) is not None or _TRAINED.search(path) is None
-    return _PART.findall(path) != _PART.findall(chosen.lower()) or (is_result and step_of(path) is not None)
+    def _write_again(self, path: str) -> None:
+        history = self._history
+        left_alone = self._note_change(path)
+        if left_alone is None:
+            self.offence = Offence(path)
+        elif history.position[left_alone] < history.position[path]:  # as in an interrupted fold
+            self._has_skipped = True
+            self.suspicion = None
+        elif path == history.newest:  # this may be a scratch file beside finished results
+            self.offence = self.suspicion
+        elif path in history.counterparts:
+            self.offence = Offence(path)
+        else:
+            self.suspicion = self.suspicion or Offence(path)
 
+    def _write_new(self, path: str) -> None:
+        """A new save shows further work, unless it takes the place of saves that the command has deleted."""
+        if self.suspicion is None or not self.suspicion.is_deletion:
+            self.suspicion = None
+        elif kind_of(path) == kind_of(self._history.newest):
+            self.offence = self.suspicion
 
-def is_alternative(path: str, chosen: str) -> bool:
-    """Whether a command may resume from a checkpoint instead of `chosen`. A new training reads its base model too."""
-    name = path.rpartition("/")[2]
-    if are_one_series(name, chosen.rpartition("/")[2]):
-        return True
-    is_named_like_save = step_of(path) is not None or RESUMABLE.search(name.lower()) is not None
-    return is_named_like_save and not is_input(path)
+    def delete(self, path: str) -> None:
+        """Note a deletion. Deleting all saves is only a suspicion, because a command may clean up at its end."""
+        if self.is_decided or path not in self._history.saves:
+            return
+        if self._note_change(path) is None and not self._has_skipped:
+            self.suspicion = Offence(self._history.newest, is_deletion=True)
 
+    def append(self, path: str) -> None:
+        """Note that the command has extended a file. That replaces nothing, but the file is no finished work either."""
+        self._changed.add(path)
 
-def resumes_from(loaded: str, chosen: str, save: str) -> bool:
-    """Whether a command has resumed that loaded an alternative to `chosen`, and then made its first save.
+    def end(self, has_succeeded: bool) -> None:
+        """Decide on a suspicion, because the command has ended."""
+        if not has_succeeded:
+            self.offence = self.offence or self.suspicion
+        self.suspicion = None
 
-    It has not if it repeats the steps of `chosen` after it loaded an earlier stage's result, or an old opponent.
-    """
-    if not are_one_series(save, chosen) or is_behind(chosen, save):
-        return True
-    is_beside = loaded.rpartition("/")[0] == chosen.rpartition("/")[0]
-    if are_one_series(loaded, chosen):
-        return is_behind(loaded, save) or not is_beside or not is_behind(loaded, chosen)
-    is_above = chosen.startswith(loaded[: loaded.rfind("/") + 1])
-    repeats_loaded = is_behind(save, chosen) and (step_of(save) or 0) <= (step_of(loaded) or 0)
-    return is_above and not repeats_loaded
+    def _resume(self, path: str) -> None:
+        self.resumed_from = path
+        self.suspicion = None
 
-
-def descent_from(loaded: Collection[str], chosen: str, known: Mapping[str, Saved]) -> Descent:
-    """Return the descent of a command that has `loaded` some of the `known` checkpoints before its first save.
-
-    Only the newest of a series counts, because the successor of an older checkpoint may still be behind the newest.
-    """
-    depths = {path: each.depth for path, each in known.items()}
-    depth = max(depths.values(), default=0) + 1
-    if chosen in loaded:
-        return Descent(depth, [ANY_SERIES])
-    heads = heads_of({path: each.saved_ns for path, each in known.items()}, depths)
-    return Descent(depth, [series for series, path in heads.items() if path in loaded])
-
-
-def with_depths(saved_ns: Mapping[str, int], known: Mapping[str, Saved], descent: Descent) -> dict[str, Saved]:
-    """Give each checkpoint its depth. One that is `known`, also under another name, keeps the depth that it has.
-
-    A new one of unknown descent shares the greatest depth with the newest of its series, so steps and times decide.
-    """
-    by_time = {each.saved_ns: each.depth for each in known.values()}
-    depths: dict[str, int] = {}
-    for path, time_ns in saved_ns.items():
-        if path in known and 0 <= known[path].saved_ns - time_ns < ROUNDING_NS:
-            depths[path] = known[path].depth
-        elif time_ns in by_time:
-            depths[path] = by_time[time_ns]
-        elif descent.includes(path):
-            depths[path] = descent.depth
-    greatest = max(depths.values(), default=0)
-    contested = {series_key(path) for path in saved_ns if path not in depths}
-    for series, head in heads_of({path: saved_ns[path] for path in depths}, depths).items():
-        if series in contested:
-            depths[head] = greatest
-    return {path: Saved(time_ns, depths.get(path, greatest)) for path, time_ns in saved_ns.items()}
+    def _note_change(self, path: str) -> str | None:
+        """Return the earliest save that the command still leaves alone, if there is one."""
+        self.has_replaced = True
+        self._has_replaced_newest |= path == self._history.newest
+        self._changed.add(path)
+        existing = self._history.existing
+        while self._first_unchanged < len(existing):
+            if existing[self._first_unchanged] not in self._changed:
+                return existing[self._first_unchanged]
+            self._first_unchanged += 1
+        return None

@@ -136,6 +136,9 @@ class Tracker:
         unseeded = unseeded or self.report.unseeded
         self.report = replace(self.report, edited=edited, started_over=started_over, unseeded=unseeded)
 
+    def note_repetition(self, repeats_work: bool) -> None:
+        self.report = replace(self.report, repeats_work=repeats_work)
+
     def end(self, state: str, exit_code: int | None, now_ms: int) -> None:
         self.report = replace(self.report, state=state, exit_code=exit_code, seen_ms=now_ms)
 

@@ -18,6 +18,13 @@ class Part(NamedTuple):
     size: int
 
 
+class FirstWrite(NamedTuple):
+    """When a run first wrote a path, and whether one attempt has written it several times."""
+
+    time_ns: int
+    is_rewritten: bool = False
+
+
 @dataclass(slots=True)
 class Index:
     """One snapshot. Part numbers start at 1, and a snapshot keeps the numbers of the one that it continues."""
@@ -32,7 +39,8 @@ class Index:
     incomplete: set[str] = field(default_factory=set)  # checkpoints that their program never finished
     open_files: set[str] = field(default_factory=set)  # copied while a program had them open for writing
     continuous: set[str] = field(default_factory=set)  # files of a run whose changed pages are stored
-    depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.runs.resuming`
+    depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.runs.depths`
+    trail: dict[str, FirstWrite] = field(default_factory=dict)  # see `node.capture.watch.trail`
     unreadable: dict[str, str] = field(default_factory=dict)  # why these paths are missing or outdated
     withheld: set[int] = field(default_factory=set)  # the parts with git-ignored files, which guests do not get
     knows_shards: bool = False  # a watch of 0.10.0 or later wrote it; see `node.commands.restore.misjudged_shards`
@@ -53,6 +61,7 @@ class Index:
             "open": sorted(self.open_files),
             "continuous": sorted(self.continuous),
             "depths": self.depths,
+            "trail": self.trail,
             "unreadable": self.unreadable,
             "withheld": sorted(self.withheld & self.parts.keys()),
             "knows_shards": self.knows_shards,
@@ -81,6 +90,7 @@ def parse_index(content: bytes) -> Index:
             set(fields.get("open", ())),
             set(fields.get("continuous", ())),
             depths=dict(fields.get("depths", {}).items()),
+            trail={path: FirstWrite(*write) for path, write in fields.get("trail", {}).items()},
             unreadable=dict(fields.get("unreadable", {}).items()),
             withheld=set(fields.get("withheld", ())),
             knows_shards=fields.get("knows_shards") is True,
@@ -103,5 +113,6 @@ def _is_valid(index: Index) -> bool:
         and all(is_number(saved_ns, -NUMBER_MAX) for saved_ns in index.checkpoints.values())
         and all(type(path) is str for path in (*index.incomplete, *index.open_files, *index.continuous))
         and all(map(is_number, index.depths.values()))
+        and all(is_number(ns, -NUMBER_MAX) and type(is_rewritten) is bool for ns, is_rewritten in index.trail.values())
         and all(type(why) is str for why in index.unreadable.values())
     )

@@ -98,8 +98,8 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "takes the agent's own read of a checkpoint for the command's",
         "node/capture/watch/reads.py",
-        "self.poll(own_fd=fd)",
-        "self.poll()",
+        "self._poll(own_fd=fd)",
+        "self._poll()",
         "-x tests/node/capture/watch/test_own_reads.py",
     ),
 )

@@ -112,6 +112,12 @@ class RunMonitor:
         if followed is not None and followed.tracker.report.token == token:
             followed.tracker.note_resumption(edited, started_over, unseeded)
 
+    def note_repetition(self, run: str, repeats_work: bool) -> None:
+        """Note whether the command has read no save, and has saved only steps that the run had reached."""
+        self._recover(run)
+        if followed := self._followed.get(run):
+            followed.tracker.note_repetition(repeats_work)
+
     async def end(self, run: str, token: str, state: str, exit_code: int) -> None:
         """Report an attempt's end now, because its `spore run` may stop this agent next."""
         followed = self._followed.get(run)

@@ -16,6 +16,7 @@ DOUBTFUL = "doubtful"  # also one of them: no read was seen, although automatic 
 STARTED_OVER = "started_over"  # and this one: the command had to resume, and its files are no longer stored
 RESTARTED = "restarted"  # and this one: the agent may have missed a read, so ask again with `opened`
 READ_FILES_MAX = 256  # in `run_expect`, whose line has at most 64 KiB
+WITNESSED_FILES_MAX = 2_000  # the agent's registry lists them, so that it can observe a command after a restart
 
 
 def require_run_name(name: str) -> str:

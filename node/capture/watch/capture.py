@@ -21,7 +21,7 @@ from node.capture.watch import content
 from node.capture.watch.access import Access
 from node.capture.watch.crash_damage import has_crash_damage, warn_once
 from node.capture.watch.databases import Database, Databases
-from node.capture.watch.deferral import CHANGING, NAME_TOO_LONG, NOT_RESUMED, OPEN, PACED, Deferred
+from node.capture.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
 from node.capture.watch.file_store import RECENT_NS, FileStore, SourceFile
 from node.capture.watch.lags import WatchedLags
 from node.capture.watch.moment import Moment
@@ -203,8 +203,6 @@ class Capture:
             if is_continuous:
                 self.files.pages.learn(fd, entry)
             return Captured(entry, path in index.incomplete, path in index.checkpoints, is_continuous=is_continuous)
-        if self.settings.guarded.get(path, status.st_mtime_ns) != status.st_mtime_ns:
-            raise Deferred(NOT_RESUMED, 1.0)
         age_ns = time.time_ns() - status.st_ctime_ns
         file = SourceFile(fd, path, status, writer_of(fd))
         if has_crash_damage(old, status, self.settings.crash_noticed_ns):

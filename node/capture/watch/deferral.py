@@ -13,7 +13,6 @@ QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")
 NAME_TOO_LONG = Reason(Code.UNSUPPORTED_FILE, "is unfinished, and its name is too long for a copy; rename it")
 NO_FILES = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it has no files")  # so nothing in it can be lost
 UNCLOSED = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: its program did not finish writing it")
-NOT_RESUMED = Reason(Code.CHECKPOINT_INCOMPLETE, "was overwritten by a command that has not read its checkpoint")
 
 
 class Deferred(Exception):

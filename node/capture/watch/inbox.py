@@ -6,8 +6,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from node.capture.watch.terms import Choice
-
 
 @dataclass(slots=True)
 class Request:
@@ -17,7 +15,6 @@ class Request:
     has_writer_ended: bool = False  # no command is writing, so no file has to settle
     has_writer_succeeded: bool = False  # nothing will complete a checkpoint that seems incomplete
     unstored: Collection[str] = ()  # see `Settings`
-    choice: Choice | None = None  # a command starts after this update, and its reads are to be watched
     done: asyncio.Event = field(default_factory=asyncio.Event)
 
 

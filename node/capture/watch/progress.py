@@ -2,26 +2,19 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import islice
 
-from node.base.files.paths import is_within_any, with_parents
-from node.capture.watch.deferral import NOT_RESUMED
-from node.capture.watch.read_probe import Expectation, ReadProbe, mtimes_of, state_among
+from node.base.files.paths import is_within_any
+from node.capture.watch.read_probe import ReadProbe
 from node.capture.watch.registry import Registration
-from node.capture.watch.terms import Choice
 from node.capture.watch.update import Update
 from node.saves.checkpoint_globs import matches
-from node.saves.names import is_log, may_be_save
+from node.saves.names import is_log
 from protocol.holds import Cause
 from protocol.retention import regressions
-from protocol.runs import resuming
-from protocol.runs.resuming import Saved
-from protocol.steps import folder_of, is_behind, is_setting, newest_of, series_key, step_of
+from protocol.runs.depths import Saved, with_depths, with_earlier_ahead
+from protocol.steps import is_behind, newest_of, series_key, step_of
 from protocol.streams.summary import Summary, shortened
 from storage.snapshots.listing import REWRITTEN_MAX, Listing
-
-FILES_MAX = 1_000  # per checkpoint; the files to observe are chosen among them
-OBSERVED_MAX = 32  # files of each checkpoint that `spore run` has not named
 
 
 @dataclass(slots=True)
@@ -29,9 +22,8 @@ class _Changes:
     """The events since the last snapshot."""
 
     saved: bool = False  # the listing has a new checkpoint
-    has_started_over: bool = False  # the command has saved without having read its checkpoint
-    may_fall: bool = False  # the first save since the command passed over the newest checkpoint on purpose
-    is_renumbered: bool = False  # the command has resumed, and then saved under a lower number
+    is_renumbered: bool = False  # the step has fallen, although the command has not started over
+    has_repeated: bool = False  # a checkpoint has returned that this attempt had written and deleted
     rewriting: Collection[str] = ()  # the series in which a listed checkpoint is being overwritten
     replaced: bool = False  # the directory has another device or inode
     earlier: Mapping[str, Saved] = field(default_factory=dict)  # the checkpoints of that snapshot
@@ -49,9 +41,7 @@ class Progress:
         self._registration = registration
         self._probe = probe
         self._copies: list[str] = []  # the next attempt drops them, which must not look like a regression
-        self._has_diverged = False  # it has loaded another checkpoint, or automatic resume has declined the newest
-        self._may_warn = False  # the command was given a checkpoint, and has not been found to start over
-        self._unlisted: Collection[str] = probe.expected.unlisted if probe.expected else ()
+        self._causes: set[Cause] = set()  # for which this watch has protected a snapshot
         index = listing.index
         self.checkpoints = {path: Saved(ns, index.depths.get(path, 0)) for path, ns in index.checkpoints.items()}
         self._changes = _Changes(earlier=self.checkpoints)
@@ -70,92 +60,52 @@ class Progress:
         paths = [path for path in checkpoints if matches(self._registration.checkpoint_globs, path)]
         return {path: checkpoints[path].saved_ns for path in paths or checkpoints}
 
-    def expect_read(self, choice: Choice, pending: Collection[str] = ()) -> None:
-        """Begin to observe which checkpoint the command loads. The agent still has to read the `pending` paths.
-
-        Without a choice, as in a run's further directory, the newest checkpoint is observed to explain a lower step.
-        """
-        files = {path: self._checkpoint_with(path, choice.checkpoint) for path in choice.files}
-        chosen = next(iter(files.values()), self.newest())
-        if chosen is None:
-            return
-        equivalents = list(dict.fromkeys(files.values()))
-        for checkpoint in (chosen, *self._alternatives_to(chosen)):
-            if checkpoint not in equivalents:
-                for path in self._state_files(checkpoint):
-                    files.setdefault(path, checkpoint)
-        unread = {files[path] for path in files if is_within_any(path, pending)}
-        observed = {path: checkpoint for path, checkpoint in files.items() if unread.isdisjoint((chosen, checkpoint))}
-        known = self.checkpoints if choice.uses_depths else {}
-        mtimes_ns = mtimes_of(self._registration.path, observed)
-        self._probe.expect(Expectation(chosen, observed, equivalents, known, choice.is_required, [*pending], mtimes_ns))
-        if choice.is_required:
-            models = [path for path in self.checkpoints if resuming.needs_guard(path, chosen, files.values())]
-            self._probe.guard({path: model for model in models for path in self._state_files(model)})
-        self._unlisted = pending
-        is_first_host = not (self._registration.job or {}).get("host")  # the others may get the state from it
-        self._may_warn = is_first_host and bool(self.checkpoints and choice.files)
-
-    def _checkpoint_with(self, file: str, chosen: str | None) -> str:
-        """Return the checkpoint that a file belongs to: the chosen one, a listed one, or else the file itself."""
-        tops = ("", *with_parents(file))
-        if chosen is not None and chosen in tops:
-            return chosen
-        return next((top for top in tops if top in self.checkpoints), file)
-
-    def _alternatives_to(self, chosen: str) -> list[str]:
-        """List the checkpoints that a command may prefer. Each directory's last comes first, as watches are limited."""
-        saved_ns = self._selected(self.checkpoints)
-        paths = sorted((path for path in saved_ns if resuming.is_alternative(path, chosen)), key=saved_ns.__getitem__)
-        last_by_folder = {folder_of(path): path for path in paths}
-        return [*last_by_folder.values(), *reversed(paths)]
-
-    def _state_files(self, checkpoint: str) -> list[str]:
-        if checkpoint not in self._listing.folders:
-            return [checkpoint]
-        files = (entry.path for entry in self._listing.below(checkpoint) if entry.type == "f")
-        return state_among(list(islice(files, FILES_MAX)))[:OBSERVED_MAX]
-
     def after_update(self, update: Update, is_replaced: bool) -> None:
-        """Judge the saves that an update has found, and give them their depths. Runs in the watch's thread."""
+        """Record the saves that an update has found, and give them their depths. Runs in the watch's thread."""
         self._copies = update.copies
         self._changes.saved |= update.saved
         self._changes.replaced |= is_replaced
         index = self._listing.index
         self._changes.rewriting = {series_key(path) for path in update.pending if path in index.checkpoints}
         before = self.checkpoints
-        saves = [path for path, ns in index.checkpoints.items() if path not in before or before[path].saved_ns != ns]
-        saves.sort(key=index.checkpoints.__getitem__)
-        # A guarded file keeps the rest of its save out of the listing, and that rest may stop the command or the guard.
-        held = [path for path, why in update.pending.items() if why is NOT_RESUMED]
-        held = [path for path in held if path in before or may_be_save(path)]
-        globs = self._registration.checkpoint_globs
-        selected = [path for path in saves + held if not globs or matches(globs, path)]
-        selected = [path for path in selected if path in before or not is_within_any(path, self._unlisted)]
-        self._unlisted = [path for path in self._unlisted if path in update.pending]
-        verdict = self._probe.judge(selected)
-        if update.saved and not (saves and all(map(is_setting, saves))):
-            self._changes.has_started_over = self._probe.is_mistake(verdict)
-            if not self._has_diverged:
-                self._has_diverged = self._changes.may_fall = self._probe.is_declined or verdict.is_alternative
-        if saves or len(before) != len(index.checkpoints):
-            at_start = self._probe.expected.known if self._probe.expected else {}  # one may be unlisted for a while
-            self.checkpoints = resuming.with_depths(index.checkpoints, {**at_start, **before}, self._probe.descent)
+        probe = self._probe
+        if self._registration.is_attempt:
+            probe.trail.record(self._listing)
+            added = index.checkpoints.keys() - before.keys()
+            self._changes.has_repeated |= any(is_within_any(path, added) for path in probe.trail.repeated)
+        if index.checkpoints != {path: each.saved_ns for path, each in before.items()}:
+            known = {**probe.at_start, **before}  # one may be unlisted for a while
+            saves = with_depths(index.checkpoints, known, probe.descent)
+            self.checkpoints = with_earlier_ahead(saves, probe.at_start, probe.descent)
             index.depths = {path: each.depth for path, each in self.checkpoints.items() if each.depth}
 
     def regression(self) -> Cause | None:
         """Return the regression that the next snapshot has, if its record will not show it or will not explain it.
 
-        There are three: the command saved without having read its checkpoint, the step is lower than before, or files
-        changed together with a mount. The history before such a snapshot must be protected from pruning.
+        There are three: the command has not resumed, the step is lower than before, or files changed together with a
+        mount. The history before such a snapshot must be protected from pruning.
         """
-        if self._changes.has_started_over and self._may_warn:
-            return Cause.NOT_RESUMED
         fall = self._fall()
+        unread = self._cause_of_command()
+        if unread is Cause.NOT_RESUMED:
+            return unread
         has_other_mount = self._changes.replaced or self._listing.remounted
         if has_other_mount and self.has_edits() and fall is not Cause.STEP_FELL:
             return Cause.MOUNT_CHANGED
-        return fall
+        return fall or unread
+
+    def _cause_of_command(self) -> Cause | None:
+        """Return each cause once for a command that has not resumed. Other hosts may get the state from the first."""
+        observation = self._probe.observation
+        if observation is None or (self._registration.job or {}).get("host"):
+            return None
+        if observation.has_started_over and not observation.is_declined:  # otherwise the user was told why
+            cause = Cause.NOT_RESUMED
+        elif observation.is_in_doubt or observation.is_declined:
+            cause = Cause.DOUBTED
+        else:
+            return None
+        return None if cause in self._causes else cause
 
     def _fall(self) -> Cause | None:
         """Return why a step is lower than in the last snapshot, or None. Only steps of one depth can be compared."""
@@ -170,16 +120,22 @@ class Progress:
         # The next trial of a study overwrites the first checkpoints, and then continues from those.
         overwritten = {path: saved_ns for path, saved_ns in peers_now.items() if path in peers}
         settled = {path: ns for path, ns in peers_now.items() if series_key(path) not in self._changes.rewriting}
-        if regressions.saved_lower_step(peers | overwritten, settled) and not self._changes.may_fall:
+        has_lower_step = regressions.saved_lower_step(peers | overwritten, settled)
+        if has_lower_step and (self._changes.has_repeated or not self._registration.is_attempt):
             return Cause.STEP_FELL
         previous = self._newest_among(earlier) or ""
         newest = self.newest() or ""
         if not (is_behind(newest, previous) and self._registration.is_attempt):
-            return None
+            # A batch job may number its results in any order, so it is protected once and without a warning.
+            return Cause.DOUBTED if has_lower_step and Cause.DOUBTED not in self._causes else None
         # With `save_total_limit=1`, only the best checkpoint stays at the end (transformers/trainer.py).
-        keeps_older = earlier.get(newest) == now[newest]
-        self._changes.is_renumbered = not keeps_older and descent.includes(newest) and previous not in peers
-        return Cause.NEWEST_DELETED if keeps_older or self._has_diverged else None
+        if earlier.get(newest) == now[newest]:
+            return Cause.NEWEST_DELETED
+        if Cause.NOT_RESUMED in self._causes or Cause.STEP_FELL in self._causes:
+            return None  # the records show this fall, and it extends the protection
+        self._changes.is_renumbered = self._cause_of_command() is not Cause.NOT_RESUMED
+        is_descendant = descent.includes(newest) and previous not in peers
+        return None if is_descendant else Cause.DOUBTED
 
     def has_edits(self) -> bool:
         """Whether a file other than a log was added, changed or removed. That is assumed if too many were to tell."""
@@ -217,9 +173,10 @@ class Progress:
         )
         return replace(summary, trained=regressions.trained_after(before, summary, cause, self._changes.is_renumbered))
 
-    def committed(self) -> None:
-        """Begin to collect the events for the next snapshot."""
-        self._may_warn &= not self._changes.has_started_over
+    def committed(self, cause: Cause | None = None) -> None:
+        """Begin to collect the events for the next snapshot. `cause` is the last one's `regression`."""
+        if cause is not None:
+            self._causes.add(cause)
         self._changes = _Changes(earlier=self.checkpoints)
         self._listing.rewritten.clear()
         self._listing.remounted = False

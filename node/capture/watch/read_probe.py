@@ -1,215 +1,89 @@
-"""Decides whether an attempt's command has resumed. The verdict ranks checkpoints, and may end its snapshots."""
+"""Connects one watch with the observation of its attempt's command, which ranks checkpoints and may end snapshots."""
 
 import os
-import threading
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, fields
-from typing import Any
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
 
-from node.base.files.stability import statuses_of
-from node.base.ipc import runs
-from node.capture.watch.reads import Reads
-from node.saves.names import is_log
-from protocol.errors import Code, Reason
-from protocol.runs import resuming
-from protocol.runs.resuming import Descent, Saved
-from protocol.steps import is_setting
+from node.capture.watch.evidence import Evidence
+from node.capture.watch.observation import Expectation, Observation, tails_of
+from node.capture.watch.terms import Choice
+from node.capture.watch.trail import Trail
+from protocol.errors import NO_REASON, Code, Reason
+from protocol.runs.depths import Descent, Saved, descent_from
+from protocol.runs.resuming import Role, in_first_order
+from storage.mounts import may_be_remote
 
 STARTED_OVER = Reason(Code.CONFLICT, "is no longer stored, because the command has started over")
+SUSPECTED = Reason(Code.IN_PROGRESS, "is stored again once the command shows that it has not started over")
 
 
-@dataclass(frozen=True, slots=True)
-class Expectation:
-    """The checkpoints that a command may load."""
-
-    chosen: str
-    files: Mapping[str, str]  # the checkpoint of each file to observe, the most important first
-    equivalents: Collection[str] = ()  # were saved with `chosen`; the other checkpoints are alternatives
-    known: Mapping[str, Saved] = field(default_factory=dict)  # empty if the command's saves get no greater depth
-    is_required: bool = False  # the command must not replace `chosen` without having read it
-    unlisted: Collection[str] = ()  # the paths that the agent had yet to read, so their checkpoints may be older
-    mtimes_ns: Mapping[str, int] = field(default_factory=dict)  # of the files, before the command began
-
-    @classmethod
-    def parse(cls, stored: Mapping[str, Any]) -> Expectation:
-        """Undo `asdict` and the conversion to JSON."""
-        values = {each.name: stored[each.name] for each in fields(cls)}
-        values["known"] = {path: Saved(*each) for path, each in stored["known"].items()}
-        return cls(**values)
-
-
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """Says whether a command has resumed. `state` is one of those in `node.base.ipc.runs`."""
-
-    state: str
-    checkpoint: str | None = None  # from which it has resumed
-    started_over_with: str | None = None  # the save that it made before; a later read does not undo that
-    is_alternative: bool = False  # it has resumed from another checkpoint
-
-
-@dataclass(frozen=True, slots=True)
-class _Guard:
-    """The restored saves that `resuming.needs_guard` selects. A restarted agent does not know them."""
-
-    saves: Collection[str]
-    mtimes_ns: Mapping[str, int]  # of their files, before the command began
-    reads: Reads
-
-
+@dataclass(slots=True)
 class ReadProbe:
-    """Belongs to one watch. Methods block, so call them in a thread.
+    """Belongs to the watch of one directory."""
 
-    A restarted agent passes what was `expected` before. The observation then has a gap, and judges nothing until
-    `spore run` has said that no file was opened during the gap.
-    """
+    trail: Trail
+    observation: Observation | None = None
+    at_start: Mapping[str, Saved] = field(default_factory=dict)  # empty if the command's saves get no greater depth
+    stored_descent: Descent = field(default_factory=Descent)  # from before a restart of the agent
 
-    def __init__(self, root: str, descent: Descent | None = None, expected: Expectation | None = None) -> None:
-        self._root = root
-        self._reads: Reads | None = None
-        self._lock = threading.Lock()
-        self._first_save: str | None = None
-        self._loaded: list[str] = []  # the checkpoints that were read before that save
-        self._started_over_with: str | None = None
-        self._guard: _Guard | None = None
-        self.is_auto_resumed = False  # spore itself has passed a checkpoint to the command's training call
-        self.is_declined = False  # spore has passed none on purpose, and has told the user why
-        self.must_stop = False  # it has started over although it had to resume, so its files get no snapshot
-        self.expected = expected
-        self.has_gap = expected is not None
-        self.descent = descent or Descent()
+    @property
+    def descent(self) -> Descent:
+        if self.observation is None or not self.at_start:
+            return self.stored_descent
+        return descent_from(self.at_start, self.observation.continued_series)
 
-    def expect(self, expected: Expectation, has_gap: bool = False) -> None:
-        """Begin to observe a command. Nothing is observed if a file is behind a symlink, which may lead anywhere."""
-        folders = {os.path.join(self._root, os.path.dirname(path)).rstrip("/") for path in expected.files}
-        is_inside = all(os.path.realpath(folder) == folder for folder in folders)
-        with self._lock:
-            self.close()
-            self._reads = Reads(self._root, expected.files) if is_inside else None
-            if has_gap and self._reads is not None:
-                self._reads.note_overwritten(expected.mtimes_ns)
-            self._first_save = None
-            self._started_over_with = None
-            self.expected = expected
-            self.has_gap = has_gap
-
-    def guard(self, files: Mapping[str, str]) -> None:
-        """Guard these files, each with its save, against a command that starts over. Call this after `expect`."""
-        self._guard = _Guard(files.values(), mtimes_of(self._root, files), Reads(self._root, files))
-
-    def guarded_files(self) -> Mapping[str, int]:
-        """Return the times of the files whose stored versions must stay, because the command may have started over.
-
-        It has not, or will be stopped, once it has read any save, has added a checkpoint, or has succeeded.
-        """
-        guard = self._guard
-        if guard is None:
-            return {}
-        verdict = self.judge()
-        guard.reads.poll()
-        if verdict.state != runs.UNREAD or verdict.checkpoint or guard.reads.checkpoints or guard.reads.is_blind:
-            self.end_guard()
-        return guard.mtimes_ns if self._guard else {}
-
-    def end_guard(self) -> None:
-        """Let the overwritten saves be stored. This does not block."""
-        guard = self._guard
-        self._guard = None
-        if guard is not None:
-            guard.reads.close()
-
-    def judge(self, saves: Sequence[str] = ()) -> Verdict:
-        """Return the verdict, given the command's new saves. The agent or `spore run` may notice a save first.
-
-        The state is UNOBSERVED if reads cannot be watched, and DOUBTFUL if the command has not read a checkpoint that
-        spore has passed to it. Neither stops the command.
-        """
-        with self._lock:
-            reads = self._reads
-            expected = self.expected
-            if reads is None or expected is None or self.has_gap:
-                return Verdict(runs.UNOBSERVED)
-            reads.poll()
-            reads.end_if_written_elsewhere(saves)
-            if self._first_save is None:
-                self._note_loaded(reads, expected, saves)
-            verdict = self._verdict(reads, expected)
-            has_not_loaded = verdict.state == runs.UNREAD or verdict.checkpoint in reads.late
-            if expected.is_required and has_not_loaded and not reads.is_blind:
-                earlier = set(expected.files.values())
-                for save in saves:
-                    self.must_stop |= resuming.replaces_progress(save, expected.chosen, earlier, self._loaded)
-                    if (guard := self._guard) and resuming.adds_progress(save, expected.chosen, guard.saves):
-                        self.end_guard()
-                self.must_stop |= self.is_declined
-            return verdict
-
-    def _note_loaded(self, reads: Reads, expected: Expectation, saves: Sequence[str]) -> None:
-        """Note the checkpoints that the command has read so far, and its first save if there is one."""
-        in_time = reads.checkpoints - reads.late
-        self._loaded = [path for path in dict.fromkeys(expected.files.values()) if path in in_time]
-        if expected.known:
-            self.descent = resuming.descent_from(self._loaded, expected.chosen, expected.known)
-        training = (save for save in saves if resuming.is_same_training(save, expected.chosen))
-        self._first_save = next(training, None)
-
-    def is_mistake(self, verdict: Verdict) -> bool:
-        """Whether the command has started over, and spore has not already told the user why.
-
-        A command that only adds further work has not, provided that it is stopped once it replaces progress.
-        """
-        save = verdict.started_over_with
-        expected = self.expected
-        if save is None or expected is None or self.is_declined:
-            return False
-        return save in expected.known or not expected.is_required or not resuming.is_further_work(save, expected.chosen)
-
-    def _verdict(self, reads: Reads, expected: Expectation) -> Verdict:
-        """Judge the reads so far. A script that trains several models may read the chosen checkpoint after a save."""
-        read = reads.checkpoints
-        newest = [path for path in (expected.chosen, *expected.equivalents) if path in read]
-        for path in newest:
-            if path in self._loaded:
-                return Verdict(runs.READ, path)
-        is_undecided = self._started_over_with is None
-        if self._first_save is not None and is_undecided:
-            for path in self._loaded:
-                if self.is_auto_resumed or resuming.resumes_from(path, expected.chosen, self._first_save):
-                    return Verdict(runs.READ, path, is_alternative=True)
-        if newest:
-            return Verdict(runs.READ, newest[0], started_over_with=self._started_over_with)
-        first_loaded = next(iter(self._loaded), None)
-        if is_undecided and (reads.is_blind or self.is_auto_resumed):
-            return Verdict(runs.UNOBSERVED if reads.is_blind else runs.DOUBTFUL, first_loaded)
-        self._started_over_with = self._first_save
-        if self._first_save is None:  # that save will show what a read of an alternative meant
-            return Verdict(runs.UNREAD, first_loaded)
-        return Verdict(runs.UNREAD, started_over_with=self._first_save)
+    def objection(self) -> Reason:
+        """Return why the command's files must get no snapshot now, or NO_REASON. This blocks."""
+        observation = self.observation
+        if observation is None:
+            return NO_REASON
+        observation.poll()
+        if observation.must_stop:
+            return STARTED_OVER
+        return SUSPECTED if observation.must_wait else NO_REASON
 
     def close(self) -> None:
-        """End the observation without blocking."""
-        self.end_guard()
-        reads = self._reads
-        self._reads = None
-        if reads is not None:
-            reads.close()
+        self.trail.close()
+        if self.observation is not None:
+            self.observation.close()
 
 
-def mtimes_of(root: str, paths: Collection[str]) -> dict[str, int]:
-    return {path: status.st_mtime_ns for path, status in statuses_of(root, paths).items()}
+def observe(checkpoints: Sequence[tuple[ReadProbe, Mapping[str, Saved]]], choice: Choice, is_job: bool = False) -> None:
+    """Begin to observe a command in the directories of its run, each with its listed checkpoints. This blocks.
 
-
-def state_among(files: Sequence[str]) -> list[str]:
-    """Return those of a checkpoint's files that only a command that resumes would read, topmost first.
-
-    Only a limited number are observed, and that order keeps the top-level files of a checkpoint with many nested
-    shards. If the checkpoint has only logs and settings, all its files count.
+    The first directory has the chosen checkpoint. Nothing is observed if the run has no save, or if that checkpoint is
+    behind a symlink, which may lead anywhere. `is_job` says that the run has several hosts with their own disks.
     """
-    state = [path for path in files if not _is_log_or_setting(path)]
-    return sorted(state or files, key=lambda path: (path.count("/"), len(path), path))
-
-
-def _is_log_or_setting(path: str) -> bool:
-    """Whether a command may read a checkpoint's file without resuming from it, as it may a configuration."""
-    name = path.rpartition("/")[2]
-    return is_log(path) or name.endswith((".json", ".yaml", ".yml", ".md")) or is_setting(name)
+    first, known = checkpoints[0]
+    globs = first.trail.globs
+    evidence = Evidence()
+    for probe, listed in checkpoints:
+        if probe.observation is not None:
+            probe.observation.close()
+            probe.observation = None
+        chosen = choice.files if probe is first else ()
+        evidence.add(probe.trail.root, globs, {*listed, *chosen}, probe.trail.paths)
+    files = in_first_order(evidence.files)
+    for probe, _ in checkpoints:
+        probe.trail.begin(files)
+    chosen_folders = {os.path.dirname(f"{first.trail.root}/{path}") for path in choice.files}
+    has_save = any(file.role is Role.SAVE and file.last_ns is not None for file in files)
+    if not has_save or any(os.path.realpath(folder) != folder for folder in chosen_folders):
+        return
+    expected = Expectation(
+        roots=[probe.trail.root for probe, _ in checkpoints],
+        folders=evidence.folders,
+        files=files,
+        tails=tails_of(files),
+        globs=globs,
+        chosen=choice.checkpoint,
+        known=known if choice.uses_depths else None,
+        is_required=choice.is_required,
+        has_other_writers=is_job or may_be_remote(Path(first.trail.root)),
+    )
+    observation = Observation(expected)
+    observation.begin()
+    for probe, listed in checkpoints:
+        probe.at_start = listed if choice.uses_depths else {}
+        probe.observation = observation

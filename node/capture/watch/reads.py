@@ -1,4 +1,4 @@
-"""Notices whether a command reads the checkpoint that was restored for it.
+"""Reports in their order a command's reads of the restored files, and its writes and deletions beside them.
 
 inotify reports no read through a mapping. A file therefore counts as read if it was opened and then read, or opened and
 not written, before it was first modified or replaced. A watch is on the directory, so that a read through another hard
@@ -11,29 +11,34 @@ function, and discards the event of each of the agent's own opens.
 
 import os
 import threading
+import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from node.base.files.stability import statuses_of
 from node.base.host import inotify
-from protocol.steps import series_key
-from storage.mounts import may_be_remote
 
-SERIES_MAX = 10_000  # of written files that are remembered; a cache may have millions of names
-FOLDERS_MAX = 256  # watched for one attempt; a trainer that resumes reads files in the first ones
+FOLDERS_MAX = 8_192  # each takes a watch, of which the kernel may allow a user as few as 65,536
 EVENTS_MAX = 4096  # decoded at once
+MAPPED_SECONDS = 1.0  # a file that is open for this long without a write is mapped
 
 READ = inotify.IN_ACCESS | inotify.IN_CLOSE_NOWRITE
-WRITTEN = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE
 REPLACED = inotify.IN_CREATE | inotify.IN_MOVED_TO
-MASK = inotify.IN_OPEN | READ | WRITTEN | REPLACED | inotify.FOLDER_ONLY
+CHANGES = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE | REPLACED | inotify.IN_DELETE | inotify.FOLDER_ONLY
+EVERYTHING = CHANGES | inotify.IN_OPEN | READ | inotify.IN_MOVED_FROM
 
 _plain_open = os.open
 _observers: list[Reads] = []  # of all watches in this process
+
+
+class Access(Enum):
+    READ = auto()
+    WRITE = auto()  # has begun
+    CLOSE = auto()  # a write has ended, or a file was renamed into place or found in a new directory
+    DELETE = auto()
 
 
 def _open_as_agent(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
@@ -46,125 +51,161 @@ def _open_as_agent(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | No
 
 
 class Reads:
-    """Watches some files for reads. `files` maps each path below `root` to its checkpoint. Thread-safe.
+    """Watches the directories of `files`, the other `folders`, and the directories that appear in them. Thread-safe.
 
-    A read of the first checkpoint ends the observation.
+    All paths are absolute. `roots` are watched again if a command replaces them.
     """
 
-    def __init__(self, root: str, files: Mapping[str, str]) -> None:
+    def __init__(self, files: Collection[str], folders: Sequence[str] = (), roots: Sequence[str] = ()) -> None:
         self.names = {os.path.basename(path) for path in files}
-        self._root = root
-        self._files = files
-        self._first = next(iter(files.values()), None)
-        self._opened: set[str] = set()
-        self._written: set[str] = set()
-        self._read: set[str] = set()  # checkpoints
-        self._written_series: set[str] = set()
-        self.late: set[str] = set()  # the checkpoints that were first opened after a new save in their series
+        self._roots = roots
+        self._files = {path: path for path in files}  # the restored path of each unchanged file, by its present path
+        self._opened: dict[str, float] = {}  # the monotonic time of each open that was followed by no read or write
+        self._moved: dict[int, str] = {}  # the restored paths of the files that are being renamed
+        self._writing: set[str] = set()
+        self._accesses: list[tuple[Access, str]] = []
         self._folders: dict[int, str] = {}
         self._own_descriptors: Counter[str] = Counter()  # that the agent has open for each file
         self._lock = threading.RLock()
         self._inotify: inotify.Inotify | None = None
-        os.open = _open_as_agent
-        _observers.append(self)
+        masks = dict.fromkeys(map(os.path.dirname, files), EVERYTHING)
+        if len(masks) <= FOLDERS_MAX:
+            self._watch(masks | {folder: CHANGES for folder in folders[:FOLDERS_MAX] if folder not in masks})
+        self._restored_folders = set(self._folders)
+
+    def _watch(self, masks: dict[str, int]) -> None:
+        if self.names:
+            os.open = _open_as_agent
+            _observers.append(self)
         try:
             self._inotify = inotify.Inotify()
-            masks = {os.path.dirname(path): MASK for path in files}
-            for checkpoint in files.values():  # a new checkpoint directory appears beside the others
-                masks.setdefault(os.path.dirname(checkpoint), REPLACED | inotify.FOLDER_ONLY)
-            for folder, mask in list(masks.items())[:FOLDERS_MAX]:
+            for folder, mask in masks.items():
                 with suppress(FileNotFoundError):  # the command has deleted it while the agent was down
-                    self._folders[self._inotify.add_watch(os.path.join(root, folder), mask)] = folder
+                    self._folders[self._inotify.add_watch(folder, mask)] = folder
         except OSError:
             self.close()
 
     @property
     def is_blind(self) -> bool:
-        """Whether reads may have been missed."""
-        return not self._folders and self._first not in self._read
+        """Whether later reads are missed, or earlier ones may have been."""
+        return not self._folders
 
     @property
-    def checkpoints(self) -> set[str]:
-        """Those with a file that was read, or is open and may be mapped. An open that truncates it is neither."""
-        return self._read | {self._files[path] for path in self._opened - self._written if not self._is_empty(path)}
+    def has_open_files(self) -> bool:
+        """Whether a restored file is open, and it is not yet clear for what."""
+        return bool(self._opened)
 
-    def _is_empty(self, path: str) -> bool:
-        """inotify reports an open at once, but its truncation only when all blocks are freed."""
-        try:
-            return os.stat(os.path.join(self._root, path)).st_size == 0
-        except OSError:
-            return False
+    def take(self, has_ended: bool = False) -> list[tuple[Access, str]]:
+        """Return the accesses since the last call. A read or deletion names a restored file by its restored path."""
+        with self._lock:
+            self._poll()
+            for root in self._roots:
+                self._enter(root)
+            self._confirm_mappings(time.monotonic() - (0 if has_ended else MAPPED_SECONDS))
+            self._note_departures()
+            accesses = self._accesses
+            self._accesses = []
+            return accesses
 
     def open_unnoticed(self, open_file: Callable[[], int]) -> int:
         """Call a function that opens a file, and discard the event of that open. Raises OSError."""
         with self._lock:
-            self.poll()
+            self._poll()
             fd = open_file()
-            self.poll(own_fd=fd)
+            self._poll(own_fd=fd)
             return fd
 
-    def poll(self, own_fd: int | None = None) -> None:
-        """Count the queued events. The agent has opened `own_fd` since the last call.
+    def _poll(self, own_fd: int | None = None) -> None:
+        """Note the queued events. The agent has opened `own_fd` since the last call.
 
-        After a queue overflow the observation ends, because a read may have been missed (`is_blind`).
+        After a queue overflow the observation ends, because a read may have been missed.
         """
-        with self._lock:
-            while self._folders and self._inotify is not None and (events := self._inotify.read(EVENTS_MAX)):
-                for watch, mask, name in events:
-                    path = os.path.join(self._folders.get(watch, ""), name)
-                    if mask & inotify.IN_Q_OVERFLOW:
-                        self.close()
-                    elif mask & inotify.IN_OPEN and own_fd is not None and self._is_file_of(path, own_fd):
-                        self._own_descriptors[path] += 1
-                        own_fd = None
-                    elif path in self._files and path not in self._written:
-                        self._note(path, mask)
-                    if not self._folders:  # an overflow or a certain read has ended the observation
-                        return
-                    if mask & (WRITTEN | REPLACED) and len(self._written_series) < SERIES_MAX:
-                        self._written_series.add(series_key(self._files.get(path, path)))
+        while self._folders and self._inotify is not None and (queued := self._inotify.read(EVENTS_MAX)):
+            modified = {f"{self._folders.get(at)}/{name}" for at, mask, name in queued if mask & inotify.IN_MODIFY}
+            for watch, mask, name in queued:
+                path = f"{self._folders.get(watch)}/{name}"
+                if mask & inotify.IN_Q_OVERFLOW:
+                    self.close()
+                elif mask & inotify.IN_ISDIR:
+                    if mask & REPLACED:
+                        self._enter(path)
+                elif mask & inotify.IN_OPEN and own_fd is not None and _is_file_of(path, own_fd):
+                    self._own_descriptors[path] += 1
+                    own_fd = None
+                elif mask & (inotify.IN_MODIFY | REPLACED):
+                    self._note_write(path, mask, modified)
+                else:
+                    self._note(path, mask)
 
-    def note_overwritten(self, mtimes_ns: Mapping[str, int]) -> None:
-        """Ignore later reads of the files that no longer have these times, because they are the command's own."""
-        with self._lock:
-            for path, status in statuses_of(self._root, mtimes_ns).items():
-                if status.st_mtime_ns != mtimes_ns[path]:
-                    self._written.add(path)
-
-    def end_if_written_elsewhere(self, saves: Iterable[str]) -> None:
-        """End the observation if a save on a shared volume caused no event. Its writer's reads cause none either."""
-        for save in saves:
-            is_watched = os.path.dirname(save) in self._folders.values()
-            if is_watched and series_key(save) not in self._written_series and may_be_remote(Path(self._root)):
-                self.close()
-
-    def _is_file_of(self, path: str, fd: int) -> bool:
+    def _enter(self, folder: str) -> None:
+        """Watch a directory that has appeared, and count its files as written. A restored one keeps its former name."""
+        if not self._folders or self._inotify is None or len(self._folders) >= 2 * FOLDERS_MAX:
+            return
         with suppress(OSError):
-            return os.path.samestat(os.fstat(fd), os.stat(os.path.join(self._root, path)))
-        return False
+            watch = self._inotify.add_watch(folder, CHANGES | inotify.IN_MASK_ADD)
+            if watch in self._restored_folders or self._folders.get(watch) == folder:
+                return
+            self._folders[watch] = folder
+            with os.scandir(folder) as found:
+                entries = sorted(found, key=lambda entry: entry.name)
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    self._enter(entry.path)
+                else:
+                    self._note_write(entry.path, inotify.IN_MOVED_TO)
+
+    def _note_write(self, path: str, mask: int, modified: Collection[str] = ()) -> None:
+        """Count a write once until its file is closed. Later reads of that path are of the command's own content."""
+        if path in self._writing and not mask & REPLACED:
+            return
+        if mask & inotify.IN_MODIFY:
+            self._writing.add(path)
+            self._opened.pop(path, None)
+        self._confirm_mappings(time.monotonic(), modified)
+        renamed = self._moved.pop(mask >> inotify.COOKIE_SHIFT, None)
+        self._note_departures()
+        self._files.pop(path, None)
+        self._accesses.append((Access.WRITE, path))
+        if mask & inotify.IN_MOVED_TO:
+            self._accesses.append((Access.CLOSE, path))
+        if renamed is not None:
+            self._files[path] = renamed
+            self.names.add(os.path.basename(path))
+
+    def _note_departures(self) -> None:
+        """Count each file that has left the watched directories as read, because a read there causes no event."""
+        while self._moved:
+            self._accesses.append((Access.READ, self._moved.popitem()[1]))
 
     def _note(self, path: str, mask: int) -> None:
-        """Count one event of a watched file.
-
-        An open counts as a read, as it may be for a mapping, unless the file is then written in place. Other events
-        count only if the command has opened the file, and the agent has closed it.
-        """
-        checkpoint = self._files[path]
-        if mask & (WRITTEN | REPLACED):
-            if mask & REPLACED and path in self._opened:  # the command still has the previous file mapped
-                self._read.add(checkpoint)
-            self._written.add(path)
-        elif mask & inotify.IN_OPEN and path not in self._opened:
-            if series_key(checkpoint) in self._written_series and checkpoint not in self.checkpoints:
-                self.late.add(checkpoint)
-            self._opened.add(path)
+        """Count another event. A read counts only if the command has opened the file, and the agent has closed it."""
+        if mask & inotify.IN_CLOSE_WRITE and path in self._writing:
+            self._writing.remove(path)
+            self._accesses.append((Access.CLOSE, path))
+        if path not in self._files:
+            return
+        if mask & inotify.IN_OPEN and path not in self._opened:
+            self._opened[path] = time.monotonic()
         elif mask & READ and self._own_descriptors[path]:
             if mask & inotify.IN_CLOSE_NOWRITE:
                 self._own_descriptors[path] -= 1
-        elif path in self._opened:  # a second open shows that the first one wrote nothing
-            self._read.add(checkpoint)
-            if checkpoint == self._first:
-                self.close()
+        elif path in self._opened:  # any further event shows that the open has written nothing
+            self._note_read(path)
+        if mask & inotify.IN_DELETE:
+            self._accesses.append((Access.DELETE, self._files.pop(path)))
+        elif mask & inotify.IN_MOVED_FROM:
+            self._moved[mask >> inotify.COOKIE_SHIFT] = self._files.pop(path)
+
+    def _confirm_mappings(self, opened_until: float, modified: Collection[str] = ()) -> None:
+        """Count the open files as read. inotify reports an open at once, but its truncation only at the end."""
+        for path, opened_at in list(self._opened.items()):
+            if opened_at <= opened_until and path not in modified and not _is_empty(path):
+                self._note_read(path)
+
+    def _note_read(self, path: str) -> None:
+        del self._opened[path]
+        if path in self._files:
+            self._accesses.append((Access.READ, self._files[path]))
 
     def close(self) -> None:
         """End the observation without blocking. If a thread still polls, the garbage collector closes the queue."""
@@ -174,3 +215,15 @@ class Reads:
         if self._inotify is not None and self._lock.acquire(blocking=False):
             self._inotify.close()
             self._lock.release()
+
+
+def _is_file_of(path: str, fd: int) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(os.fstat(fd), os.stat(path))
+    return False
+
+
+def _is_empty(path: str) -> bool:
+    with suppress(OSError):
+        return os.stat(path).st_size == 0
+    return False

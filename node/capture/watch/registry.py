@@ -51,9 +51,9 @@ class Registration:
     command: str = ""  # of that attempt; see `protocol.streams.summary.command_of`
     attempt_ms: int = 0  # when that attempt began the watch, and then when it started its command
     checkpoint_globs: list[str] = field(default_factory=list)  # of that attempt's `--checkpoints`
-    descent: dict[str, Any] = field(default_factory=dict)  # of its saves; see `protocol.runs.resuming.Descent`
+    descent: dict[str, Any] = field(default_factory=dict)  # of its saves; see `protocol.runs.depths.Descent`
     start: str = ""  # the snapshot that its command began with
-    expected: dict[str, Any] = field(default_factory=dict)  # until it has resumed; see `read_probe.Expectation`
+    expectation: dict[str, Any] = field(default_factory=dict)  # until it has read or saved; see `observation`
     named: list[str] = field(default_factory=list)  # the exclusions that were logged
 
     def continue_watch(self, old: Registration) -> None:

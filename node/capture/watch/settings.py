@@ -1,7 +1,7 @@
 """The settings of one update of a watched directory's listing."""
 
-from collections.abc import Callable, Collection, Container, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Container
+from dataclasses import dataclass
 
 from node.ingest.files.pacing import INCOMPLETE_SECONDS
 from node.saves.checkpoint_globs import matches
@@ -29,7 +29,6 @@ class Settings:
     is_final: bool = False  # a scan of the agent's final flush, so `unfinished` does not wait
     has_shares: bool = False  # several hosts write the checkpoints of a job
     unstored: Collection[str] = ()  # a flush has found these paths in no snapshot, so `unfinished` copies the rest
-    guarded: Mapping[str, int] = field(default_factory=dict)  # see `ReadProbe.guarded_files`
 
     @property
     def has_succeeded(self) -> bool:

@@ -4,12 +4,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from node.capture.watch.access import Access
-from node.capture.watch.deferral import NOT_RESUMED
 from node.capture.watch.events import EventHints
 from node.capture.watch.parts import MODE
 from node.capture.watch.progress import Progress
 from node.capture.watch.pruner import Pruner
-from node.capture.watch.read_probe import STARTED_OVER, ReadProbe
+from node.capture.watch.read_probe import ReadProbe
 from node.capture.watch.registry import Registration
 from node.capture.watch.scan import NO_STAMP, OUTDATED
 from node.capture.watch.settings import Settings
@@ -46,6 +45,9 @@ class Updater:
 
         The changed paths are synced, which may outlast the update.
         """
+        if objection := self.probe.objection():
+            self.events.take_hints()  # an update after one with trouble scans everything
+            return Update(trouble=objection)
         snapshotter = self.snapshotter
         root = snapshotter.root
         hints = self.events.take_hints()
@@ -55,17 +57,12 @@ class Updater:
             hints = {"": True}
         identity_before = root.identity
         had_files = root.had_files or snapshotter.listing.files > 0
-        settings = replace(settings, guarded=self.probe.guarded_files())
         update = snapshotter.update(hints, settings, only_for_checkpoints)
         self.sources.sync(self.access.root, snapshotter.listing.touched, settings.is_run_waiting)
         snapshotter.listing.touched.clear()
         is_replaced = had_files and identity_before not in ((), root.identity)
+        update.trouble = self.probe.objection() or update.trouble  # the scan may have found a later save
         self.progress.after_update(update, is_replaced)
-        if self.probe.must_stop:
-            update.trouble = STARTED_OVER
-        elif NOT_RESUMED in update.pending.values() and not self.probe.guarded_files():
-            # This update has ended the guard. A flush would take the files that it has left for an unfinished save.
-            return self.scan(is_full, settings, only_for_checkpoints)
         return update
 
     def find_lost_parts(self) -> None:
@@ -115,7 +112,7 @@ class Updater:
         # OBEYS_MARK says that this writer respects a deletion by `spore rm`.
         await self.writer.commit(index, needs, (*summary.meta(), OBEYS_MARK))
         listing.changed = False
-        self.progress.committed()
+        self.progress.committed(unrecorded_cause)
         return cause_between(before, summary)
 
     def _seal(self, before: Summary, update: Update, cause: Cause | None) -> tuple[Accepted, Summary]:

@@ -25,10 +25,11 @@ from node.capture.watch.events import EventHints
 from node.capture.watch.inbox import Inbox, Request
 from node.capture.watch.lags import WatchedLags
 from node.capture.watch.next_save import NextSave
+from node.capture.watch.observation import Expectation, Observation, Verdict
 from node.capture.watch.parts import Parts
 from node.capture.watch.progress import Progress
 from node.capture.watch.pruner import Pruner
-from node.capture.watch.read_probe import Expectation, ReadProbe, Verdict
+from node.capture.watch.read_probe import ReadProbe, observe
 from node.capture.watch.registry import Registration
 from node.capture.watch.schedule import Schedule
 from node.capture.watch.settings import Settings
@@ -37,6 +38,7 @@ from node.capture.watch.snapshotter import Snapshotter, store_no_share
 from node.capture.watch.stored_listing import load_listing
 from node.capture.watch.terms import Choice
 from node.capture.watch.threads import in_thread
+from node.capture.watch.trail import Trail
 from node.capture.watch.update import Update
 from node.capture.watch.updater import Updater
 from node.context.context import DISK_ERRORS, AgentContext
@@ -48,7 +50,7 @@ from node.streams.registry import Streams
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.fleet import Routing
-from protocol.runs.resuming import Descent, Saved
+from protocol.runs.depths import Descent, Saved
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, snapshot_id, stream_of
 from protocol.streams.writer import MissingPartsError
@@ -109,12 +111,15 @@ class Watch:
         self._inbox = Inbox()
         self._schedule = Schedule()
         self._ended = asyncio.Event()
-        expected = None
-        if registration.expected:
-            expected = Expectation.parse(registration.expected)
+        trail = Trail(registration.path, registration.checkpoint_globs)
+        self._probe = ReadProbe(trail, stored_descent=Descent(**registration.descent))
+        if registration.expectation:
+            expected = Expectation.parse(registration.expectation)
+            self._probe.observation = Observation(expected, has_gap=True)
+            self._probe.at_start = expected.known or {}
             self._schedule.rested_at = time.monotonic() + GAP_SECONDS
-        self._probe = ReadProbe(registration.path, Descent(**registration.descent), expected)
         self._checkpoints: dict[str, Saved] = {}  # after the last update
+        self._is_complete = False  # whether that update has read all changes
         self._expects_command = False
         self.start = _with_id(snapshots, registration.start)  # the snapshot that the command began with
         self._next_save = NextSave()
@@ -158,8 +163,8 @@ class Watch:
         `succeeded`, nothing will complete a checkpoint that seems incomplete, so it is stored as it is. If a flush
         has found `unstored` paths, the pending files are stored as `NAME~incomplete`. They stay pending.
         """
-        if succeeded:
-            self._probe.end_guard()
+        if ended and self.observation is not None:
+            await in_thread(self.observation.end, succeeded)
         lacking = {"": LATE}  # until the first update has ended, that is everything
         is_first = True
         with suppress(TimeoutError):
@@ -191,65 +196,81 @@ class Watch:
         await self._serve(Request(has_writer_ended=True), seconds)
         return self._checkpoints
 
-    async def expect_command(self, choice: Choice, seconds: float) -> None:
-        """Scan, and then observe which checkpoint the command that is about to start reads.
+    @property
+    def observation(self) -> Observation | None:
+        """The observation of the command, if it began with saves."""
+        return self._probe.observation
 
-        If the scan takes longer than `seconds`, the command starts anyway, and its reads count as unobserved.
+    async def expect_command(self, others: Sequence[Watch], choice: Choice, seconds: float) -> None:
+        """Scan, and then observe the command that is about to start, also in the `others` of its run's directories.
+
+        If a scan takes longer than `seconds`, the command starts anyway.
         """
-        head = self.writer.head
-        has_history = head is not None and bool(Summary.of(head).checkpoint)
-        if not choice.files and (self._expects_command or not has_history):
-            return
+        watches = [self, *others]
+        are_scanned = await asyncio.gather(*(watch._scan_for_command(seconds) for watch in watches))
+        if not all(are_scanned):  # an old checkpoint that is listed later would pass for the command's save
+            choice = replace(choice, uses_depths=False)
+        checkpoints = [(watch._probe, watch._checkpoints) for watch in watches]
+        await in_thread(observe, checkpoints, choice, self.registration.job is not None)
+        observation = self.observation
+        is_small = observation is not None and observation.expected.size <= runs.WITNESSED_FILES_MAX
+        with suppress(SporeError):
+            await self._remember_reads(asdict(observation.expected) if observation and is_small else {})
+
+    async def _scan_for_command(self, seconds: float) -> bool:
+        """Scan for up to `seconds`, and return whether the listing is complete."""
         self._expects_command = True
-        request = Request(has_writer_ended=True, choice=choice)
-        await self._serve(request, seconds)
-        request.choice = None
+        return await self._serve(Request(has_writer_ended=True), seconds) and self._is_complete
 
     async def begin_command(self, seconds: float) -> None:
         """Scan, and count later snapshots as a new attempt's. Retention then keeps the one that it starts from."""
-        await self.expect_command(Choice(), seconds)
+        head = self.writer.head
+        if head is not None and Summary.of(head).checkpoint and not self._expects_command:
+            await self._scan_for_command(seconds)
         self.start = self.writer.head
         self.registration.start = snapshot_id(self.start) if self.start else ""
         self.registration.attempt_ms = self._context.now_ms()
         with suppress(SporeError):
             await self._save_registry()
 
-    async def _serve(self, request: Request, seconds: float) -> None:
-        """Wait up to `seconds` for an update that serves a request."""
-        if self._ended.is_set():
-            return
-        self._inbox.submit(request)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(request.done.wait(), seconds)
+    async def _serve(self, request: Request, seconds: float) -> bool:
+        """Wait up to `seconds` for an update that serves a request, and return whether one has."""
+        if not self._ended.is_set():
+            self._inbox.submit(request)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(request.done.wait(), seconds)
+        return request.done.is_set()
 
     async def judge_command(
-        self, saves: Sequence[str], is_auto_resumed: bool, is_declined: bool, was_opened: bool | None = None
+        self, others: Sequence[Watch], is_auto_resumed: bool, is_declined: bool, was_opened: bool | None = None
     ) -> Verdict:
-        """Return whether the command has resumed, given the saves that `spore run` has noticed.
+        """Return whether the command has resumed. `others` watch the further directories of its run.
 
         After a restart, this first observes again and returns RESTARTED. `spore run` then says whether an observed file
         `was_opened` since the last verdict. If one was, the reader is unknown, so the observation ends.
         """
-        probe = self._probe
-        if probe.has_gap and probe.expected is not None:
+        observation = self.observation
+        if observation is None:
+            return Verdict(runs.UNOBSERVED)
+        if observation.has_gap:
             if was_opened is None:
-                await in_thread(probe.expect, probe.expected, True)
+                await in_thread(observation.begin)
                 return Verdict(runs.RESTARTED)
             if was_opened:
-                probe.close()
-            probe.has_gap = False
+                observation.abandon()
+            observation.has_gap = False
+            for other in others:
+                other._probe.observation = observation
             self._schedule.rested_at = 0.0
             self._inbox.wake()
-        probe.is_auto_resumed |= is_auto_resumed
-        probe.is_declined |= is_declined
-        verdict = await in_thread(probe.judge, saves)
+        observation.is_auto_resumed |= is_auto_resumed
+        observation.is_declined |= is_declined
+        await in_thread(observation.poll)
+        verdict = observation.verdict()
+        is_undecided = verdict.state == runs.UNREAD and verdict.first_save is None
         with suppress(SporeError):
-            await self._remember_reads(self.registration.expected if verdict.state == runs.UNREAD else {})
-        return replace(verdict, state=runs.STARTED_OVER) if probe.must_stop else verdict
-
-    def refuse_command(self) -> None:
-        """Take no more snapshots, because the command has started over in one of its directories."""
-        self._probe.must_stop = True
+            await self._remember_reads(self.registration.expectation if is_undecided else {})
+        return verdict
 
     async def stop(self, seconds: float) -> None:
         """End the watch, waiting up to `seconds` for a running update, and prune once more. The stream stays.
@@ -299,6 +320,7 @@ class Watch:
         head = self.writer.head
         access = Access(registration.path, registration.user)
         listing = await load_listing(context, registration, head)
+        self._probe.trail.paths = self._probe.trail.paths or listing.index.trail
         own_folders = await in_thread(self._agent_folders)
         self.own_folders = own_folders
         parts = Parts(context.blobstore, listing, self._add_part)
@@ -404,7 +426,8 @@ class Watch:
         self._next_save.min_free_bytes = routing.own_min_free_bytes
         try:
             update = await self._scan_and_commit(updater, settings, is_full, began)
-            await self._track_command(updater.progress, update, requests)
+            self._checkpoints = updater.progress.checkpoints
+            await self._remember_reads(self.registration.expectation)
         except MissingPartsError as error:
             updater.mark_lost(error.digests)  # the next update stores their content again
             update = Update(trouble=Reason(Code.QUEUED, str(error)), retry_seconds=0.1)
@@ -414,6 +437,7 @@ class Watch:
         except BaseException:
             self._inbox.requests += requests  # `run` answers them
             raise
+        self._is_complete = not (update.trouble or update.partial)
         self._publish(update)
         listing = updater.snapshotter.listing
         self.lags.note_update(began, self.pending, listing, self.writer.head, self._context.core.streams.is_durable)
@@ -507,28 +531,13 @@ class Watch:
             registration.identity = identity
             await self._save_registry()
 
-    async def _track_command(self, progress: Progress, update: Update, requests: Sequence[Request]) -> None:
-        """Begin to observe the reads of a command that is about to start, and persist what is known of them."""
-        self._checkpoints = progress.checkpoints
-        expected = self.registration.expected
-        for request in requests:
-            choice = request.choice
-            if choice is None or update.trouble:
-                continue
-            if update.partial:  # an old checkpoint that is listed later would pass for the command's save
-                choice = replace(choice, uses_depths=False)
-            await in_thread(progress.expect_read, choice, update.pending)
-            if choice.files and self._probe.expected is not None:
-                expected = asdict(self._probe.expected)
-        await self._remember_reads(expected)
-
     async def _remember_reads(self, expected: dict[str, Any]) -> None:
         """Persist what the command is `expected` to load or has loaded, so that a restarted agent judges it alike."""
         registration = self.registration
         descent = asdict(self._probe.descent) if self._probe.descent.series else {}
-        if (registration.descent, registration.expected) != (descent, expected):
+        if (registration.descent, registration.expectation) != (descent, expected):
             registration.descent = descent
-            registration.expected = expected
+            registration.expectation = expected
             await self._save_registry()
 
     def _publish(self, update: Update) -> None:

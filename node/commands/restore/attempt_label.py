@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from node.base.host.process_status import START_TICKS, stat_fields
-from node.saves.attempts import confirmed_end_ns, repeating
+from node.saves.attempts import confirmed_attempt, repeating
 from node.saves.labels import read_record, write_record
 from node.saves.private_directory import ALIVE, private_directory
 from node.saves.provenance import Provenance
 from protocol.composites import Position
-from protocol.runs.local_files import Attempt, Directory, Lineage
+from protocol.runs.local_files import Directory, Lineage
 
 LABEL = "attempt"
 ALIVE_SECONDS = 0.5  # between heartbeats; each may be a request to a file server
@@ -70,7 +70,7 @@ class AttemptLabel:
         if not self.name or position is None or "watch" not in row:
             return Directory()
         ended_ns = self.ended_ns or self._killed_by_ns(folder, data)
-        attempt = Attempt(self.began_ns, confirmed_end_ns(folder, data, ended_ns))
+        attempt = confirmed_attempt(folder, data, self.began_ns, ended_ns)
         lineage = Lineage(self.watch, self.generation, self.ancestors)
         return lineage.remembered(attempt, position, row["watch"], row["generation"])
 

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.base.files.exclusions import included_below
-from node.capture.watch.read_probe import state_among
 from node.run.checkpoint.contents import Contents, contents_of
 from node.saves.attempts import bytes_in, files_in
 from node.saves.checkpoint_globs import selects
 from node.saves.checkpoints import NEVER_FINISHED, framework_at, inspect, mark_of, save_at
 from node.saves.frameworks import Framework
 from node.saves.names import may_be_save
+from node.saves.save_names import is_report
 from node.saves.unclosed import UnclosedFiles
 from protocol.errors import SporeError
 from protocol.steps import is_setting, step_of
@@ -279,8 +279,13 @@ class Inventory:
 
 
 def state_files(checkpoint: Checkpoint) -> list[str]:
-    """Return the files that only a command that resumes would read, relative to the root. Raises OSError."""
-    return state_among([os.path.relpath(path, checkpoint.root) for path in files_in(str(checkpoint.absolute))])
+    """Return a checkpoint's files without its logs and settings, unless it has no others. Raises OSError.
+
+    The paths are relative to the root, the topmost first.
+    """
+    files = [os.path.relpath(path, checkpoint.root) for path in files_in(str(checkpoint.absolute))]
+    state = [path for path in files if not is_report(path)]
+    return sorted(state or files, key=lambda path: (path.count("/"), path))
 
 
 def _state_time_ns(checkpoint: Checkpoint) -> int:

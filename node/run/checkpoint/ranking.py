@@ -7,23 +7,23 @@ from pathlib import Path
 
 from node.run.checkpoint.contents import Contents
 from node.run.checkpoint.inventory import Checkpoint
-from protocol.retention.regressions import is_input, saved_with
-from protocol.runs.resuming import Descent, Saved, with_depths
-from protocol.steps import newest_of, series_key
+from protocol.runs.depths import Descent, Saved, with_depths
+from protocol.steps import lowercase_name, newest_of, series_key
 from storage.snapshots.index import CHECKPOINTS_MAX
 
 RANKED_MAX = 16  # each place takes a pass over the candidates; the rest follow by save time
 CANDIDATES_MAX = 1_000  # for the places after the first; a directory may have a million files in a checkpoint's format
+ONE_SAVE_NS = 600 * 10**9  # the files of one save are written within this time
 
 _DIGITS = re.compile(r"[0-9]+")
 _EXPORTS = re.compile(r"best|export|weights|ema|final|models")  # a directory of weights that is no phase of its own
-_BEST = re.compile(r"best", re.IGNORECASE)
+_RESUMABLE = re.compile(r"last|latest|resume|^(?:checkpoint|ckpt)(?:\.|$)")
+_INPUT = re.compile(r"(?<![a-z])(?:base(?![a-z])|pretrain|teacher|init|vocab|data|cache)")
 
 
 def is_named_best(path: str) -> bool:
     """Whether a checkpoint is named like `best.pt`. It has the best score, and usually not the latest progress."""
-    name = path.rpartition("/")[2]
-    return _BEST.search(name) is not None
+    return "best" in lowercase_name(path)
 
 
 def ranked(
@@ -80,9 +80,7 @@ def _prefer_optimizer_state(order: list[Checkpoint], hosts: int) -> list[Checkpo
     newest = order[0]
     if newest.contents not in (Contents.WEIGHTS, Contents.OPTIMIZER):
         return order
-    candidates = equivalents(newest, order)
-    if hosts == 1:  # other hosts would have copies of only the newest step
-        candidates += [each for each in order if each.step is not None]  # an old file without a step may be an input
+    candidates = [each for each in order if _may_replace(each, newest, hosts)]
     full = {each for each in candidates if _is_full_state_of_same_training(each, newest)}
     preferred = [each for each in order if each in full]
     others = [each for each in order if each not in full]
@@ -95,7 +93,7 @@ def _is_full_state_of_same_training(other: Checkpoint, weights: Checkpoint) -> b
     A base model does not qualify. Nor does an earlier phase: a directory that differs only in a number, as `stage1`
     does from `stage2`, or one that had reached a higher step under the same file name.
     """
-    if other.contents is not Contents.FULL or is_input(other.path):
+    if other.contents is not Contents.FULL or _INPUT.search(lowercase_name(other.path)):
         return False
     weights_folder, _, weights_name = series_key(weights.path).rpartition("/")
     other_folder, _, other_name = series_key(other.path).rpartition("/")
@@ -108,16 +106,10 @@ def _is_full_state_of_same_training(other: Checkpoint, weights: Checkpoint) -> b
     return not differ_only_in_numbers
 
 
-def equivalents(checkpoint: Checkpoint, others: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """Return a checkpoint and those that were saved with it, such as `last.ckpt`. A trainer may resume from any.
-
-    A read of any of them therefore counts as resuming, and one with optimizer state can replace one that has only
-    weights.
-    """
-    by_path = {each.path: each for each in (*others, checkpoint) if each.root == checkpoint.root}
-    saved_ns = {path: each.saved_ns for path, each in by_path.items()}
-    found = [checkpoint]
-    for path in saved_with(checkpoint.path, saved_ns):
-        if path != checkpoint.path and not is_named_best(path):
-            found.append(by_path[path])
-    return found
+def _may_replace(other: Checkpoint, newest: Checkpoint, hosts: int) -> bool:
+    """Whether a checkpoint is recent enough to be passed instead of the newest. An old file may be an input."""
+    if other.step is not None:
+        return hosts == 1 or other.step == newest.step  # other hosts would have copies of only the newest step
+    is_recent = other.saved_ns >= newest.saved_ns - ONE_SAVE_NS
+    is_resumable = _RESUMABLE.search(lowercase_name(other.path)) is not None
+    return (is_recent or is_resumable) and not is_named_best(other.path)

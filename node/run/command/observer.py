@@ -17,12 +17,12 @@ from node.run.checkpoint.inventory import Checkpoint, Inventory, Scan
 from node.run.command.coverage import Coverage
 from node.run.command.resumption_report import ResumptionReport
 from node.run.command.supervisor import StopRequest
-from node.run.command.verification import Verification
+from node.run.command.verification import Verification, restored_files
 from node.run.events import Events
 from node.run.options import Options
 from node.saves.attempts import UNCONFIRMED
 from node.saves.labels import read_label, write_label
-from protocol.runs.resuming import Descent, Saved, with_depths
+from protocol.runs.depths import Saved, descent_from, with_depths, with_earlier_ahead
 
 SCAN_SECONDS = 0.25  # between scans, at least
 SETTLE_SECONDS = 1.0  # scans continue this long after a change, because a close is reported before it has ended
@@ -89,8 +89,8 @@ class Observer:
         continued = self._verification.continued_series if self._verification else []
         depths = {}
         for root, known in self._at_start.items():
-            descent = Descent(max(each.depth for each in known.values()) + 1, continued)
-            saves = with_depths(scan.save_times(root), known, descent)
+            descent = descent_from(known, continued)
+            saves = with_earlier_ahead(with_depths(scan.save_times(root), known, descent), known, descent)
             depths[root] = {path: each.depth for path, each in saves.items()}
         return ranking.ranked(scan.checkpoints, self._options.launch.hosts, depths)
 
@@ -101,28 +101,29 @@ class Observer:
             self._say(f"warning: --checkpoints matches nothing, although there is {order[0].label}")
 
     def expect_read(self, ask: Callable[..., Any], data: Path, starts_again: bool) -> None:
-        """Have the agent observe whether the command reads the restored checkpoint, whose directory it must watch.
+        """Have the agent observe whether the command resumes. The agent must watch the run's directories.
 
-        From now on the scans open no file of it, because that would pass for the command's read. `data` is the agent's
-        directory. A command that `starts_again` after the run has finished need not resume.
+        From now on the scans open no restored file, because that would pass for the command's read. `data` is the
+        agent's directory. A command that `starts_again` after the run has finished need not resume.
         """
         for folder in self._options.folders:
             if read_label(folder, data, UNCONFIRMED):  # the restore has dealt with the earlier attempt's files
                 write_label(folder, data, UNCONFIRMED, b"")
         restored = self.restored
-        if restored is None:
+        files = restored_files(self._options)
+        if restored is None and not files:
             return
         self._verification = Verification(
-            restored,
+            self.selector.choice,
             replace(self._options, data=data, require_resume=self._options.require_resume and not starts_again),
             judges=self._is_first_host,
-            ask=partial(ask, name=str(restored.root)),
+            ask=partial(ask, name=str(restored.root if restored else self._options.folder)),
             command_files=self.files.folder,
             say=self._say,
             events=self._events,
         )
         self._inventory.forbid_opening()
-        self._verification.begin(self._order, uses_depths=bool(self._at_start))
+        self._verification.begin(files, uses_depths=bool(self._at_start))
 
     def start(self, changed_at: Callable[[], float] = lambda: math.inf) -> None:
         """Write the list of checkpoints for the command, and begin to scan for its saves in a thread.
@@ -212,15 +213,14 @@ class Observer:
 
         A host's share of a multi-host save is never whole on its own disk, but it counts as a save here.
         """
-        if self._verification is None or self.restored is None:
+        if self._verification is None:
             self.report.check(self.files.folder, started_over=False)
             return
         new_shares = []
         if self._options.launch.hosts > 1:
             new_shares = [each for each in scan.unfinished if each.size and each.mark not in self._earlier_marks]
             self._earlier_marks.update(each.mark for each in new_shares)
-        in_root = [each.path for each in (*saves, *new_shares) if each.root == self.restored.root]
-        self._verification.check(in_root, is_last)
+        self._verification.check([*saves, *new_shares], is_last)
         self.report.check(self.files.folder, self._verification.has_started_over)
         if self._verification.was_read:
             # The read has been seen, so a scan that opens the checkpoint can no longer be mistaken for it.

@@ -1,38 +1,36 @@
-"""Tells the user whether the command has resumed, and stops one that would replace the run's progress.
+"""Tells the user whether the command has resumed, and stops one that undoes the run's progress.
 
-The agent decides both (`node.capture.watch.read_probe`), because only the agent can tell the command's reads from its
+The agent decides both (`node.capture.watch.observation`), because only the agent can tell the command's reads from its
 own, and can withhold a save before any other node has it. This process observes the files too, but only to tell a
 restarted agent that it has missed no read.
 """
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from node.base.ipc import runs
 from node.base.ipc.errors import CommandError
-from node.capture.watch.reads import Reads
+from node.capture.watch.evidence import candidates_in
+from node.capture.watch.reads import Access, Reads
 from node.run.checkpoint import auto_resume
+from node.run.checkpoint.choice import Choice
 from node.run.checkpoint.injected.spore_auto_resume import DECLINED, EXPECTED, RESUMING, UNCHECKED
 from node.run.checkpoint.inventory import Checkpoint, state_files
-from node.run.checkpoint.ranking import equivalents
+from node.run.command.remedies import remedies_for
 from node.run.command.supervisor import StopRequest
 from node.run.events import Events
 from node.run.options import Options
-from node.saves.attempts import UNCONFIRMED
+from node.saves.attempts import STOPPED, UNCONFIRMED
 from node.saves.labels import write_label
-from protocol.runs.resuming import ANY_SERIES, adds_progress, is_same_training
+from protocol.runs.depths import ANY_SERIES
 from protocol.steps import is_behind
 
 STOP_SECONDS = 30.0  # for a command to exit that did not resume
-WAYS_TO_RESUME = (
-    "to resume, add --auto-resume for Transformers or Lightning, pass the trainer's own option as in "
-    "--resume-args '--resume {path}', or load $SPORE_RESUME_FROM in the script"
-)
 
 
 class _Verdict(Enum):
@@ -47,20 +45,20 @@ class _Verdict(Enum):
 class _Witness:
     """Notices whether any program opens one of some files, including the agent."""
 
-    def __init__(self, root: Path, files: Sequence[str]) -> None:
-        self._observe = partial(Reads, str(root), dict.fromkeys(files, ""))
-        self._reads = self._observe() if files else None
+    def __init__(self, files: Sequence[str]) -> None:
+        self._files = files
+        self._reads = Reads(files) if files else None
         self._was_opened = not files
 
     def was_opened(self) -> bool:
         """Whether a file may have been opened since the agent last knew of no read."""
         reads = self._reads
         if reads is not None and not self._was_opened:
-            reads.poll()
-            if reads.is_blind or reads.checkpoints:
+            was_read = any(access is Access.READ for access, _ in reads.take())
+            if was_read or reads.has_open_files or reads.is_blind:
                 self._was_opened = True
                 reads.close()
-                self._reads = self._observe()  # before the agent is asked, so that one of the two sees each read
+                self._reads = Reads(self._files)  # before the agent is asked, so that one of the two sees each read
         return self._was_opened
 
     def note_verdict(self, is_unread: bool) -> None:
@@ -73,16 +71,29 @@ class _Witness:
             self._reads = None
 
 
-class Verification:
-    """Follows one restored checkpoint. `ask` sends a request about the watch of its directory to the agent.
+def restored_files(options: Options) -> list[str]:
+    """Return the files whose reads may show a resume, or more than `runs.WITNESSED_FILES_MAX` of them."""
 
-    Only the first host `judges`, because the others may get the state from it instead of from their disks. `options`
-    has the agent's data directory.
+    def find() -> Iterator[str]:
+        for folder in options.folders:
+            for path, entry in candidates_in(str(folder), options.resume.globs):
+                if entry.is_file(follow_symlinks=False):
+                    yield f"{folder}/{path}"
+
+    return list(islice(find(), runs.WITNESSED_FILES_MAX + 1))
+
+
+class Verification:
+    """Follows a command that begins with the files of an earlier attempt, and with the checkpoint that spore may know.
+
+    `ask` sends a request about the watch of that checkpoint's directory, or else of the main one, to the agent. Only
+    the first host `judges`, because the others may get the state from it instead of from their disks. `options` has
+    the agent's data directory.
     """
 
     def __init__(
         self,
-        checkpoint: Checkpoint,
+        choice: Choice,
         options: Options,
         judges: bool,
         ask: Callable[..., Any],
@@ -90,7 +101,9 @@ class Verification:
         say: Callable[[str], None],
         events: Events,
     ) -> None:
-        self._checkpoint = checkpoint
+        checkpoint = self._checkpoint = choice.checkpoint
+        self._passed = choice.certain
+        self._root = checkpoint.root if checkpoint else options.folder
         self._options = options
         self._judges = judges
         self._ask = ask
@@ -98,11 +111,12 @@ class Verification:
         self._events = events
         self._command_files = command_files  # where automatic resume reports its decisions
         self._verdict = _Verdict.PENDING
-        self._is_unconfirmed = judges and options.require_resume  # and the directory's label says so
-        self._first_save: str | None = None
-        self._earlier: Collection[str] = ()  # the restored checkpoints
-        self._witness = _Witness(checkpoint.root, ())
-        self.continued_series: list[str] = []  # see `protocol.runs.resuming.Descent`
+        self._is_required = judges and options.require_resume
+        self._started_ns = b""
+        self._written_label = b""
+        self._has_saved = False
+        self._witness = _Witness(())
+        self.continued_series: list[str] = []  # see `protocol.runs.depths.Descent`
         self.has_started_over = False  # and the command goes on
         self.stop: StopRequest | None = None  # set if the command must not go on
 
@@ -111,58 +125,52 @@ class Verification:
         """Whether the agent has seen the command open the checkpoint."""
         return self._verdict is _Verdict.READ
 
-    def begin(self, order: Sequence[Checkpoint], uses_depths: bool) -> None:
-        """Have the agent observe reads of the checkpoint, and of its equivalents in `order`. Do not open them any more.
-
-        One checkpoint gets at most half of the limit, so that the files of an equivalent one are observed too.
-        If the machine dies before the verdict, a label keeps the next attempt on this disk from trusting the saves.
-        """
-        self._earlier = {each.path for each in order}
-        required = self._is_unconfirmed
+    def begin(self, restored: Sequence[str], uses_depths: bool) -> None:
+        """Have the agent observe the command. Do not open the `restored_files` any more."""
+        chosen = self._checkpoint
         with suppress(OSError, CommandError):  # `check` reports that reads are not observed
-            files = []
-            for checkpoint in equivalents(self._checkpoint, order):
-                files += state_files(checkpoint)[: runs.READ_FILES_MAX // 2]
-            observed = files[: runs.READ_FILES_MAX]
-            path = self._checkpoint.path
-            response = self._ask("run_expect", files=observed, checkpoint=path, depths=uses_depths, required=required)
-            self._witness = _Witness(self._checkpoint.root, response["files"])
-        if required:
-            self._label(b"%d" % time.time_ns())
+            files = state_files(chosen)[: runs.READ_FILES_MAX] if chosen else []
+            path = chosen.path if chosen else None
+            self._ask("run_expect", files=files, checkpoint=path, depths=uses_depths, required=self._is_required)
+            if len(restored) <= runs.WITNESSED_FILES_MAX:
+                self._witness = _Witness([*restored, *(f"{self._root}/{path}" for path in files)])
+        self._started_ns = b"%d" % time.time_ns()
+        self._label(self._started_ns)
 
-    def _label(self, started_ns: bytes) -> None:
-        for folder in self._options.folders:
-            write_label(folder, self._options.data, UNCONFIRMED, started_ns)
+    def _label(self, label: bytes) -> None:
+        """Say whether the next attempt on this disk may trust the command's files, in case the machine dies now."""
+        if self._is_required and label != self._written_label:
+            self._written_label = label
+            for folder in self._options.folders:
+                write_label(folder, self._options.data, UNCONFIRMED, label)
 
-    def check(self, saves: Sequence[str], is_last: bool) -> None:
-        """Ask the agent whether the checkpoint was read, and act on each new verdict once.
+    def check(self, saves: Sequence[Checkpoint], is_last: bool) -> None:
+        """Ask the agent whether the command has resumed, and act on each new verdict once.
 
-        `saves` are the paths of those since the last call.
+        `saves` are those since the last call.
         """
         markers = auto_resume.markers(self._command_files)
         is_declined = DECLINED in markers or EXPECTED in markers  # and the user was told why
         is_open = self._verdict in (_Verdict.PENDING, _Verdict.SAVED_FIRST)
         if self.stop is not None or not (is_open or saves or is_declined or is_last):
             return
-        is_first_save = self._first_save is None
-        if is_first_save:
-            self._first_save = next((save for save in saves if is_same_training(save, self._checkpoint.path)), None)
+        is_first_save = bool(saves) and not self._has_saved
+        self._has_saved |= bool(saves)
         try:
-            verdict = self._ask_verdict(saved=self._first_save, automatic=RESUMING in markers, declined=is_declined)
+            verdict = self._ask_verdict(automatic=RESUMING in markers, declined=is_declined)
         except CommandError, TimeoutError:  # uncertainty must not stop the command
             return
-        if verdict["state"] == runs.STARTED_OVER or (is_declined and self._options.require_resume):
-            self._stop(is_reverted=verdict["state"] == runs.STARTED_OVER)
+        state = verdict["state"]
+        if state == runs.STARTED_OVER or (is_declined and self._options.require_resume):
+            self._stop(verdict, is_declined)
             return
         self.has_started_over |= DECLINED in markers
         if UNCHECKED not in markers:  # until then, a read proves nothing
             self._report(verdict, is_declined, is_last)
         if is_first_save:
-            self._note_lower_number()
-        has_progress = any(adds_progress(save, self._checkpoint.path, self._earlier) for save in saves)
-        if self._is_unconfirmed and (has_progress or is_last or verdict["state"] != runs.UNREAD):
-            self._is_unconfirmed = False
-            self._label(b"")
+            self._note_lower_number(saves[0])
+        is_unconfirmed = state == runs.UNREAD and verdict["started_over_with"] is None and not is_last
+        self._label(self._started_ns if is_unconfirmed else b"")
 
     def _ask_verdict(self, **facts: object) -> Any:
         """Ask the agent. A restarted one observes again from its first answer on, and the witness covers the gap."""
@@ -173,56 +181,73 @@ class Verification:
         self._witness.note_verdict(is_unread=verdict["state"] == runs.UNREAD and verdict["checkpoint"] is None)
         return verdict
 
-    def _note_lower_number(self) -> None:
+    def _note_lower_number(self, save: Checkpoint) -> None:
         """Say so if a resumed command counts from the start. It may also have discarded what it has read."""
         loaded = self._checkpoint
-        save = self._first_save or loaded.path
-        is_beside = (loaded.root / save).parent == loaded.absolute.parent
-        if ANY_SERIES in self.continued_series and is_beside and is_behind(save, loaded.path):
-            self._say(f"{save} counts as newer than {loaded.label}, which the command has loaded")
+        if loaded is None or ANY_SERIES not in self.continued_series:
+            return
+        if save.absolute.parent == loaded.absolute.parent and is_behind(save.path, loaded.path):
+            self._say(f"{save.path} counts as newer than {loaded.label}, which the command has loaded")
 
     def _report(self, verdict: dict[str, Any], is_declined: bool, is_last: bool) -> None:
         """Tell the user what is new in the agent's verdict."""
         self.continued_series = verdict["continued_series"]
         chosen = self._checkpoint
         state = verdict["state"]
-        if verdict["started_over_with"] is not None and self._verdict is _Verdict.PENDING:
-            self._verdict = _Verdict.SAVED_FIRST
-            if self._judges:
-                self._report_saved_first(Checkpoint(chosen.root, verdict["started_over_with"]), is_declined)
-        has_only_loaded = is_last and verdict["checkpoint"] is not None  # it had nothing left to train
-        is_unobserved = state == runs.UNOBSERVED or (state == runs.DOUBTFUL and self._first_save is not None)
+        if self._judges and not is_declined:
+            self._report_unread(verdict)
+        has_only_loaded = is_last and verdict["checkpoint"] is not None and verdict["started_over_with"] is None
+        is_unobserved = state == runs.UNOBSERVED or (state == runs.DOUBTFUL and self._has_saved)
         if (state == runs.READ or has_only_loaded) and not self.was_read:
             self._verdict = _Verdict.READ
-            loaded = Checkpoint(chosen.root, verdict["checkpoint"])
+            loaded = Checkpoint(self._root, verdict["checkpoint"])
             message = f"{self._options.name} resumed from {loaded.label}"
-            if loaded.path != chosen.path:
+            if chosen is not None and loaded.path != chosen.path:
                 message += f", which the command loaded instead of {chosen.label}"
             self._say(message)
             self._events.write_about("resumed", loaded)
         elif is_unobserved and self._verdict is _Verdict.PENDING:
             self._verdict = _Verdict.UNOBSERVABLE
-            self._say(f"cannot observe whether the command reads {chosen.label}; check the command's output")
-            self._events.write_about("unverified", chosen)
+            if chosen is not None:
+                self._say(f"cannot observe whether the command reads {chosen.label}; check the command's output")
+                self._events.write_about("unverified", chosen)
 
-    def _report_saved_first(self, save: Checkpoint, is_declined: bool) -> None:
-        """Report a save without a read. If the command had to resume, that save has replaced nothing."""
-        self._events.write_about("not_resumed", self._checkpoint, saved=str(save.absolute))
-        message = f"the command saved {save.label} without reading the restored {self._checkpoint.label}"
-        if self._options.require_resume:
-            self._say(f"{message}, which is right if it skips finished work")
-        elif not is_declined:
+    def _report_unread(self, verdict: dict[str, Any]) -> None:
+        """Report a command that goes on without having resumed. It is known to have started over only by an offence."""
+        save = verdict["started_over_with"]
+        offence = self._describe_offence(verdict)
+        if offence and not self.has_started_over:
             self.has_started_over = True
-            self._say(f"warning: {message}, so it started over; {WAYS_TO_RESUME}")
+            self._note_saved_first(save)
+            self._say(f"warning: {offence}, so it started over; {remedies_for(self._options, self._passed)[0]}")
+        elif save is not None and self._verdict is _Verdict.PENDING:
+            self._note_saved_first(save)
+            self._say(f"the command saved {save} {self._unread}, which is right if it skips finished work")
 
-    def _stop(self, is_reverted: bool) -> None:
-        """Stop the command, and say how to go on. Unless it has resumed an earlier model, its files do not count."""
-        restored = self._checkpoint
+    def _note_saved_first(self, save: str | None) -> None:
         if self._verdict is not _Verdict.SAVED_FIRST:
-            saved = str(restored.root / self._first_save) if self._first_save else None
-            self._events.write_about("not_resumed", restored, saved=saved)
-        if is_reverted:
-            self._say(f"the command started over without reading the restored {restored.label}, so the run stays there")
-        self._say(WAYS_TO_RESUME)
-        self._say("to start over, add --fresh; --no-require-resume lets every save count")
+            self._verdict = _Verdict.SAVED_FIRST
+            self._events.write_about("not_resumed", self._checkpoint, saved=save and str(self._root / save))
+
+    @property
+    def _unread(self) -> str:
+        return f"without reading the restored {self._checkpoint.label if self._checkpoint else 'saves'}"
+
+    def _describe_offence(self, verdict: dict[str, Any]) -> str:
+        """Say how the command has undone the run's progress, or return ""."""
+        if deleted := verdict.get("deleted"):
+            return f"the command deleted {deleted} {self._unread}"
+        if rewritten := verdict.get("rewritten"):
+            return f"the command wrote {rewritten} again {self._unread}"
+        return ""
+
+    def _stop(self, verdict: dict[str, Any], is_declined: bool) -> None:
+        """Stop the command, and say how to go on. Unless it has resumed an earlier model, its files do not count."""
+        self._note_saved_first(verdict.get("rewritten"))
+        if verdict["state"] == runs.STARTED_OVER:
+            self._label(self._started_ns + STOPPED)
+            what = self._describe_offence(verdict) or f"the command trains {self._unread}"
+            self._say(f"{what}, so it has started over, and the run stays as it was")
+        for remedy in remedies_for(self._options, self._passed, is_declined):
+            self._say(remedy)
         self.stop = StopRequest(time.time() + STOP_SECONDS, "the command did not resume", at_once=True)

@@ -4,7 +4,7 @@ import os
 from typing import Any
 
 from node.base.render.text import counted, in_bytes, in_time
-from node.run.command.verification import WAYS_TO_RESUME
+from node.run.command.remedies import WAYS_TO_RESUME
 from node.run.rehearsal.findings import Findings, OnSignal, Result
 
 OUTSIDE_MAX = 10  # files that are named; `--events` has more

@@ -76,9 +76,9 @@ def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, 
     assert "was last written" not in said
     assert run.kept("current") == ["ckpt_3.pt"]
     assert "ckpt_4.pt" in run.kept("protected")
-    said = run.attempt("ckpt_1.pt", "--no-require-resume", home=homes[2])
+    said = run.attempt("ckpt_1.pt", home=homes[2])
     assert "saved ckpt_1.pt without reading the restored ckpt_3.pt" in said
-    assert "--rollback" in said
+    assert "--rollback" not in said
     assert "is restored to ckpt_3.pt" in run.attempt("", home=homes[3])
 
 
@@ -109,9 +109,18 @@ def test_a_command_that_prefers_another_checkpoint_is_protected_silently(
 @set_ups(main="fleet")
 def test_a_restart_that_reads_old_checkpoints_does_not_displace_the_newest(run: Run, plan: str) -> None:
     run.attempt("first/ckpt_9.pt@-9 s/ckpt_2.pt s/ckpt_4.pt")
-    assert "--rollback" in run.attempt(plan, "--no-require-resume")
+    assert "--rollback" not in run.attempt(plan)  # a batch job may write new paths in this order too
     assert run.kept("current") == ["s/ckpt_4.pt"]
     assert "s/ckpt_4.pt" in run.kept("protected")
+
+
+@set_ups(main="fleet")
+def test_a_restart_that_may_count_is_told_how_to_go_back(run: Run) -> None:
+    run.attempt("ckpt_2.pt ckpt_4.pt")
+    said = run.attempt("ckpt_2.pt", "--no-require-resume")
+    assert "warning: the command wrote ckpt_2.pt again without reading the restored ckpt_4.pt" in said
+    assert "--rollback" in said
+    assert run.kept("current") == ["ckpt_4.pt"]
 
 
 @set_ups(main="fleet")

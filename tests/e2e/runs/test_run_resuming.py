@@ -109,14 +109,14 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
         machine.outputs = Path(memory, "outputs")
         first = "mkdir $0/step-5; echo {} >$0/step-5/state.json; echo 5 >$0/step-5/model.pt; exit 3"
         assert machine.run("over", shell(machine, first)) == 3, machine.said()
-        again = "mkdir $0/step-1; echo 1 >$0/step-1/model.pt"
+        again = "echo 1 >$0/step-5/model.pt"
         script = f"cat $0/step-5/state.json; until [ -e $0/../go ]; do sleep 0.1; done; {again}; exec sleep 30"
         machine.start("over", shell(machine, script)).heard("{}")
         with Client(machine.node_of("over")) as client:
             client.ask("snapshot", name="over")
         Path(memory, "go").touch()
         assert machine.wait() == 1, machine.said()
-        assert "started over without reading the restored step-5" in machine.said()
+        assert "wrote step-5/model.pt again without reading the restored step-5" in machine.said()
         assert "resumed from" not in machine.said()
         assert "as in --resume-args" in machine.said()
 
@@ -130,8 +130,8 @@ def test_the_agents_sync_of_a_restored_checkpoint_is_not_the_commands_read(set_u
         machine.agent.terminate()
         machine.agent.wait()
         machine.start_agent([sys.executable, "-m", "tests.support.clusters.slow_syncs"])
-        assert machine.run("synced", shell(machine, f"sleep 1; {SAVE.format(1)}")) == 1, machine.said()
-        assert "started over without reading the restored ckpt-5.pt" in machine.said()
+        assert machine.run("synced", shell(machine, f"sleep 1; {SAVE.format(5)}")) == 1, machine.said()
+        assert "wrote ckpt-5.pt again without reading" in machine.said()
         assert "resumed from" not in machine.said()
 
 
@@ -141,7 +141,7 @@ def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: 
     first = "mkdir $0/step-5; echo 5 | tee $0/step-5/model.pt >$0/step-5/optimizer.pt; exit 3"
     assert machine.run("rewritten", shell(machine, first)) == 3, machine.said()
     assert machine.run("rewritten", shell(machine, "sleep 1; echo 0 >$0/step-5/model.pt; sleep 1")) == 1
-    assert "started over without reading" in machine.said()
+    assert "again without reading" in machine.said()
     assert "resumed from" not in machine.said()
 
 

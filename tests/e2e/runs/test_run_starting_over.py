@@ -12,7 +12,6 @@ from tests.support.clusters import jobs
 from tests.support.clusters.rented import Machine
 from tests.support.clusters.set_ups import SetUp, set_ups
 from tests.support.disks.folders import write_folder
-from tests.support.known_faults import known_fault
 from tests.support.programs.checkpoints import saved
 from tests.support.programs.layouts import LAYOUTS
 
@@ -21,6 +20,7 @@ pytestmark = pytest.mark.system
 # Each attempt has the same line, and runs the part that its variable has.
 COMMAND = ["sh", "-c", 'cd "$SPORE_RUN_DIRS"; eval "$PART"']
 TRAINS = "echo 900 >ckpt.pt; echo 900 >loss.csv; exit 3"
+KEEPS_BEST = "echo fair >{0}; echo 100 >{1}; echo good >{0}; echo 900 >{1}; exit 3"
 RESUMES = "echo seen $(cat ckpt.pt loss.csv); exit 3"
 AWAITS_GO = "echo ready; until [ -e ../go ]; do sleep 0.05; done"
 
@@ -55,7 +55,7 @@ def test_the_next_attempt_gets_the_state_before_the_stopped_one(
 ) -> None:
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
         assert start(first, TRAINS).wait() == 3, first.said()
-        start(first, f"echo 1 >loss.csv; {AWAITS_GO}; echo 100 >ckpt.pt; exit 0").heard("ready")
+        start(first, f"echo 1 | tee new.log >loss.csv; {AWAITS_GO}; echo 100 >ckpt.pt; exit 0").heard("ready")
         snapshot(first)
         go(first)
         assert first.wait() == 1, first.said()
@@ -63,14 +63,16 @@ def test_the_next_attempt_gets_the_state_before_the_stopped_one(
         last = first if has_same_disk else second
         assert start(last, RESUMES).wait() == 3, last.said()
         assert "seen 900 900" in last.said()
+        assert not (last.outputs / "new.log").exists()
 
 
 @pytest.mark.ci
 @set_ups(main="home")
 def test_the_best_model_survives_an_attempt_that_ends_before_its_first_checkpoint(set_up: SetUp, tmp_path: Path):
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
-        assert start(first, "echo good >best.pt; echo 900 >step_900.pt; exit 3").wait() == 3, first.said()
+        assert start(first, KEEPS_BEST.format("best.pt", "step_900.pt")).wait() == 3, first.said()
         assert start(first, "echo worse >best.pt; exit 3").wait() == 1, first.said()
+        assert "wrote best.pt again" in first.said()
         assert start(second, "echo seen $(cat step_900.pt best.pt); exit 3").wait() == 3, second.said()
         assert "seen 900 good" in second.said()
 
@@ -82,15 +84,15 @@ def test_an_overwritten_model_stays_until_the_command_resumes(
     set_up: SetUp, tmp_path: Path, checkpoint: str, ending: str
 ) -> None:
     with rent(set_up, tmp_path / "a") as first, rent(set_up, tmp_path / "b") as second:
-        assert start(first, f"echo good >model.pt; echo 900 >{checkpoint}; exit 3").wait() == 3, first.said()
+        assert start(first, KEEPS_BEST.format("model.pt", checkpoint)).wait() == 3, first.said()
         start(first, f"echo worse >model.pt; {AWAITS_GO}; exit 3").heard("ready")
         snapshot(first)
         if ending == "failure":
             go(first)
-            assert first.wait() == 3, first.said()
+            assert first.wait() == 1, first.said()
         elif ending == "notice":
             first.give_notice(120)
-            assert first.wait() == 75, first.said()
+            assert first.wait() == 1, first.said()
         else:
             first.kill()
         has_same_disk = ending != "notice" and checkpoint != "last.pt"
@@ -116,18 +118,18 @@ def test_a_rewritten_side_file_counts_once_the_command_goes_on(
 
 @set_ups(main="home")
 @pytest.mark.parametrize(("save", "code"), [("last.pt", 1), ("vit.pt", 3)])
-def test_a_save_is_judged_although_it_waits_for_an_overwritten_model(
+def test_the_next_save_decides_on_an_attempt_that_has_overwritten_a_model(
     set_up: SetUp, tmp_path: Path, save: str, code: int
 ) -> None:
     with rent(set_up, tmp_path / "a") as machine:
-        assert start(machine, "echo old >model.pt; echo old >last.pt; exit 3").wait() == 3, machine.said()
-        start(machine, f"echo new >model.pt; {AWAITS_GO}; echo new | tee model.pt >{save}; exit 3")
-        machine.heard("saved model.pt without reading")
+        assert start(machine, KEEPS_BEST.format("model.pt", "last.pt")).wait() == 3, machine.said()
+        start(machine, f"echo new >model.pt; {AWAITS_GO}; echo new >{save}; exit 3").heard("ready")
+        assert "has not started over" in snapshot(machine)["why"]
         go(machine)
         assert machine.wait() == code, machine.said()
         set_up.spore("restore", run_of(machine), tmp_path / "back")
-        expected = "old\n" if code == 1 else "new\n"
-        assert {(tmp_path / "back" / name).read_text() for name in ("model.pt", save)} == {expected}
+        contents = [(tmp_path / "back" / name).read_text() for name in ("model.pt", save)]
+        assert contents == (["good\n", "900\n"] if code == 1 else ["new\n", "new\n"])
         assert code == 1 or "not completed" not in machine.said()
 
 
@@ -135,13 +137,27 @@ def test_a_save_is_judged_although_it_waits_for_an_overwritten_model(
 def test_an_overwritten_model_stays_in_a_directory_without_the_checkpoint(set_up: SetUp, tmp_path: Path) -> None:
     with rent(set_up, tmp_path / "a") as machine:
         machine.cwd = machine.outputs.parent
-        for part in ("echo good >main/model.pt; echo 9 >outputs/step_9.pt", "echo worse >main/model.pt", "true"):
-            machine.env["PART"] = f"{part}; exit 3"
-            code = machine.run(run_of(machine), ["sh", "-c", 'eval "$PART"'], "--dir", "main")
-            assert code == 3, machine.said()
+        trains = KEEPS_BEST.format("main/model.pt", "outputs/step_9.pt")
+        for part, code in ((trains, 3), ("echo worse >main/model.pt; exit 3", 1), ("exit 3", 3)):
+            machine.env["PART"] = part
+            assert machine.run(run_of(machine), ["sh", "-c", 'eval "$PART"'], "--dir", "main") == code, machine.said()
         assert "restored to step_9.pt" in machine.said()
-        with known_fault("A worse model replaces the best one"):
-            assert (machine.cwd / "main/model.pt").read_text() == "good\n"
+        assert (machine.cwd / "main/model.pt").read_text() == "good\n"
+
+
+@set_ups(main="home")
+def test_two_attempts_that_repeat_the_same_steps_elsewhere_raise_the_alert(set_up: SetUp, tmp_path: Path) -> None:
+    with rent(set_up, tmp_path / "a") as machine:
+        for number, is_alert in enumerate((False, False, True)):
+            saves = "step_1.pt" if number else "step_1.pt step_2.pt"
+            part = f"mkdir version_{number}; cd version_{number}; echo {number} | tee {saves}; exit 3"
+            assert start(machine, part).wait() == 3, machine.said()
+            assert "--rollback" not in machine.said()
+            with Client(machine.node_of(run_of(machine))) as client:
+                (row,) = (row for row in client.ask("runs") if row["name"] == run_of(machine))
+            assert ("two attempts in a row" in (row["went_backwards"] or "")) == is_alert, row
+        protected = [row for row in set_up.snapshots(machine, run_of(machine)) if row["rule"] == "protected"]
+        assert "version_0/step_2.pt" in [row["checkpoint"] for row in protected]
 
 
 @pytest.mark.parametrize("set_up", ["to", "home"], indirect=True)
@@ -242,6 +258,6 @@ def test_a_job_on_two_hosts_is_stopped_only_if_it_has_not_read_its_save(set_up: 
             return first.wait()
 
         assert job(900, "true") == 3, first.said()
-        assert job(100, "true") == 1, first.said()
+        assert job(900, "true") == 1, first.said()
         assert job(1000, 'cat "$SPORE_RESUME_FROM"/state.pt >/dev/null') == 3, first.said()
         assert "resumed from step-900" in first.said()

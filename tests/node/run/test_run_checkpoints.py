@@ -34,7 +34,7 @@ from node.run.writer.directories import (
     watch_names,
 )
 from protocol.errors import Code
-from protocol.runs.resuming import Saved
+from protocol.runs.depths import Saved
 from protocol.steps import newest_of
 from storage.snapshots.index import CHECKPOINTS_MAX
 from tests.support.components.command_line import spore

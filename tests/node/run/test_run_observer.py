@@ -22,7 +22,6 @@ from node.run.command.observer import Observer
 from node.run.command.writes import WriteEvents
 from node.run.events import Events
 from node.run.options import Options
-from protocol.runs.resuming import is_same_training, replaces_progress
 from protocol.steps import newest_of
 from tests.support.clusters.rented import Machine
 from tests.support.paths import ROOT
@@ -32,15 +31,13 @@ def observing(top: Path, state: str, said: list[str], *changed_at: Callable[[], 
     """Start to observe a command that must resume from `out/step_5.pt`. The agent answers `state`."""
 
     def ask(request: str, **arguments: object) -> dict[str, object]:
-        is_replacing = replaces_progress(str(arguments.get("saved")), "step_5.pt", (), ())
-        if state == runs.UNREAD and is_replacing:
-            return {"state": runs.STARTED_OVER}
-        started_over_with = arguments.get("saved") if state == runs.UNREAD else None
+        if state == runs.UNREAD and (top / "out/step_1.pt").exists():
+            return {"state": runs.STARTED_OVER, "rewritten": "step_1.pt"}
         checkpoint = "step_5.pt" if state == runs.READ else None
         return {
             "state": state,
             "checkpoint": checkpoint,
-            "started_over_with": started_over_with,
+            "started_over_with": None,
             "continued_series": [],
             "files": [],
         }
@@ -63,9 +60,6 @@ def observing(top: Path, state: str, said: list[str], *changed_at: Callable[[], 
         ("out/step_1.pt", runs.UNREAD, True),
         ("out/step_1.pt", runs.DOUBTFUL, False),
         ("out/step_6.pt", runs.UNREAD, False),
-        ("out/first_model.pt", runs.UNREAD, False),
-        ("out/cache_1.pt", runs.UNREAD, False),
-        ("more/step_1.pt", runs.UNREAD, False),
     ],
 )
 def test_only_a_command_that_certainly_started_over_is_stopped(
@@ -77,6 +71,7 @@ def test_only_a_command_that_certainly_started_over_is_stopped(
     observer.finish()
     observer.close()
     assert (observer.stop is not None) == is_stopped
+    assert any("wrote step_1.pt again without reading the restored step_5.pt" in line for line in said) == is_stopped
     assert any("cannot observe" in line for line in said) == (state == runs.DOUBTFUL)
 
 
@@ -87,10 +82,6 @@ def test_a_command_that_had_to_resume_is_stopped_if_automatic_resume_declines(tm
     observer.finish()
     observer.close()
     assert observer.stop is not None
-
-
-def test_a_command_need_not_read_a_cache_that_is_its_only_restored_file() -> None:
-    assert not is_same_training("step_1.pt", "cache.pt")
 
 
 def test_an_error_in_a_scan_is_only_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

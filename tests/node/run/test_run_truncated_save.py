@@ -19,10 +19,10 @@ def test_a_scan_during_the_truncation_of_the_restored_checkpoint_is_no_read(tmp_
     assert [each.path for each in inventory.scan().checkpoints] == ["last.pt"]
     inventory.forbid_opening()
     os.truncate(tmp_path / "last.pt", 0)
-    with closing(Reads(str(tmp_path), {"last.pt": "last.pt"})) as reads:
+    with closing(Reads([f"{tmp_path}/last.pt"])) as reads:
         assert inventory.scan().checkpoints == []
-        reads.poll()
-        assert not reads.checkpoints
+        assert not reads.take()
+        assert not reads.has_open_files
 
 
 def test_a_scan_during_the_first_write_into_the_restored_checkpoint_is_no_read(tmp_path: Path) -> None:
@@ -33,10 +33,10 @@ def test_a_scan_during_the_first_write_into_the_restored_checkpoint_is_no_read(t
     restored = inventory.scan().checkpoints
     inventory.forbid_opening()
     os.utime(tmp_path / "last.pt", ns=(5, 5))
-    with closing(Reads(str(tmp_path), {"last.pt": "last.pt"})) as reads:
+    with closing(Reads([f"{tmp_path}/last.pt"])) as reads:
         assert inventory.scan().checkpoints == restored
-        reads.poll()
-        assert not reads.checkpoints
+        assert not reads.take()
+        assert not reads.has_open_files
     assert [each.saved_ns for each in inventory.scan().checkpoints] == [5]
 
 
@@ -45,6 +45,5 @@ def test_an_open_file_counts_as_read_unless_it_is_being_truncated(
     tmp_path: Path, content: bytes, was_read: bool
 ) -> None:
     (tmp_path / "last.pt").write_bytes(content)
-    with closing(Reads(str(tmp_path), {"last.pt": "last.pt"})) as reads, open(tmp_path / "last.pt", "r+b"):
-        reads.poll()
-        assert bool(reads.checkpoints) == was_read
+    with closing(Reads([f"{tmp_path}/last.pt"])) as reads, open(tmp_path / "last.pt", "r+b"):
+        assert bool(reads.take(has_ended=True)) == was_read

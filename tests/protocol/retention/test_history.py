@@ -12,7 +12,7 @@ from protocol.events import Declare
 from protocol.holds import HELD, Cause, Hold, hold_of
 from protocol.retention import upkeep
 from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
-from protocol.retention.regressions import ONE_SAVE_NS, cause_between, saved_lower_step, saved_with
+from protocol.retention.regressions import cause_between, saved_lower_step
 from protocol.retention.space import making_space
 from protocol.retention.watch_retention import KEEP_LAST, Suspect
 from protocol.streams import holding, order, pruning
@@ -188,11 +188,6 @@ def test_a_new_epoch_or_another_experiment_is_no_lower_step():
         assert saved_lower_step({earlier: 1}, {earlier: 1, later: 2}) is has_fallen, later
     before, after = Summary(checkpoint="ep0_it900.pt", step=900), Summary(checkpoint="ep1_it100.pt", step=100)
     assert cause_between(before, after) is None
-
-
-def test_reading_a_base_model_is_not_resuming():
-    recent = dict.fromkeys(("model.pt", "optimizer.pt", "pretrained.pt"), 2 * ONE_SAVE_NS)
-    assert saved_with("model.pt", {**recent, "best.pt": 1, "resnet50.pt": 1}) == ["model.pt", "optimizer.pt", "best.pt"]
 
 
 def test_a_hold_overrides_the_retirement_of_a_writer_that_does_not_know_it():

@@ -201,6 +201,26 @@ def test_a_run_that_started_over_went_backwards_until_it_passes_its_checkpoint()
     assert not health(run).went_backwards
 
 
+def test_a_run_went_backwards_once_two_attempts_in_a_row_have_only_repeated_work() -> None:
+    run = Run()
+    for token, repeats_work, is_alert in (
+        ("a", True, False),
+        ("b", False, False),
+        ("c", True, False),
+        ("d", True, True),
+    ):
+        attempt = Attempt(run, token=token * 8)
+        attempt.tracker.note_repetition(repeats_work)
+        attempt.saves(500)
+        assert not health(run).went_backwards  # it may still get further
+        attempt.ends(FAILED, 1)
+        assert ("two attempts in a row" in health(run).went_backwards) == is_alert
+    attempt = Attempt(run, token="e" * 8)
+    assert health(run).went_backwards
+    attempt.saves(510)
+    assert not health(run).went_backwards
+
+
 def test_the_first_attempt_of_an_unseeded_script_is_a_warning_while_it_runs() -> None:
     first = Attempt(run := Run())
     first.saves(100)
@@ -260,7 +280,7 @@ def test_a_report_fits_into_a_record_and_keeps_its_first_and_its_durable_save(se
     random, now_ms = Random(seed), 1_750_000_000_000
     text = "".join(random.choices("é\x1b\udc80€<a\n", k=3_000))
     tracker = Tracker.begin("run7", [], Progress(), Report(0, "a" * 64, user=2**32, command=text, started_ms=now_ms))
-    tracker.report = replace(tracker.report, edited=text, started_over=True, unseeded=True)
+    tracker.report = replace(tracker.report, edited=text, started_over=True, repeats_work=True, unseeded=True)
     saves: list[Checkpoint] = []
     for number in range(200):
         now_ms += random.randrange(1, 10**7)

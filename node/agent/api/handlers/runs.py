@@ -20,6 +20,7 @@ from node.base.ipc.runs import (
     END_STATES,
     NOTE_BYTES_MAX,
     READ_FILES_MAX,
+    RESTARTED,
     SEAT,
     STARTED_OVER,
     require_lease_name,
@@ -45,6 +46,7 @@ from storage.snapshots.entries import path_problem
 
 if TYPE_CHECKING:
     from node.base.ipc.json_types.runs import Empty, Fit, RunCheckpoint, RunDetails, RunExpect, RunRead, RunRow
+    from node.capture.watch.watch import Watch
 
 HOLD_SECONDS = 0.5  # that `run_hold` waits for news
 QUIET_HOLD_SECONDS = 2.0  # while a protected run only prints and logs; anything else ends the wait
@@ -267,52 +269,58 @@ class RunsHandler:
         known = await self.agent.watches.find(name, user).checkpoints(SCAN_SECONDS)
         return [{"path": path, "saved_ns": each.saved_ns, "depth": each.depth} for path, each in known.items()]
 
-    @command  # Scans the directory, and begins to observe whether another program reads one of some files.
+    @command  # Scans the run's directories, and begins to observe the reads and writes of their saves.
     async def run_expect(
         self,
         name: str,  # the watch's name or path
-        files: list[Any],  # up to 256 paths in its directory
+        files: list[Any],  # up to 256 paths in its directory that belong to `checkpoint`
         user: int,
-        checkpoint: str | None = None,  # the one that the command is given; the first files belong to it
+        checkpoint: str | None = None,  # the one that the command is given
         depths: bool = False,  # once the command has loaded it, its saves count as newer whatever their steps
-        required: bool = False,  # store nothing more of a command that replaces it without having read it
+        required: bool = False,  # store nothing more of a command that undoes the run's progress
     ) -> RunExpect:
-        """Begin to observe whether another program reads one of some files in a watched directory."""
+        """Begin to observe the command of an attempt in all directories of its run."""
         if len(files) > READ_FILES_MAX or any(type(path) is not str or path_problem(path) for path in files):
             raise ApiError(f"run_expect needs at most {READ_FILES_MAX} relative paths", EXIT_USAGE)
-        choice = Choice(files, checkpoint, depths, required)
         watch = self.agent.watches.find(name, user)
-        await watch.expect_command(choice, SCAN_SECONDS)
-        return {"files": [*watch.registration.expected.get("files", ())]}
+        await watch.expect_command(self._others_of(watch), Choice(files, checkpoint, depths, required), SCAN_SECONDS)
+        return {"files": files}
 
-    @command  # Says whether one was read. After `started_over`, the run is back at the command's start.
+    @command  # Says whether the command has resumed. After `started_over`, the run is back at the command's start.
     async def run_read(
         self,
         name: str,  # the watch's name or path
         user: int,
-        saved: str | None = None,  # the first checkpoint that the command has saved
-        automatic: bool = False,  # automatic resume has passed it a checkpoint
+        saved: str | None = None,  # has no effect, because the agent observes the saves
+        automatic: bool = False,  # automatic resume has passed the command a checkpoint
         declined: bool = False,  # automatic resume has passed it none, and has told the user why
-        opened: bool | None = None,  # after `restarted`: whether a program has opened an observed file meanwhile
+        opened: bool | None = None,  # after `restarted`: whether a program has opened a restored save meanwhile
     ) -> RunRead:
-        """Say whether the command has resumed. `saved` is its first save, which the agent may not have listed yet."""
+        """Say whether the command has resumed."""
         watch = self.agent.watches.find(name, user)
-        verdict = await watch.judge_command([] if saved is None else [saved], automatic, declined, opened)
+        others = self._others_of(watch)
+        run = _run_of(watch)
+        verdict = await watch.judge_command(others, automatic, declined, opened)
+        if watch.observation is not None and verdict.state != RESTARTED:
+            self.agent.run_monitor.note_repetition(watch.registration.series or run, watch.observation.repeats_work)
         if verdict.state == STARTED_OVER:
-            await self._revert(watch.registration.name.partition(DIRECTORY)[0])
+            for each in (watch, *others):
+                if each.start is not None:
+                    await self.agent.runs.revert(run, each.registration.name, each.start)
+        offence = verdict.offence
         return {
             "state": verdict.state,
             "checkpoint": verdict.checkpoint,
-            "started_over_with": verdict.started_over_with,
+            "started_over_with": verdict.first_save,
+            "rewritten": offence.path if offence and not offence.is_deletion else None,
+            "deleted": offence.path if offence and offence.is_deletion else None,
             "continued_series": watch.registration.descent.get("series", []),
         }
 
-    async def _revert(self, run: str) -> None:
-        """Return each directory of a run to the command's start, and store no more of it."""
-        for name, watch in self.agent.watches.active.copy().items():
-            if name.partition(DIRECTORY)[0] == run and watch.start is not None:
-                watch.refuse_command()
-                await self.agent.runs.revert(run, name, watch.start)
+    def _others_of(self, watch: Watch) -> list[Watch]:
+        """Return the watches of the further directories of a watch's run."""
+        active = self.agent.watches.active.values()
+        return [each for each in active if each is not watch and _run_of(each) == _run_of(watch)]
 
     # Renews the lease, and waits up to two seconds for news. A lease that is not renewed for ten seconds ends as
     # `interrupted`.
@@ -408,6 +416,10 @@ class RunsHandler:
         coming = [each for each in self.notices().get("coming", ()) if each["at"] is not None]
         first: dict[str, Any] = min(coming, key=lambda each: each["at"], default={"at": None, "why": ""})
         return first
+
+
+def _run_of(watch: Watch) -> str:
+    return watch.registration.name.partition(DIRECTORY)[0]
 
 
 def _token(token: str) -> str:

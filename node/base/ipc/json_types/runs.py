@@ -260,14 +260,16 @@ class ShownRun(RunDetails):
 
 
 class RunExpect(TypedDict):
-    files: list[str]  # the observed ones
+    files: list[str]  # as given
 
 
 class RunRead(TypedDict):
     # `read`, `unread`, `unobserved`, `started_over`, `restarted`, or `doubtful` if automatic resume has caused no read
     state: str
     checkpoint: str | None  # the one that the command has loaded
-    started_over_with: str | None  # the save that it made without having loaded one
+    started_over_with: str | None  # the first save that it made without having resumed, once that save counts
+    rewritten: str | None  # the save whose write has undone the run's progress
+    deleted: str | None  # likewise for a deletion
     continued_series: list[str]  # its saves in these get a greater depth; `/` stands for all
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from node.base.files.paths import name_of, parent_of
 from node.capture.watch.access import Access
 from node.capture.watch.deferral import CHANGING, Deferred
-from node.capture.watch.read_probe import STARTED_OVER, ReadProbe
+from node.capture.watch.read_probe import ReadProbe
 from node.capture.watch.registry import Registration
 from node.capture.watch.settings import Settings
 from node.capture.watch.shares.registry import Shared, Shares
@@ -131,10 +131,10 @@ class WatchedShares:
             return False
         if not is_share(Checkpoint(folder, written)):
             return self._is_old_save(on_disk, name, written)
-        if self._should_resume and self._probe.is_mistake(self._probe.judge([path])):
+        if objection := self._probe.objection():  # without this host's share, the save never becomes whole
+            raise Deferred(objection, 5.0)
+        if self._should_resume and self._probe.observation and self._probe.observation.has_started_over:
             self._cause = Cause.NOT_RESUMED.value
-        if self._probe.must_stop:  # without this host's share, the save never becomes whole
-            raise Deferred(STARTED_OVER, 5.0)
         if previous is not None and previous.job != self._job.id:
             previous = None
         save = _LocalSave(path, folder, name, written, _without_logs(written), previous)

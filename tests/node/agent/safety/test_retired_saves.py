@@ -14,6 +14,7 @@ from node.capture.watch.shares.registry import Shared
 from protocol.shares.records import Job
 from protocol.streams.sharing import RetiredSaveError
 from storage.archive.tree import read_tree
+from tests.support.components.observed import probe_of
 from tests.support.disks.folders import write_folder
 
 ARRIVALS = {
@@ -53,7 +54,7 @@ def test_a_watch_takes_no_later_file_for_a_part_of_a_retired_save(tmp_path, monk
     known = {str(save): first, "next": Shared("watch/run/step-2", saved_ns=20)}
     monkeypatch.setattr(Job, "parse", lambda _: Mock(id="job"))
     registration = Mock(job={}, job_ns=1, series="run")
-    probe = Mock(must_stop=False)
+    probe = probe_of(tmp_path)
     watch = watched.WatchedShares(Mock(), Mock(directories=known), registration, Mock(root=tmp_path), probe)
     watch._require_ready = watch._describe = Mock()
     watch._upload = Mock(side_effect=RetiredSaveError("retired"))

@@ -25,7 +25,6 @@ from node.capture.watch import (
     stored_listing,
 )
 from node.capture.watch.progress import Progress
-from node.capture.watch.read_probe import ReadProbe
 from node.capture.watch.registry import Registration
 from node.capture.watch.shares import registry, watched
 from node.saves.unclosed import Mark, record_unclosed
@@ -35,6 +34,7 @@ from protocol.streams.summary import TEXT_BYTES_MAX, Summary
 from storage.snapshots.entries import PATH_BYTES_MAX
 from storage.snapshots.listing import REWRITTEN_MAX
 from storage.snapshots.packs import PACKED_BYTES_MAX
+from tests.support.components.observed import probe_of
 from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.disks.blobstores import record_of
 from tests.support.disks.trees import write
@@ -162,7 +162,7 @@ def test_a_cut_save_whose_copy_would_have_too_long_a_path_does_not_replace_the_w
 
 @pytest.mark.costly
 def test_an_edit_counts_as_a_change_behind_a_thousand_changed_logs(run):
-    with closing(ReadProbe(str(run.top))) as probe:
+    with closing(probe_of(run.top)) as probe:
         progress = Progress(run.listing, Summary(), Registration("run", str(run.top)), probe)
         for rank in range(REWRITTEN_MAX):
             write(run.top / f"rank-{rank}.log", b"step 1\n")
@@ -197,7 +197,7 @@ def test_a_lower_step_is_a_regression_although_a_record_has_only_the_end_of_its_
     folder = "t" * TEXT_BYTES_MAX
     write(run.top / folder / "step-1000.pt", saved(1000))
     run.update(ended=True)
-    with closing(ReadProbe(str(run.top))) as probe:
+    with closing(probe_of(run.top)) as probe:
         progress = Progress(run.listing, Summary(), Registration("run", str(run.top)), probe)
         write(run.top / folder / "step-1.pt", saved(1))
         progress.after_update(run.update(ended=True), is_replaced=False)

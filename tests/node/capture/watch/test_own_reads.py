@@ -6,11 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.capture.watch import rechecks
-from node.capture.watch.progress import Progress
-from node.capture.watch.read_probe import ReadProbe
-from node.capture.watch.registry import Registration
-from node.capture.watch.terms import Choice
-from protocol.streams.summary import Summary
+from tests.support.components.observed import observed, state_of
 from tests.support.components.snapshots import Watched
 from tests.support.disks.trees import save_checkpoint, write
 
@@ -24,11 +20,10 @@ def test_only_the_command_s_read_counts(tmp_path: Path, monkeypatch: pytest.Monk
     watched = Watched(tmp_path)
     checkpoint = save_checkpoint(watched.top, 1)
     watched.snapshot()
-    with closing(ReadProbe(str(watched.top))) as probe:
-        Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe).expect_read(Choice())
+    with closing(observed(watched.top)) as probe:
         for number in range(40 if reason == "repacking" else 1):
             write(watched.top / f"sample-{number}", b"text")
             watched.snapshot(urgent=False)
-        assert probe.judge().state != "read"
+        assert state_of(probe) != "read"
         (checkpoint / "model.safetensors").read_bytes()
-        assert probe.judge().state == "read"
+        assert state_of(probe) == "read"

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from node.base.ipc import runs
-from node.capture.watch.read_probe import Expectation, ReadProbe
 from node.ingest.root import source_sync
 from node.ingest.root.source_sync import SYNC_EACH_MAX, SourceSync
 from storage.files import FileLayer
+from tests.support.components.observed import observed, state_of
 from tests.support.disks.folders import write_folder
 
 
@@ -138,18 +138,17 @@ def test_a_sync_that_outlasts_its_update_neither_counts_as_a_read_nor_hides_one(
 ) -> None:
     write_folder(disk.top, {"a/last.pt": b"5"})
     sources = SourceSync(disk, lambda: True)
-    probe = ReadProbe(str(disk.top))
-    expected = Expectation("a/last.pt", {"a/last.pt": "a/last.pt"})
     disk.is_ready.clear()
     if observed_from == "before the open":
-        probe.expect(expected)
+        probe = observed(disk.top)
     sources.sync(disk.top, ["a/last.pt"])
     assert disk.has_begun.wait(60)
     if observed_from != "before the open":
-        probe.expect(expected)
+        probe = observed(disk.top)
     if is_read:
         (disk.top / "a/last.pt").read_bytes()
     disk.is_ready.set()
     assert disk.has_synced_top.wait(60)
-    assert probe.judge().state == (runs.READ if is_read else runs.UNREAD)
+    (disk.top / "a/last.pt").write_bytes(b"6")
+    assert state_of(probe) == (runs.READ if is_read else runs.STARTED_OVER)
     probe.close()
