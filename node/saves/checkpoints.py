@@ -33,12 +33,12 @@ from node.saves.namesakes import Objection, weigh_objection
 from node.saves.unclosed import UnclosedFiles
 from protocol.names import INCOMPLETE
 from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
-from protocol.steps import step_of
+from protocol.steps import BRIDGE_TRACKER, step_of
 from storage import presence
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.portable.sqlite_files import SIDECARS, database_of
 
-TRACKERS = ("latest", "latest_checkpointed_iteration.txt")  # name the newest checkpoint beside them
+TRACKERS = ("latest", "latest_checkpointed_iteration.txt", BRIDGE_TRACKER)  # name the newest checkpoint beside them
 NEVER_FINISHED = f"~{INCOMPLETE}"  # `spore restore` appends this to the name of such a checkpoint
 TEXT_BYTES_MAX = 1 << 20  # of a file that is parsed as JSON
 LEVELDB_FILE = re.compile(r"LOCK|CURRENT|IDENTITY|(?:MANIFEST|OPTIONS)-\d+|\d+\.(?:sst|ldb|log|blob)")
