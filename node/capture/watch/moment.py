@@ -46,6 +46,7 @@ class Moment:
         self._is_taken = False
         self._paths: set[str] = set()
         self._stats: dict[str, os.stat_result] = {}
+        self._wals: Collection[str] = ()  # of the live files; a commit to a WAL leaves the database's own stat as it is
         self._time_ns = 0  # a file with an earlier ctime was written before the moment
         self._read_ns = 0  # the last write that this update has read, by the clock of the file system
         self._may_postpone = False
@@ -153,6 +154,7 @@ class Moment:
             if seconds_left < 0 or (_sizes(first) == _sizes(self._stats) and not awaits_tick):
                 break
             time.sleep(PAUSE_SECONDS)
+        self._wals = statuses_of(self._root, (f"{path}-wal" for path in live)).keys()
         if not self.has_other_clock:
             self._time_ns = max(clock_ns, min(appended_ns, time.time_ns()))
         elif self.is_repeated:  # a file server's clock shows only in the times of its files
@@ -165,7 +167,7 @@ class Moment:
         sizes = {}
         for path, status in self._stats.items():
             entry = self._listing.get(path)
-            is_listed = entry is not None and entry.stamp == stamp_of(status)
+            is_listed = entry is not None and entry.stamp == stamp_of(status) and f"{path}-wal" not in self._wals
             if not is_listed and status.st_size > self.read_sizes.get(path, -1):
                 sizes[path] = status.st_size
         return sizes

@@ -393,6 +393,18 @@ def test_a_database_has_the_same_items_as_the_files(run, monkeypatch, name, mode
     assert not (is_urgent and update.pending)
 
 
+def test_a_database_that_was_copied_before_it_had_a_wal_accompanies_a_save(run):
+    with closing(sqlite3.connect(run.top / "games.db", isolation_level=None)) as database:
+        database.execute("PRAGMA journal_mode=WAL")
+        run.update()
+        database.execute("PRAGMA user_version=1")
+        write(run.top / "state.chk", NEW)
+        run.update()
+    files = run.files()
+    assert files["state.chk"] == NEW
+    assert int.from_bytes(files["games.db"][60:64]) == 1
+
+
 def test_a_counter_that_changes_during_the_first_pass_is_read_by_the_second(run, monkeypatch):
     run.saved_earlier("position")
     write(run.top / "position", NEW)
